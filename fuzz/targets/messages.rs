@@ -1,16 +1,14 @@
 //! Messages: the first byte of the input chooses the type.
 
+use dunlin_checkpoint::digest::Digest;
 use dunlin_cluster::lease::Beat;
 use dunlin_cluster::views::ViewMsg;
-use dunlin_files::volumes::steps::{CopyStep, Receipt};
 use dunlin_files::wire::{Changes, FileAnswer, FileRequest, Greeting};
+use dunlin_filesd::volumes::steps::{CopyStep, Receipt};
+use dunlin_ipc::queues::messages as queues;
+use dunlin_ipc::requests as ipc;
 use dunlin_nest::deputy::messages::{RemoteCall, RemoteOperation};
-use dunlin_node::ipc::requests as ipc;
-use dunlin_node::peers;
-use dunlin_node::queues::messages as queues;
-use dunlin_node::relays::messages as relays;
 use dunlin_process::descriptors::socket::FrozenSocket;
-use dunlin_process::digest::Digest;
 use dunlin_process::image::{Essence, Lineage, Plan};
 use dunlin_proto::control::{Reply, Request, RunInput, RunSpec};
 use dunlin_proto::ids::Slot;
@@ -19,6 +17,7 @@ use dunlin_proto::pages::MapImage;
 use dunlin_proto::peer::{Hello, Welcome};
 use dunlin_proto::relocation::MoveMsg;
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL, form, frame};
+use dunlin_relays::messages as relays;
 use dunlin_sys::ipc::operation::Operation;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -69,15 +68,15 @@ const MESSAGES: [Message; 43] = [
     (parse::<CopyStep>, examples_of::<CopyStep>),
     (parse::<Receipt>, examples_of::<Receipt>),
     (parse::<Changes>, examples_of::<Changes>),
-    request::<dunlin_node::segments::ProbeShm>(),
-    request::<dunlin_node::segments::ListShm>(),
-    request::<dunlin_node::segments::ChangeShm>(),
-    request::<dunlin_node::segments::GrowSegment>(),
-    request::<dunlin_node::segments::SetExtent>(),
+    request::<dunlin_shm::ProbeShm>(),
+    request::<dunlin_shm::ListShm>(),
+    request::<dunlin_shm::ChangeShm>(),
+    request::<dunlin_shm::GrowSegment>(),
+    request::<dunlin_shm::SetExtent>(),
 ];
 
 /// A request between daemons, and its reply.
-const fn request<R: peers::Request + 'static>() -> Message {
+const fn request<R: dunlin_peers::Request + 'static>() -> Message {
     (
         |bytes| {
             parse::<R>(bytes);
@@ -171,7 +170,7 @@ fn remote_calls() -> Vec<Vec<u8>> {
         })
     });
     calls
-        .chain(examples_of::<<ipc::MakeCall as peers::Request>::Reply>())
+        .chain(examples_of::<<ipc::MakeCall as dunlin_peers::Request>::Reply>())
         .collect()
 }
 

@@ -8,7 +8,7 @@ mod messages;
 mod segments;
 
 use dunlin_cluster::page_map::PageMap;
-use dunlin_node::network::edge::park;
+use dunlin_network::datapath::park;
 use dunlin_proto::form;
 use dunlin_proto::ids::{ImageId, Slot};
 use dunlin_proto::pages::{self, AwayImage, LayerImage, MapImage, RegionImage};

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use dunlin_lab::status::LabStatus;
 use dunlin_lab::up::Files;
 use dunlin_lab::{LabError, Layout, Options};
-use dunlin_node::config::parse_size;
+use dunlin_peers::config::parse_size;
 use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io;

@@ -1,6 +1,6 @@
 //! `--memory` and `--cpus`: their values, and how commands tell of them.
 
-use dunlin_node::config::parse_size;
+use dunlin_peers::config::parse_size;
 use dunlin_proto::control::Limits;
 use serde::Serialize;
 

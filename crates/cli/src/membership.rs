@@ -9,12 +9,12 @@ use crate::roles::{self, error_text};
 use crate::service::{self, CONFIG};
 use clap::{Args, Subcommand};
 use dunlin_lab::control::Connection;
-use dunlin_node::admission::is_name;
-use dunlin_node::admission::newcomer::{self, NewcomerError, Wishes};
-use dunlin_node::config::{
+use dunlin_node::daemon::review;
+use dunlin_peers::config::{
     ConfigFile, DEFAULT_DISK_DIR, DEFAULT_PORT, Gateways, NetworkConfig, NodeConfig, parse_address,
 };
-use dunlin_node::daemon::review;
+use dunlin_peers::consensus::is_name;
+use dunlin_peers::consensus::newcomer::{self, NewcomerError, Wishes};
 use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Token;

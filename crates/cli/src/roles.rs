@@ -6,8 +6,8 @@
 use crate::exit::{self, FAILED, Failed, Outcome, REFUSED, UNREACHABLE};
 use clap::Args;
 use dunlin_lab::control::Connection;
-use dunlin_node::config::{ConfigFile, NodeConfig};
 use dunlin_node::daemon::{applied, review};
+use dunlin_peers::config::{ConfigFile, NodeConfig};
 use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::ids::{Pid, Slot};
 use std::error::Error;
@@ -73,8 +73,8 @@ type Service = fn(Option<&std::path::Path>) -> std::io::Result<()>;
 
 /// The services that a daemon starts, by their first argument.
 pub const SERVICES: [(&str, Service); 2] = [
-    (dunlin_files::service::ROLE, dunlin_files::service::run),
-    (dunlin_files::shm::service::ROLE, dunlin_files::shm::service::run),
+    (dunlin_files::service::ROLE, dunlin_filesd::service::run),
+    (dunlin_files::shm::service::ROLE, dunlin_filesd::shm::run),
 ];
 
 /// Runs a service in this control group.
@@ -144,7 +144,7 @@ fn programs_of(config: &NodeConfig) -> Result<Vec<Pid>, Failed> {
     }
 }
 
-/// Starts the log of a role. `RUST_LOG` filters it, by level and by room: `info,dunlin_node::network=debug`. See
+/// Starts the log of a role. `RUST_LOG` filters it, by level and by room: `info,dunlin_network=debug`. See
 /// <https://docs.rs/tracing-subscriber/latest/tracing_subscriber/filter/struct.EnvFilter.html>.
 fn start_log() {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));

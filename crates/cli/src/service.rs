@@ -2,7 +2,7 @@
 
 use crate::exit::{self, FAILED, Failed, UNREACHABLE};
 use dunlin_lab::control::Connection;
-use dunlin_node::config::NodeConfig;
+use dunlin_peers::config::NodeConfig;
 use dunlin_proto::control::Request;
 use std::path::Path;
 use std::process::Command;

@@ -29,8 +29,8 @@ const MESSAGES: [(&str, u32, &[Root]); 5] = [
             ("proto/src/peer.rs", "Welcome"),
             ("proto/src/members.rs", "JoinRequest"),
             ("proto/src/members.rs", "JoinReply"),
-            ("node/src/peers/requests.rs", "Call"),
-            ("node/src/peers/requests.rs", "Answer"),
+            ("daemon/peers/src/requests.rs", "Call"),
+            ("daemon/peers/src/requests.rs", "Answer"),
             ("proto/src/relocation.rs", "MoveMsg"),
             ("pager/src/segments/message.rs", "SegmentMsg"),
             ("proto/src/control.rs", "Request"),
@@ -41,13 +41,13 @@ const MESSAGES: [(&str, u32, &[Root]); 5] = [
         "moves",
         dunlin_proto::PROTOCOL,
         &[
-            ("node/src/moves/payload.rs", "Proposal"),
-            ("node/src/moves/payload.rs", "Prepare"),
-            ("node/src/moves/payload.rs", "Prepared"),
-            ("node/src/moves/payload.rs", "ForkGroup"),
+            ("daemon/moves/src/payload.rs", "Proposal"),
+            ("daemon/moves/src/payload.rs", "Prepare"),
+            ("daemon/moves/src/payload.rs", "Prepared"),
+            ("daemon/moves/src/payload.rs", "ForkGroup"),
             ("process/src/image.rs", "ForkedPart"),
-            ("node/src/moves/payload.rs", "Frozen"),
-            ("node/src/moves/payload.rs", "FrozenProcess"),
+            ("daemon/moves/src/payload.rs", "Frozen"),
+            ("daemon/moves/src/payload.rs", "FrozenProcess"),
             ("process/src/descriptors/socket.rs", "FrozenSocket"),
             ("process/src/descriptors/nameless/bulk.rs", "FilePart"),
         ],
@@ -77,8 +77,8 @@ const MESSAGES: [(&str, u32, &[Root]); 5] = [
             ("files/src/control.rs", "Wish"),
             ("files/src/control.rs", "SocketCall"),
             ("files/src/control.rs", "SocketVerdict"),
-            ("files/src/volumes/steps.rs", "CopyStep"),
-            ("files/src/volumes/steps.rs", "Receipt"),
+            ("filesd/src/volumes/steps.rs", "CopyStep"),
+            ("filesd/src/volumes/steps.rs", "Receipt"),
         ],
     ),
     (
@@ -112,6 +112,31 @@ const NEVER_WRITTEN: [(&str, &[&str]); 2] = [
             "enum Record.Entry",
         ],
     ),
+];
+
+/// Types that have another name in the lists of the last release, with that name first. No name of a type is sent.
+const RENAMED: &[(&str, &str)] = &[
+    ("Inherit: (0 Holding)", "Inherit: (0 SessionState)"),
+    ("KeptChildEnd", "ChildEndRecord"),
+    ("KeptConsole", "ConsoleRecord"),
+    ("KeptDestination", "IncomingRecord"),
+    ("KeptExport", "ExportRecord"),
+    ("KeptGate", "GateRecord"),
+    ("KeptLists", "ListsRecord"),
+    ("KeptMaster", "MasterRecord"),
+    ("KeptObjects", "ObjectsRecord"),
+    ("KeptParcel", "PassedFdsRecord"),
+    ("KeptPlaceholder", "PlaceholderRecord"),
+    ("KeptProxy", "ProxyRecord"),
+    ("KeptQueue", "QueueRecord"),
+    ("KeptSegment", "SegmentRecord"),
+    ("KeptSocket", "SocketRecord"),
+    ("KeptSource", "OutgoingRecord"),
+    ("KeptSpace", "SpaceRecord"),
+    ("KeptStandIn", "StandInRecord"),
+    ("KeptStore", "StoreRecord"),
+    ("KeptView", "ViewRecord"),
+    ("KeptVolume", "VolumeRecord"),
 ];
 
 /// The lists of the last release, as sha256sum(1) prints them. The path begins at [`directory`].
@@ -148,7 +173,7 @@ fn a_form_changes_only_with_its_version() {
             fs::write(&path, print(&form)).expect("writing a form");
         }
         match fs::read_to_string(&path) {
-            Ok(text) if text == print(&form) => {}
+            Ok(text) if parse(&renamed(&text)) == form => {}
             Ok(_) if is_released => wrong.push(format!(
                 "the form of {kind} has changed, and version {version} is released: raise it"
             )),
@@ -161,7 +186,7 @@ fn a_form_changes_only_with_its_version() {
             .checked_sub(1)
             .map(|before| directory().join(format!("{kind}-{before}")));
         if let Some(Ok(text)) = before.map(fs::read_to_string) {
-            let mut old = parse(&text);
+            let mut old = parse(&renamed(&text));
             let unwritten = NEVER_WRITTEN
                 .iter()
                 .find(|(of, _)| *of == kind)
@@ -298,6 +323,13 @@ fn parse(text: &str) -> Form {
     form
 }
 
+/// A list with the names that its types have today.
+fn renamed(text: &str) -> String {
+    RENAMED
+        .iter()
+        .fold(text.to_owned(), |text, (old, new)| text.replace(old, new))
+}
+
 fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/forms")
 }
@@ -312,9 +344,21 @@ impl Source {
     fn read() -> Source {
         let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates/cli");
         let mut files = BTreeMap::new();
-        let mut queue: VecDeque<PathBuf> = ["proto", "cluster", "files", "pager", "nest", "process", "node"]
-            .map(|name| crates.join(name).join("src"))
-            .into();
+        let below = [
+            "proto",
+            "cluster",
+            "files",
+            "filesd",
+            "pager",
+            "nest",
+            "process",
+            "checkpoint",
+        ];
+        let daemon = fs::read_dir(crates.join("daemon")).expect("crates/daemon");
+        let all = daemon
+            .map(|entry| entry.expect("an entry").path())
+            .chain(below.map(|name| crates.join(name)));
+        let mut queue: VecDeque<PathBuf> = all.map(|path| path.join("src")).collect();
         while let Some(path) = queue.pop_front() {
             if path.is_dir() {
                 queue.extend(

@@ -67,16 +67,19 @@ fn is_raised(signs: &[OwnedFd]) -> bool {
 }
 
 /// An eventfd of the service that is readable while any [`Raised`] exists. Each barrier then asks the service.
-pub(crate) struct Flag(pub OwnedFd);
+pub struct Flag(pub OwnedFd);
 
-pub(crate) struct Raised(Arc<Flag>);
+/// Keeps a [`Flag`] raised until it is dropped.
+pub struct Raised(Arc<Flag>);
 
 impl Flag {
+    /// A flag that is not raised.
     pub fn new() -> io::Result<Arc<Flag>> {
         let how = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK | EventfdFlags::SEMAPHORE;
         Ok(Arc::new(Flag(eventfd(0, how)?)))
     }
 
+    /// Raises it once more.
     pub fn raise(self: &Arc<Self>) -> Raised {
         let _ = rustix::io::write(&self.0, &1u64.to_ne_bytes());
         Raised(self.clone())

@@ -20,13 +20,13 @@ pub const SOCKET_NAME: &str = "files.sock";
 pub const LOG_NAME: &str = "files.log";
 
 /// The ioctl(2) by which an open file of a view tells its handle, its opening, and the following bits.
-pub(crate) const IDENTIFY: u32 = 0x8018_d101;
+pub const IDENTIFY: u32 = 0x8018_d101;
 /// It may have record locks.
-pub(crate) const HAS_RECORDS: u64 = 1;
+pub const HAS_RECORDS: u64 = 1;
 /// Each read and write comes to the service.
-pub(crate) const IS_UNCACHED: u64 = 2;
+pub const IS_UNCACHED: u64 = 2;
 /// Other nodes use its offset.
-pub(crate) const SHARES_OFFSET: u64 = 4;
+pub const SHARES_OFFSET: u64 = 4;
 
 /// How many device numbers a view has at most.
 pub const MAX_DEVICES: usize = 32;
@@ -45,7 +45,7 @@ pub enum FileSet {
 pub enum Traffic {
     /// The calls of the caller's view.
     Calls(FileSet),
-    /// The [steps](crate::volumes::steps) of a copy from the caller.
+    /// The steps of a copy from the caller.
     Copy(VolumeId),
 }
 
@@ -318,11 +318,13 @@ pub enum SocketVerdict {
     Failed(i32),
 }
 
-pub(crate) fn send(socket: impl AsFd, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+/// Sends one message, with descriptors.
+pub fn send(socket: impl AsFd, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
     fdpass::send(socket, &form::encode(message)?, fds, None, true)
 }
 
-pub(crate) fn receive<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Option<OwnedFd>)> {
+/// Waits for one message, and takes its last descriptor.
+pub fn receive<T: DeserializeOwned>(socket: impl AsFd) -> io::Result<(T, Option<OwnedFd>)> {
     let mut received = fdpass::receive(socket, true)?;
     Ok((form::decode(&received.bytes)?, received.fds.pop()))
 }

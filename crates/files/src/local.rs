@@ -28,7 +28,8 @@ pub const VOLUME_COPY: &str = "copy";
 pub struct Inode(pub u64, pub u64);
 
 impl Inode {
-    pub(crate) fn of(stat: &Statx) -> Inode {
+    /// The numbers that statx(2) has given.
+    pub fn of(stat: &Statx) -> Inode {
         Inode(fs::makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino)
     }
 }
@@ -80,8 +81,11 @@ pub fn set_times(file: &impl AsFd, times: [Option<NewTime>; 2]) -> Result<()> {
 /// A file system whose changes all pass through this kernel.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum FileSystem {
+    /// One on a local disk.
     Disk,
+    /// A tmpfs.
     Memory,
+    /// An overlayfs.
     Overlay,
 }
 
@@ -98,6 +102,7 @@ pub fn file_system(file: &OwnedFd) -> Option<FileSystem> {
     }
 }
 
+/// An earlier time counts as 1970.
 pub fn since_1970(time: StatxTimestamp) -> Duration {
     Duration::from_secs(time.tv_sec.max(0) as u64) + Duration::from_nanos(time.tv_nsec.into())
 }

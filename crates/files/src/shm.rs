@@ -3,9 +3,6 @@
 //! The [service] is a FUSE file system over the nest's tmpfs, the [store]. It answers alone while a call concerns no other
 //! node, and [asks the daemon](wire) otherwise. Mappings show the pages of the store.
 
-mod kernel;
-mod line;
-mod server;
 pub mod service;
 pub mod store;
 pub mod wire;

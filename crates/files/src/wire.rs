@@ -82,7 +82,8 @@ pub struct Grant {
 }
 
 impl Grant {
-    pub(crate) fn of_nothing(stamp: Stamp) -> Grant {
+    /// Allows no caching.
+    pub fn of_nothing(stamp: Stamp) -> Grant {
         Grant {
             stamp,
             name: false,
@@ -93,7 +94,7 @@ impl Grant {
     }
 
     /// Whether an opening with these flags may use cached content.
-    pub(crate) fn may_have_content(flags: OFlags) -> bool {
+    pub fn may_have_content(flags: OFlags) -> bool {
         !flags.intersects(OFlags::ACCMODE | OFlags::DIRECT)
     }
 }
@@ -271,7 +272,7 @@ pub enum FileCall {
 
 impl FileCall {
     /// Whether the kernel repeats the system call after ESTALE, with a new walk of its path. bind(2) does not.
-    pub(crate) fn is_repeatable(&self) -> bool {
+    pub fn is_repeatable(&self) -> bool {
         match self {
             FileCall::Open { .. } | FileCall::Create { .. } | FileCall::Remove { .. } | FileCall::Rename { .. } => true,
             FileCall::Make { what, .. } => !matches!(what, NewEntry::Special(..)),
@@ -280,7 +281,7 @@ impl FileCall {
     }
 
     /// The names that it makes or removes.
-    pub(crate) fn changed_names(&self) -> Vec<EntryName> {
+    pub fn changed_names(&self) -> Vec<EntryName> {
         match self {
             FileCall::Create { at, .. } if at.name.is_empty() => Vec::new(),
             FileCall::Create { at, .. } | FileCall::Make { at, .. } | FileCall::Remove { at, .. } => vec![at.clone()],
@@ -290,7 +291,7 @@ impl FileCall {
     }
 
     /// Whether it changes a name, or the attributes of a file that need not be open.
-    pub(crate) fn changes_nodes(&self) -> bool {
+    pub fn changes_nodes(&self) -> bool {
         use FileCall::{Change, Create, Make, Remove, Rename, SetExtended};
         matches!(
             self,
@@ -458,7 +459,7 @@ pub struct RangeLock {
 
 impl RangeLock {
     /// Whether two owners cannot have both.
-    pub(crate) fn excludes(self, other: RangeLock) -> bool {
+    pub fn excludes(self, other: RangeLock) -> bool {
         let reaches =
             |one: RangeLock, other: RangeLock| one.length == 0 || one.start.saturating_add(one.length) > other.start;
         self.write.zip(other.write).is_some_and(|(one, other)| one || other)

@@ -4,10 +4,10 @@
 //! This module handles the refusal of writable code. Its parts handle seccomp filters, Landlock, keys,
 //! credentials, the limit of tasks, and what processes share. [`labels`](crate::labels) has the other security modules.
 
-pub(crate) mod filters;
-pub(crate) mod keys;
+pub mod filters;
+pub mod keys;
 pub mod landlock;
-pub(crate) mod rights;
+pub mod rights;
 pub(crate) mod sharing;
 pub mod tasks;
 
@@ -28,7 +28,7 @@ pub fn no_keeper(traits: &Traits, seccomp: &[Vec<u8>], keepers: usize) -> Option
 }
 
 /// Whether a mapping is both writable and executable, and the process has forbidden itself that since (PR_SET_MDWE).
-pub(crate) fn has_forbidden_code(space: &Space, settings: &[i64]) -> bool {
+pub fn has_forbidden_code(space: &Space, settings: &[i64]) -> bool {
     const WRITE_AND_EXECUTE: u32 = 2 | 4;
     let is_both = |m: &Mapping| m.protection & WRITE_AND_EXECUTE == WRITE_AND_EXECUTE;
     settings::PROCESS.refuses_writable_code(settings) && space.mappings.iter().any(is_both)

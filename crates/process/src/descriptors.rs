@@ -1,6 +1,6 @@
 //! Captures and restores open file descriptions. Each kind has a file here.
 //!
-//! [`capture`](crate::capture) and [`restore`](crate::restore) handle descriptor tables and find out what is shared.
+//! `capture` and `restore` handle descriptor tables and find out what is shared.
 //! Capturing changes nothing that the program can see. A description that cannot be restored exactly is an obstacle,
 //! with a hint for the user. Restored descriptions belong to the daemon, which then installs them in the process.
 
@@ -12,7 +12,7 @@ pub mod file;
 pub mod glimpse;
 pub mod inotify;
 pub mod internet;
-pub(crate) mod kind;
+pub mod kind;
 pub mod kinds;
 mod listener;
 pub mod loopback;
@@ -21,8 +21,8 @@ pub mod mqueue;
 pub mod nameless;
 pub mod namespace;
 mod network;
-pub(crate) mod offset;
-pub(crate) mod owner;
+pub mod offset;
+pub mod owner;
 pub mod passed;
 pub mod pipe;
 pub mod process;
@@ -39,12 +39,12 @@ mod table;
 pub mod template;
 pub mod timer;
 pub mod unix;
-pub(crate) mod watches;
+pub mod watches;
 
 pub use kinds::DescriptionKind;
-pub(crate) use recapture::Recapture;
+pub use recapture::Recapture;
 pub use table::{Description, Descriptor, FileLock, Files, LockKind};
-pub(crate) use table::{Recipient, unix_sockets};
+pub use table::{Recipient, unix_sockets};
 
 use crate::error::{During, RestoreError};
 use crate::files::{DeletedDirectories, NestFiles, identify, proc_fd};
@@ -69,10 +69,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 
 /// The reason why a descriptor cannot move.
-pub(crate) type Refusal = Box<Obstacle>;
+pub type Refusal = Box<Obstacle>;
 
 /// A descriptor that is being captured.
-pub(crate) struct Look<'a> {
+pub struct Look<'a> {
     /// The process that has it.
     pub pid: Pid,
     /// The PID on this machine.
@@ -269,44 +269,46 @@ pub struct Common {
     /// Tells the hidden files of this move from others. See [`hidden_name`](crate::files::hidden_name).
     pub tag: String,
     /// How long [code](crate::memory::code) has been fetched.
-    pub(crate) fetched_for: std::time::Duration,
+    pub fetched_for: std::time::Duration,
     /// The open file descriptions by key.
     pub descriptions: BTreeMap<u64, OwnedFd>,
     /// The reading and the writing end of each pipe, by the pipe's number.
     pub pipes: BTreeMap<u64, (OwnedFd, OwnedFd)>,
     /// The path of each named pipe, and its file with O_PATH.
-    pub(crate) fifos: BTreeMap<u64, (Option<Vec<u8>>, OwnedFd)>,
+    pub fifos: BTreeMap<u64, (Option<Vec<u8>>, OwnedFd)>,
     /// The masters of pseudo-terminals, by number.
     pub terminals: BTreeMap<u32, OwnedFd>,
     /// The pipes that already have their content. Each process with a reading end brings the same content.
     pub filled: BTreeSet<u64>,
     /// A counter value for each description, by key. If a description is made anew, the value changes, and it must be
     /// installed again.
-    pub(crate) made: BTreeMap<u64, u64>,
-    pub(crate) makings: u64,
+    pub made: BTreeMap<u64, u64>,
+    /// How many descriptions were made so far.
+    pub makings: u64,
     /// The descriptions that already have their state of the freeze.
-    pub(crate) corrected: BTreeSet<u64>,
+    pub corrected: BTreeSet<u64>,
     /// What was already added to each epoll set, by key.
-    pub(crate) given: BTreeMap<u64, epoll::Given>,
+    pub given: BTreeMap<u64, epoll::Given>,
     /// Deleted files and memfds.
-    pub(crate) nameless: nameless::make::Made,
-    pub(crate) deleted_directories: DeletedDirectories,
+    pub nameless: nameless::make::Made,
+    /// The deleted directories that were made again.
+    pub deleted_directories: DeletedDirectories,
     /// The namespaces that were made, by their ids.
-    pub(crate) namespaces: BTreeMap<u64, File>,
+    pub namespaces: BTreeMap<u64, File>,
     /// Anonymous shared memory by number.
-    pub(crate) shared: BTreeMap<u64, File>,
+    pub shared: BTreeMap<u64, File>,
     /// The memory of segments that processes on other nodes use as well.
     pub memories: BTreeMap<SegmentId, File>,
     /// The System V segments that were made, by id, with the IPC namespace that has them.
-    pub(crate) segments: BTreeMap<i32, File>,
+    pub segments: BTreeMap<i32, File>,
     /// The hidden files that get their names after the commit, by the inode of the file or socket at the source.
     pub renamings: BTreeMap<u64, crate::files::Renaming>,
     /// Whether sockets of the plan had to be made anew during the freeze.
     pub sockets_remade: bool,
     /// The keys of [tentative](relayed::Relayed::is_tentative) connections that have got no relay.
-    pub(crate) unrelayed: BTreeSet<u64>,
+    pub unrelayed: BTreeSet<u64>,
     /// The unix sockets that are being made.
-    pub(crate) unix: unix::make::Making,
+    pub unix: unix::make::Making,
 }
 
 /// See [`Kit::steer`].
@@ -314,20 +316,14 @@ pub type SteeringEnd<'a> = Box<dyn FnOnce() -> io::Result<()> + 'a>;
 
 impl Kit<'_> {
     /// Installs descriptors in a blank.
-    pub(crate) fn install(&self, tracee: &Tracee, wanted: Vec<Wanted>) -> Result<(), RestoreError> {
+    pub fn install(&self, tracee: &Tracee, wanted: Vec<Wanted>) -> Result<(), RestoreError> {
         let at = tracee.foothold.syscall_at;
         self.install_by(tracee.pid, &tracee.leader, at, wanted)
     }
 
     /// Installs descriptors through the first thread of a process, which is stopped. `at` is the address of a `syscall`
     /// instruction in the process.
-    pub(crate) fn install_by(
-        &self,
-        pid: Pid,
-        thread: &Stopped,
-        at: u64,
-        wanted: Vec<Wanted>,
-    ) -> Result<(), RestoreError> {
+    pub fn install_by(&self, pid: Pid, thread: &Stopped, at: u64, wanted: Vec<Wanted>) -> Result<(), RestoreError> {
         if wanted.is_empty() {
             return Ok(());
         }

@@ -38,7 +38,7 @@ pub enum CaptureError {
 impl CaptureError {
     /// What an error says about a process that may have ended while it was read or traced. Files in /proc and calls in
     /// the process fail in many ways then, and none of them is the reason.
-    pub(crate) fn of_process(self, dir: &ProcDir) -> CaptureError {
+    pub fn of_process(self, dir: &ProcDir) -> CaptureError {
         match dir.is_ending() {
             true => CaptureError::Gone,
             false => self.obstacle(dir).map_or(self, |it| CaptureError::Obstacles(vec![it])),
@@ -185,7 +185,7 @@ pub enum RestoreError {
 }
 
 /// Turns any error into a [`RestoreError`].
-pub(crate) trait During<T> {
+pub trait During<T> {
     /// Adds the process and what was being done.
     fn during(self, pid: Pid, what: &'static str) -> Result<T, RestoreError>;
 }

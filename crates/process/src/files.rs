@@ -19,11 +19,13 @@ pub mod sandbox;
 pub(crate) use deleted::DeletedDirectories;
 pub use directories::SharedDirectory;
 pub use identity::{Apart, FileHandle, Provider, is_local};
+pub(crate) use mounts::mount_points;
+pub use mounts::on_each;
 pub use mounts::{NfsMount, nfs_mounts};
-pub(crate) use mounts::{mount_points, on_each};
-pub(crate) use names::{DELETED, MEMORY, SHM, TMPFS_MAGIC, hidden_name, is_in_shm, is_memory, is_silly};
+pub use names::hidden_name;
+pub(crate) use names::{DELETED, MEMORY, SHM, TMPFS_MAGIC, is_in_shm, is_memory, is_silly};
 pub use names::{Name, name_of};
-pub(crate) use open::reopen;
+pub use open::reopen;
 pub use open::{FileError, Use};
 pub use root::{FileRoot, OffsetPlace, Record, RootView};
 
@@ -103,12 +105,12 @@ impl FileRef {
     }
 
     /// Whether it is a directory that the other node makes and deletes.
-    pub(crate) fn is_deleted_directory(&self) -> bool {
+    pub fn is_deleted_directory(&self) -> bool {
         self.carried.is_some() && self.kind() == S_IFDIR
     }
 
     /// Tells the files with numbers apart.
-    pub(crate) fn numbered(&self) -> Option<(Option<VolumeId>, u64)> {
+    pub fn numbered(&self) -> Option<(Option<VolumeId>, u64)> {
         Some((self.volume, self.served?))
     }
 
@@ -128,7 +130,7 @@ impl FileRef {
     }
 
     /// The directories of its path, the root last. A directory is one of them itself.
-    pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
+    pub fn directories(&self) -> impl Iterator<Item = &Path> {
         self.as_path().ancestors().skip(usize::from(self.kind() != S_IFDIR))
     }
 }
@@ -207,24 +209,28 @@ impl<'a> NestFiles<'a> {
         }
     }
 
-    pub(crate) fn file_root(&self) -> Option<&'a dyn FileRoot> {
+    /// The root directory that the processes have, if it is known.
+    pub fn file_root(&self) -> Option<&'a dyn FileRoot> {
         self.file_root
     }
 
-    pub(crate) fn view(&self) -> Option<RootView<'a>> {
+    /// That root, if it shows the files of another node.
+    pub fn view(&self) -> Option<RootView<'a>> {
         self.file_root?.view()
     }
 
-    pub(crate) fn sandbox(&self) -> Option<&'a Sandbox> {
+    /// The mount namespace that the processes have of their own.
+    pub fn sandbox(&self) -> Option<&'a Sandbox> {
         self.file_root?.sandbox()
     }
 
     /// The node whose files follow the processes.
-    pub(crate) fn follows(&self) -> Option<Slot> {
+    pub fn follows(&self) -> Option<Slot> {
         self.file_root?.node()
     }
 
-    pub(crate) fn has_volumes(&self) -> bool {
+    /// Whether a volume is mounted in that root.
+    pub fn has_volumes(&self) -> bool {
         self.file_root.is_some_and(FileRoot::has_volumes)
     }
 
@@ -426,7 +432,7 @@ impl<'a> NestFiles<'a> {
 
     /// Asks the file server whether these directories have changed. If one has, the kernel looks up its names again.
     /// Parents must come first. An automounter mounts what is missing.
-    pub(crate) fn revalidate<'p>(&self, directories: impl IntoIterator<Item = &'p Path>, rights: &Rights) {
+    pub fn revalidate<'p>(&self, directories: impl IntoIterator<Item = &'p Path>, rights: &Rights) {
         for path in directories {
             let open = || open_directory(self.root, path).ok();
             if let Some(directory) = rights.lend(open).ok().flatten().or_else(open) {

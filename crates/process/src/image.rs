@@ -350,7 +350,7 @@ impl ProcessImage {
 }
 
 impl Plan {
-    /// A copy without the content of files and segments, which [`examine`](crate::restore::examine) does not need.
+    /// A copy without the content of files and segments, which `examine` does not need.
     pub fn outline(&self) -> Plan {
         let image = &self.image;
         Plan {

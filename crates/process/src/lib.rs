@@ -1,12 +1,10 @@
-//! Captures a process on one node and restores it on another.
+//! What the kernel keeps for a process, and how each part of that is read and set. The crate `checkpoint` moves whole
+//! processes with it.
 //!
-//! - [`capture`] stops a running process and reads everything that the kernel keeps for it.
-//! - [`restore`] turns a stopped process into a copy of what was captured.
 //! - [`image`] is the form in which a process travels. It contains the state of each part, and no part uses it.
-//! - [`tracee`] makes a traced process run system calls, which both of them need.
+//! - [`tracee`] makes a traced process run system calls.
 //! - [`descriptors`] has a file for each kind of descriptor, with both directions.
 //! - [`files`] finds files on the other node, with the rights of the process's user.
-//! - [`caches`] hands files on NFS from the cache of one node to that of the other.
 //! - [`confinement`] finds restrictions that a move cannot carry.
 //! - [`memory`] reads the mappings of a process.
 //! - [`machine`] bridges the differences between CPUs and between kernels.
@@ -16,14 +14,10 @@
 //! This crate knows no nodes and no connections, and does not decide when a process moves. The caller passes in what it
 //! needs from its surroundings: [`surroundings::Namespace`] and [`descriptors::Kit`].
 
-pub mod caches;
-pub mod capture;
 pub mod confinement;
 pub mod descriptors;
-pub mod digest;
 pub mod error;
 pub mod files;
-mod identities;
 pub mod image;
 pub mod labels;
 pub mod locks;
@@ -34,7 +28,6 @@ pub mod namespaces;
 pub mod numbering;
 pub mod obstacle;
 pub mod relaying;
-pub mod restore;
 pub mod semaphores;
 pub mod settings;
 pub mod space;
@@ -42,6 +35,5 @@ pub mod steps;
 pub mod surroundings;
 pub mod terminal;
 pub mod tracee;
-mod traits;
-pub mod verify;
+pub mod traits;
 pub mod waiting;

@@ -57,7 +57,7 @@ pub fn of(files: &Files) -> Locks {
 
 /// Has a blank take the locks of files that each node has for itself, before the commit. The original holds another
 /// file's, so whoever prevents one is a third process.
-pub(crate) fn take_unshared(tracee: &Tracee, files: &Files) -> Result<(), RestoreError> {
+pub fn take_unshared(tracee: &Tracee, files: &Files) -> Result<(), RestoreError> {
     let unshared = |number: i32| match &files.at(number)?.kind {
         DescriptionKind::Named(Named {
             file,
@@ -98,7 +98,7 @@ enum Mode {
 
 impl<'a> Holder<'a> {
     /// `None` if there are no locks.
-    pub(crate) fn new(pid: Pid, thread: &'a Stopped, foothold: &'a Foothold, locks: Locks) -> Option<Holder<'a>> {
+    pub fn new(pid: Pid, thread: &'a Stopped, foothold: &'a Foothold, locks: Locks) -> Option<Holder<'a>> {
         (!locks.is_empty()).then_some(Holder {
             pid,
             thread,

@@ -1,12 +1,12 @@
 //! Reads the memory of a process: its mappings, and which of their pages have changed.
 
 pub mod aio;
-pub(crate) mod code;
+pub mod code;
 pub mod contents;
 pub mod dirty;
 pub mod forked;
-pub(crate) mod hugepages;
-pub(crate) mod ldt;
+pub mod hugepages;
+pub mod ldt;
 pub mod marks;
 pub mod protection;
 pub mod runs;

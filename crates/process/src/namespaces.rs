@@ -1,12 +1,12 @@
 //! Finds the namespaces that a process has in place of the nest's. They are made again, if all their members move.
 
 mod network;
-pub(crate) mod objects;
+pub mod objects;
 mod pids;
 mod users;
 
 pub use pids::InnerPids;
-pub(crate) use pids::lowered_limit;
+pub use pids::lowered_limit;
 pub use users::{UserNamespace, may_have};
 
 use crate::obstacle::obstacle;
@@ -51,21 +51,26 @@ pub(crate) type Made = BTreeMap<u64, File>;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForChildren {
     /// The PID 1 of their PID namespace.
-    pub(crate) init: Option<Pid>,
+    pub init: Option<Pid>,
     /// How far their clocks are ahead of its own, in nanoseconds.
-    pub(crate) clocks_ns: Option<[i64; 2]>,
+    pub clocks_ns: Option<[i64; 2]>,
 }
 
 /// The kinds that a blank enters at first. They are the first of [`ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum CarriedKind {
+pub enum CarriedKind {
+    /// The host name.
     Uts,
+    /// System V objects and POSIX message queues.
     Ipc,
+    /// The root of the control groups.
     Cgroup,
+    /// Devices, addresses and ports.
     Network,
 }
 
 impl CarriedKind {
+    /// Every kind.
     pub const ALL: [CarriedKind; 4] = [
         CarriedKind::Uts,
         CarriedKind::Ipc,
@@ -73,14 +78,17 @@ impl CarriedKind {
         CarriedKind::Network,
     ];
 
+    /// Its name in messages.
     pub fn name(self) -> &'static str {
         ALL[self as usize].1
     }
 
+    /// Its name in /proc/PID/ns.
     pub fn entry(self) -> &'static str {
         ALL[self as usize].0
     }
 
+    /// The file of this namespace of a process.
     pub fn path(self, dir: &ProcDir) -> PathBuf {
         dir.path(&format!("ns/{}", self.entry()))
     }
@@ -113,9 +121,10 @@ impl CarriedKind {
 /// A namespace that moves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnNamespace {
-    pub(crate) kind: CarriedKind,
+    /// What it isolates.
+    pub kind: CarriedKind,
     /// Identifies it within the move.
-    pub(crate) id: u64,
+    pub id: u64,
     /// The content of each of its kind's settings.
     settings: Vec<Vec<u8>>,
     /// The id of the user namespace that owns it.
@@ -145,7 +154,7 @@ impl OwnNamespace {
     }
 
     /// Its owner must have been made, unless that is the machine's.
-    pub(crate) fn make(&self, made: &Made) -> io::Result<File> {
+    pub fn make(&self, made: &Made) -> io::Result<File> {
         let file = make_owned(made.get(&self.owner), self.kind.flag(), self.kind.entry())?;
         self.network.iter().try_for_each(|it| it.fill(&file))?;
         self.fill(&file).map(|()| file)
@@ -169,7 +178,7 @@ impl OwnNamespace {
 }
 
 /// The namespaces of a task, in the order of [`ALL`].
-pub(crate) fn of(dir: &ProcDir) -> io::Result<Vec<PathBuf>> {
+pub fn of(dir: &ProcDir) -> io::Result<Vec<PathBuf>> {
     ALL.iter().map(|(entry, _)| dir.link(&format!("ns/{entry}"))).collect()
 }
 
@@ -179,12 +188,7 @@ pub(crate) fn has_own_users(dir: &ProcDir) -> bool {
 }
 
 /// Reports the namespaces of a thread that its process lacks.
-pub(crate) fn of_thread(
-    pid: Pid,
-    what: impl Display,
-    dir: &ProcDir,
-    process: &[PathBuf],
-) -> io::Result<Option<Obstacle>> {
+pub fn of_thread(pid: Pid, what: impl Display, dir: &ProcDir, process: &[PathBuf]) -> io::Result<Option<Obstacle>> {
     let mut own = Vec::new();
     for ((entry, name), usual) in ALL.iter().zip(process) {
         own.extend((dir.link(&format!("ns/{entry}"))? != *usual).then_some(*name));

@@ -6,29 +6,37 @@ use serde::{Deserialize, Serialize};
 /// What the source tells about the numbers of a process's files. Release 0.2.0 tells nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileNumbering {
-    pub(crate) file_systems: FileSystems,
+    /// The devices that the process sees.
+    pub file_systems: FileSystems,
     /// The calls in the code that the destination would read over the network, by the addresses of the mappings.
-    pub(crate) calls: Vec<(u64, CallSites)>,
+    pub calls: Vec<(u64, CallSites)>,
     /// Whether its code must stay as it is.
-    pub(crate) is_switched_off: bool,
+    pub is_switched_off: bool,
     /// Whether an earlier move has found a database open. The flag that tells one does not outlast a move.
-    pub(crate) had_database: bool,
+    pub had_database: bool,
 }
 
 /// The mounts of a process, with the numbers that its node's kernel gives.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FileSystems {
+pub struct FileSystems {
     /// The upper ones come first.
-    pub(crate) mounts: Vec<MountedDevice>,
-    pub(crate) root: Option<(u64, u64)>,
-    pub(crate) cwd: Option<(u64, u64)>,
+    pub mounts: Vec<MountedDevice>,
+    /// The device and inode numbers of its root directory.
+    pub root: Option<(u64, u64)>,
+    /// Those of its working directory.
+    pub cwd: Option<(u64, u64)>,
 }
 
+/// A row of /proc/PID/mountinfo.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MountedDevice {
+pub struct MountedDevice {
+    /// The mount point.
     #[serde(with = "dunlin_proto::bytes")]
-    pub(crate) point: Vec<u8>,
-    pub(crate) id: u64,
-    pub(crate) device: u64,
-    pub(crate) kind: String,
+    pub point: Vec<u8>,
+    /// The mount ID.
+    pub id: u64,
+    /// The device number of its files.
+    pub device: u64,
+    /// The type of the file system.
+    pub kind: String,
 }

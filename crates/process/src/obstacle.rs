@@ -5,7 +5,7 @@ use dunlin_proto::ids::Pid;
 use std::fmt::Display;
 
 /// The hint for a mapped file that a process would share with one on the node of the file.
-pub(crate) const SHARE_BY_VOLUME: &str =
+pub const SHARE_BY_VOLUME: &str =
     "move all its users together (--tree), or start them with its directory as a volume (--volume)";
 
 /// An obstacle that travels within an [`std::io::Error`], because its finder does not know the process.

@@ -24,7 +24,7 @@ const MAX_PROBED: u64 = 4096;
 const PROBES_PER_SCRIPT: usize = 64;
 
 /// The semaphore sets of a nest.
-pub(crate) struct Sets {
+pub struct Sets {
     namespace: File,
     /// `/proc/sysvipc/sem`. It shows the namespace in which it was opened.
     list: File,
@@ -44,7 +44,7 @@ impl Sets {
     }
 
     /// The ids of the sets in which the process has an adjustment. `user` is its effective user.
-    pub(crate) fn adjusted(
+    pub fn adjusted(
         &self,
         (pid, user): (Pid, u32),
         thread: &Stopped,
@@ -124,8 +124,10 @@ fn used_set(line: &str) -> Option<Set> {
 
 /// The undo list of a parked process.
 pub struct Adjuster<'a> {
-    pub(crate) thread: &'a Stopped,
-    pub(crate) foothold: &'a Foothold,
+    /// The thread that makes the calls.
+    pub thread: &'a Stopped,
+    /// Where it runs them.
+    pub foothold: &'a Foothold,
 }
 
 impl Adjuster<'_> {

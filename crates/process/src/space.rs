@@ -28,7 +28,7 @@ pub struct Space {
 
 impl Space {
     /// The files that travel with it, each with a mapping of it, or with none for the program's file.
-    pub(crate) fn carried(&self) -> impl Iterator<Item = (FileId, Option<&Mapping>)> {
+    pub fn carried(&self) -> impl Iterator<Item = (FileId, Option<&Mapping>)> {
         let mapped = self.mappings.iter().filter_map(|mapping| match mapping.kind {
             MappingKind::CarriedFile { file, .. } => Some((file, Some(mapping))),
             MappingKind::PrivateFile { file, .. } => Some((self.files.get(file as usize)?.carried?, Some(mapping))),

@@ -100,7 +100,8 @@ pub struct Surroundings<'a> {
     sockets: OnceCell<HashSet<u64>>,
     mapped: OnceCell<HashMap<(u64, u64), Pid>>,
     pairs: OnceCell<Pairs>,
-    pub(crate) held_locks: OnceCell<Vec<Lock>>,
+    /// The rows of /proc/locks.
+    pub held_locks: OnceCell<Vec<Lock>>,
     terminals: OnceCell<Vec<(End, PixelSize)>>,
     semaphores: OnceCell<Sets>,
     findings: namespaces::Findings,
@@ -217,7 +218,7 @@ impl<'a> Surroundings<'a> {
     }
 
     /// The security labels that the processes of the nest inherit.
-    pub(crate) fn labels(&self) -> io::Result<&[String]> {
+    pub fn labels(&self) -> io::Result<&[String]> {
         if let Some(labels) = self.labels.get() {
             return Ok(labels);
         }
@@ -226,7 +227,7 @@ impl<'a> Surroundings<'a> {
     }
 
     /// Reports one of these threads of a process that has other labels than those.
-    pub(crate) fn labelled(
+    pub fn labelled(
         &self,
         pid: Pid,
         host: i32,
@@ -255,7 +256,7 @@ impl<'a> Surroundings<'a> {
     }
 
     /// The semaphore sets of the nest.
-    pub(crate) fn semaphores(&self) -> io::Result<&Sets> {
+    pub fn semaphores(&self) -> io::Result<&Sets> {
         if let Some(sets) = self.semaphores.get() {
             return Ok(sets);
         }

@@ -6,7 +6,7 @@
 
 pub mod borrowed;
 pub mod clocks;
-pub(crate) mod code;
+pub mod code;
 pub mod continued;
 pub mod death_signal;
 pub mod ended;
@@ -16,19 +16,19 @@ pub mod freezer;
 pub mod injection;
 pub mod install;
 pub mod known_sleeps;
-pub(crate) mod note;
+pub mod note;
 pub mod pause;
-pub(crate) mod pending;
+pub mod pending;
 pub mod privileges;
 pub mod registers;
-pub(crate) mod restart;
+pub mod restart;
 pub mod shim;
 pub mod sleep;
-pub(crate) mod stop;
+pub mod stop;
 pub mod trap;
-pub(crate) mod waker;
+pub mod waker;
 mod woken;
-pub(crate) mod writes;
+pub mod writes;
 
 use crate::error::{During, RestoreError};
 use dunlin_proto::ids::Pid;
@@ -43,8 +43,9 @@ use std::cell::Cell;
 pub const SCRIPT_MASK: u64 = u64::MAX;
 
 /// The signal mask of a thread that is single-stepped. SIGTRAP is open, because each step ends with it.
-pub(crate) const STEP_MASK: u64 = !(1 << (SIGTRAP - 1));
-pub(crate) const SIGTRAP: i32 = 5;
+pub const STEP_MASK: u64 = !(1 << (SIGTRAP - 1));
+/// The signal of a breakpoint or a single step.
+pub const SIGTRAP: i32 = 5;
 
 /// A traced process of the nest, with a foothold: the memory from which it runs scripts.
 pub struct Tracee {
@@ -53,21 +54,23 @@ pub struct Tracee {
     /// The PID on this machine.
     pub host: i32,
     /// The first thread.
-    pub(crate) leader: Stopped,
-    pub(crate) foothold: Foothold,
-    pub(crate) options: Options,
+    pub leader: Stopped,
+    /// Where it runs scripts.
+    pub foothold: Foothold,
+    /// Its options of ptrace(2).
+    pub options: Options,
     /// The signal by which the process was stopped when the last script ran, if it was.
-    pub(crate) stopped: Cell<Option<i32>>,
+    pub stopped: Cell<Option<i32>>,
 }
 
 impl Tracee {
     /// Whether it has entered a user namespace. The IDs of the machine mean other users in its calls.
-    pub(crate) fn has_own_users(&self) -> bool {
+    pub fn has_own_users(&self) -> bool {
         crate::namespaces::has_own_users(&ProcDir::process(self.host))
     }
 
     /// Runs a script in one thread. `what` names the step in the error.
-    pub(crate) fn run(&self, tid: i32, script: Script<'_>, what: &'static str) -> Result<(), RestoreError> {
+    pub fn run(&self, tid: i32, script: Script<'_>, what: &'static str) -> Result<(), RestoreError> {
         if script.is_empty() {
             return Ok(());
         }
@@ -92,7 +95,7 @@ pub fn parked(foothold: &Foothold, registers: &Registers) -> Registers {
 
 /// Makes the process take its oldest pending signal of this number, without waiting. For a signal that is delivered on
 /// the other node.
-pub(crate) fn add_take(script: &mut Script<'_>, signal: i32) {
+pub fn add_take(script: &mut Script<'_>, signal: i32) {
     if !(1..=64).contains(&signal) {
         return;
     }

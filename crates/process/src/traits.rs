@@ -71,13 +71,18 @@ pub struct Traits {
 /// What a thread has in place of the rights of its process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThreadRights {
-    pub(crate) uids: [u32; 4],
-    pub(crate) gids: [u32; 4],
-    pub(crate) groups: Vec<u32>,
-    pub(crate) capabilities: [u64; 5],
-    pub(crate) no_new_privs: bool,
+    /// The real, effective, saved and file system user.
+    pub uids: [u32; 4],
+    /// The same four groups.
+    pub gids: [u32; 4],
+    /// The supplementary groups.
+    pub groups: Vec<u32>,
+    /// The five sets of capabilities.
+    pub capabilities: [u64; 5],
+    /// Whether PR_SET_NO_NEW_PRIVS is set.
+    pub no_new_privs: bool,
     /// All its filters. Those of the process come first.
-    pub(crate) seccomp: Vec<Vec<u8>>,
+    pub seccomp: Vec<Vec<u8>>,
 }
 
 impl Traits {
@@ -96,22 +101,23 @@ impl Traits {
         self.own(CarriedKind::Network)
     }
 
-    pub(crate) fn own(&self, kind: CarriedKind) -> Option<u64> {
+    /// The id of its namespace of this kind, unless that is the nest's.
+    pub fn own(&self, kind: CarriedKind) -> Option<u64> {
         Some(self.namespaces.iter().find(|it| it.kind == kind)?.id)
     }
 
     /// Whether this is the id of its user namespace, or of an ancestor.
-    pub(crate) fn is_within(&self, users: u64) -> bool {
+    pub fn is_within(&self, users: u64) -> bool {
         self.users.iter().any(|it| it.id == users)
     }
 
     /// The id of the owner of its cgroup namespace, if that is among `users`.
-    pub(crate) fn cgroup_owner(&self) -> Option<u64> {
+    pub fn cgroup_owner(&self) -> Option<u64> {
         Some(self.namespaces.iter().find(|it| it.kind == CarriedKind::Cgroup)?.owner).filter(|it| self.is_within(*it))
     }
 
     /// Whether its surrogate would have a namespace that it cannot leave.
-    pub(crate) fn is_enclosed(&self) -> bool {
+    pub fn is_enclosed(&self) -> bool {
         !self.users.is_empty() || self.for_children != ForChildren::default()
     }
 }

@@ -155,6 +155,6 @@ fn words(dir: &ProcDir, address: u64, count: u64) -> Option<Vec<u64>> {
 }
 
 /// All waiters for locks of local file systems. Reading them waits for an RCU grace period.
-pub(crate) fn listed_for_locks() -> std::io::Result<Vec<Waiter>> {
+pub fn listed_for_locks() -> std::io::Result<Vec<Waiter>> {
     Ok(parse_waiters(&std::fs::read_to_string("/proc/locks")?))
 }

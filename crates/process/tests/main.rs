@@ -1,6 +1,5 @@
 //! Tests on real processes, as root.
 
-mod borrowed;
 mod dirty;
 mod layouts;
 mod loss;

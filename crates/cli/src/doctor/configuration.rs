@@ -1,9 +1,9 @@
 //! Checks a node's configuration: the file, the cluster's view of the node, and what is not in effect yet.
 
 use super::{Row, Status};
-use dunlin_node::config::{ConfigFile, Finding};
 use dunlin_node::daemon::{applied, review};
-use dunlin_node::members::MembersError;
+use dunlin_peers::config::{ConfigFile, Finding};
+use dunlin_peers::members::MembersError;
 use std::io;
 use std::net::UdpSocket;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Checks that the gateway's network device has the outside address.
 
 use super::{Row, Status};
-use dunlin_node::config::NodeConfig;
-use dunlin_node::network::edge::outside::Outside;
+use dunlin_network::datapath::outside::Outside;
+use dunlin_peers::config::NodeConfig;
 use dunlin_sys::links;
 use std::net::IpAddr;
 use std::path::Path;

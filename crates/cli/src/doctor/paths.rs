@@ -2,7 +2,7 @@
 
 use super::{Row, Status};
 use dunlin_lab::control::Connection;
-use dunlin_node::config::NodeConfig;
+use dunlin_peers::config::NodeConfig;
 use dunlin_proto::control::{Reply, Request};
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Programs bind ports, and one node grants them ([`Arbiter`]), as `node/src/network/ports.rs` does.
+//! Programs bind ports, and one node grants them ([`Arbiter`]), as `daemon/network/src/ports.rs` does.
 //!
 //! Two nodes have a port bound only if the arbiter could not know it: a node decided alone because no arbiter answered, or the
 //! arbiter was new and had not heard of all ports. Once all is calm, such ports are named.

@@ -1,8 +1,5 @@
-//! The process of the shm service, and the daemon's side of its mount.
+//! Starts the shm service, and is the daemon's side of its mount.
 
-use super::kernel::{Kernel, NEEDED};
-use super::line::Line;
-use super::server::{BY_HANDLE, DAEMON, HANDLE_OF, KEPT_FOR, READERS, Server};
 use super::store::{self, Store, handle_of, open_below, open_content};
 use super::wire::{Label, StoreHandle};
 use crate::local::{Inode, stat_at};
@@ -10,16 +7,25 @@ use crate::mount::{attach, new_connection};
 use crate::wire::{MAX_DATA, ROOT};
 use dunlin_proto::form;
 use fuser::InitFlags;
-use rustix::event::PollFlags;
 use rustix::fs::{self, AtFlags, Mode, OFlags};
 use rustix::mount::{FsMountFlags, MountAttrFlags, fsmount};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
-use std::sync::Arc;
 
 /// The first argument of the service's process.
 pub const ROLE: &str = "shm";
+/// What the service needs of the kernel. Passthrough has come with Linux 6.9.
+pub const NEEDED: InitFlags = InitFlags::FUSE_PASSTHROUGH
+    .union(InitFlags::FUSE_DONT_MASK)
+    .union(InitFlags::FUSE_POSIX_ACL)
+    .union(InitFlags::FUSE_PARALLEL_DIROPS);
+/// With the numbers of a handle appended, this name leads the daemon to that inode.
+pub const BY_HANDLE: &str = ".dunlin-handle-";
+/// Whoever reads this extended attribute is the daemon. Only root may read such attributes.
+pub const DAEMON: &str = "trusted.dunlin.daemon";
+/// With an inode number appended, this attribute is the inode's handle. It comes when all calls have seen the present labels.
+pub const HANDLE_OF: &str = "trusted.dunlin.handle.";
 
 /// Fails if this kernel cannot have the service.
 pub fn probe() -> io::Result<()> {
@@ -108,23 +114,4 @@ impl ShmMount {
         fs::unlinkat(&self.0, name, AtFlags::empty())?;
         Ok(opened)
     }
-}
-
-/// The process that [`ShmMount::make`] has started. It returns at once, and leaves a child that serves until init has ended.
-pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
-    let Some([device, store, state_dir, init]) = crate::process::detach(c"dunlin-shm", cgroup)? else {
-        return Ok(());
-    };
-    rustix::process::umask(Mode::empty());
-    let server = Arc::new(Server::new(Store(store), Line::new(state_dir))?);
-    let mut config = fuser::Config::default();
-    config.n_threads = Some(READERS);
-    let session = fuser::Session::from_fd(Kernel(server.clone()), device, fuser::SessionACL::All, config)?;
-    crate::spawn("init", move || {
-        while !dunlin_sys::poll::until(&init, PollFlags::IN, std::time::Instant::now() + KEPT_FOR).unwrap_or(false) {
-            server.release_kept();
-        }
-        std::process::exit(0);
-    });
-    session.run()
 }

@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 
 /// The beginning of the extended attributes that programs do not see.
-pub(super) const OWN_ATTRIBUTES: &str = "trusted.dunlin.";
+pub const OWN_ATTRIBUTES: &str = "trusted.dunlin.";
 const LABEL: &str = "trusted.dunlin.label";
 const IDENTITY: &str = "trusted.dunlin.identity";
 /// The beginning of the names that belong to one node, such as those of a move.
 const HIDDEN: &str = ".dunlin-";
 /// The beginning of the name of a copy that is not complete.
-pub(super) const UNFINISHED: &str = ".dunlin-copy-";
+pub const UNFINISHED: &str = ".dunlin-copy-";
 
 /// An entry of a directory.
 #[derive(Debug, Clone)]
@@ -198,7 +198,8 @@ pub fn is_shown(name: &[u8], kind: FileType) -> bool {
     !is_hidden(name) && matches!(kind, FileType::RegularFile | FileType::Directory | FileType::Symlink)
 }
 
-pub(super) fn is_hidden(name: &[u8]) -> bool {
+/// Whether a name is one of dunlin's, which programs do not see.
+pub fn is_hidden(name: &[u8]) -> bool {
     name.starts_with(HIDDEN.as_bytes())
 }
 
@@ -217,7 +218,8 @@ pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     slash.map_or((b"", path), |at| (&path[..at], &path[at + 1..]))
 }
 
-pub(super) fn open_below(directory: &OwnedFd, path: &[u8]) -> Result<OwnedFd> {
+/// Opens a path with O_PATH. It follows no link, and stays in the directory and its mount.
+pub fn open_below(directory: &OwnedFd, path: &[u8]) -> Result<OwnedFd> {
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     fs::openat2(
         directory,
@@ -283,7 +285,8 @@ pub fn list(directory: &OwnedFd) -> Result<Vec<StoreEntry>> {
     Ok(all)
 }
 
-pub(super) fn handle_of(file: &impl AsFd) -> Result<StoreHandle> {
+/// The handle of name_to_handle_at(2).
+pub fn handle_of(file: &impl AsFd) -> Result<StoreHandle> {
     let Handle { kind, bytes } = handle::of(file.as_fd()).map_err(errno)?;
     Ok(StoreHandle(kind, bytes))
 }
@@ -341,7 +344,7 @@ pub fn make_private(file: &impl AsFd) -> Result<()> {
 }
 
 /// The value of an extended attribute, or the list of their names.
-pub(super) fn extended(file: &impl AsFd, name: Option<&[u8]>) -> Result<Vec<u8>> {
+pub fn extended(file: &impl AsFd, name: Option<&[u8]>) -> Result<Vec<u8>> {
     let mut value = Vec::with_capacity(MAX_EXTENDED);
     let room = rustix::buffer::spare_capacity(&mut value);
     match name {

@@ -50,7 +50,7 @@ fn of(pid: Pid, thread: &Stopped, nest: usize) -> Result<Vec<Vec<u8>>, CaptureEr
 }
 
 /// Reads the filters of a process through its stopped first thread. Fails if a move cannot respect them.
-pub(crate) fn read(pid: Pid, leader: &Stopped, nest: usize) -> Result<Vec<Vec<u8>>, CaptureError> {
+pub fn read(pid: Pid, leader: &Stopped, nest: usize) -> Result<Vec<Vec<u8>>, CaptureError> {
     dispatch(pid, leader)?;
     let filters = of(pid, leader, nest)?;
     if !filters.is_empty() && !leader.suspend_filters()? {
@@ -75,7 +75,7 @@ pub(crate) fn read(pid: Pid, leader: &Stopped, nest: usize) -> Result<Vec<Vec<u8
 }
 
 /// Reads the [dispatch](Stopped::dispatch) of a thread. Refuses one that would now get a SIGSYS for each injected call.
-pub(crate) fn dispatch(pid: Pid, thread: &Stopped) -> Result<Option<[u64; 4]>, CaptureError> {
+pub fn dispatch(pid: Pid, thread: &Stopped) -> Result<Option<[u64; 4]>, CaptureError> {
     const WHY: &str = "it answers its system calls itself (PR_SET_SYSCALL_USER_DISPATCH)";
     let found @ Some([_, selector, ..]) = thread.dispatch()? else {
         return Ok(None);
@@ -96,7 +96,7 @@ pub(crate) fn dispatch(pid: Pid, thread: &Stopped) -> Result<Option<[u64; 4]>, C
 }
 
 /// Reads the filters of a stopped process. A thread that comes with a place for its own may have further ones.
-pub(crate) fn of_all<'t>(
+pub fn of_all<'t>(
     pid: Pid,
     mut threads: impl Iterator<Item = (&'t Stopped, Option<&'t mut Vec<Vec<u8>>>)>,
     nest: usize,

@@ -22,7 +22,7 @@ const DESCRIPTION_BYTES: usize = 256;
 
 /// Looks for a key of the process, through a stopped thread with a foothold. Returns its description:
 /// `type;uid;gid;permissions;name`.
-pub(crate) fn own(thread: &Stopped, arena: &Arena) -> Result<Option<String>, CaptureError> {
+pub fn own(thread: &Stopped, arena: &Arena) -> Result<Option<String>, CaptureError> {
     let mut script = Script::new(arena);
     let read = |keyring: i64| -> (Call, Buffer) {
         let list = script.bytes(&[0; KEY_BYTES * MAX_LISTED]);
@@ -71,7 +71,7 @@ fn is_users(description: &str) -> bool {
 }
 
 /// The obstacle for such a key.
-pub(crate) fn refused(pid: Pid, description: &str) -> Obstacle {
+pub fn refused(pid: Pid, description: &str) -> Obstacle {
     let (kind, name) = (description.split(';').next(), description.rsplit(';').next());
     obstacle(
         pid,

@@ -27,7 +27,7 @@ pub struct Comparison {
 }
 
 /// The obstacle for a confined thread.
-pub(crate) fn refused(pid: Pid, tid: Pid) -> Obstacle {
+pub fn refused(pid: Pid, tid: Pid) -> Obstacle {
     obstacle(
         pid,
         "permission",
@@ -38,13 +38,13 @@ pub(crate) fn refused(pid: Pid, tid: Pid) -> Obstacle {
 }
 
 /// Adds the comparison to the script of a thread.
-pub(crate) fn ask(script: &mut Script<'_>, comparison: Option<Comparison>) -> Option<Call> {
+pub fn ask(script: &mut Script<'_>, comparison: Option<Comparison>) -> Option<Call> {
     let Comparison { process, outsider } = comparison?;
     let arguments = [process.0 as u64, outsider.0 as u64, KCMP_VM, 0, 0];
     Some(script.attempt("kcmp", nr::KCMP, &arguments))
 }
 
 /// Whether the comparison failed because the thread is confined.
-pub(crate) fn is_confined(answers: &Answers<'_>, asked: Option<Call>) -> bool {
+pub fn is_confined(answers: &Answers<'_>, asked: Option<Call>) -> bool {
     asked.is_some_and(|asked| answers.of(asked) == EPERM)
 }

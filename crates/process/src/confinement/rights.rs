@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 
 /// Whether a process has a root directory (chroot) that lacks its dynamic linker, and no privilege. The surrogate that it
 /// leaves behind could not execute its program again.
-pub(crate) fn is_jailed(dir: &ProcDir, status: &Status, root: &FileRef) -> bool {
+pub fn is_jailed(dir: &ProcDir, status: &Status, root: &FileRef) -> bool {
     /// CAP_SYS_ADMIN and CAP_CHECKPOINT_RESTORE. With one of them, the surrogate can change its program without
     /// executing it.
     const MAY_BE_GIVEN: u64 = 1 << 21 | 1 << 40;
@@ -59,7 +59,7 @@ fn interpreter(program: &File) -> Option<Vec<u8>> {
 
 /// The rights of a thread, without its filters. `None` if they are those of the first thread. A restore begins with those,
 /// so the error names what the thread has beyond them.
-pub(crate) fn of_its_own(thread: &Status, leader: &Status) -> Result<Option<ThreadRights>, &'static str> {
+pub fn of_its_own(thread: &Status, leader: &Status) -> Result<Option<ThreadRights>, &'static str> {
     const SET_IDS: u64 = CAP_SETGID | CAP_SETUID;
     let of = |it: &Status| ThreadRights {
         uids: it.uids,

@@ -114,7 +114,7 @@ fn shares(one: i32, other: i32, kind: Sharing) -> bool {
 }
 
 /// The obstacle for such a process.
-pub(crate) fn refused(pid: Pid, other: Pid, what: &str) -> Obstacle {
+pub fn refused(pid: Pid, other: Pid, what: &str) -> Obstacle {
     obstacle(
         pid,
         "sharing",

@@ -10,7 +10,8 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::procfs::{self, ProcDir, limits};
 
-pub(crate) const RLIMIT_NPROC: usize = 6;
+/// The limit on the tasks of a user.
+pub const RLIMIT_NPROC: usize = 6;
 
 /// Whether the kernel lets a task with this real user and these effective capabilities exceed the limit.
 fn is_exempt(user: u32, capabilities: u64) -> bool {
@@ -38,7 +39,7 @@ pub(crate) fn has_room(traits: &Traits, more: usize) -> bool {
 }
 
 /// Whether the limit could stop a restore from making the tasks of a process with so many threads.
-pub(crate) fn is_tight(traits: &Traits, threads: usize) -> bool {
+pub fn is_tight(traits: &Traits, threads: usize) -> bool {
     /// For children and further threads, which only the freeze shows.
     const SPARE: u64 = 1024;
     limit_of(traits).is_some_and(|limit| limit < all_tasks().unwrap_or(0) + threads as u64 + SPARE)
@@ -71,7 +72,7 @@ pub fn may_get_threads(host: i32, threads: u32) -> bool {
 
 /// Reports a process that could not become a surrogate. If a task is over its limit when it changes its user, the kernel
 /// marks it, and fails its execve(2) for as long as it is over the limit. `flags` are those of `/proc/PID/stat`.
-pub(crate) fn cannot_execute(pid: Pid, traits: &Traits, flags: u64) -> Option<Obstacle> {
+pub fn cannot_execute(pid: Pid, traits: &Traits, flags: u64) -> Option<Obstacle> {
     const PF_NPROC_EXCEEDED: u64 = 0x1000;
     let (limit, _) = *traits.limits.get(RLIMIT_NPROC)?;
     (flags & PF_NPROC_EXCEEDED != 0 && !fits(traits.uids[0], limit, 1)).then(|| {

@@ -71,21 +71,23 @@ impl Kind for Watches {
 /// What was added to an epoll set here. Each watch has the counter of its target, see
 /// [`Common::made`](crate::descriptors::Common::made).
 #[derive(Debug, Default)]
-pub(crate) struct Given {
+pub struct Given {
     pub(super) made: u64,
     pub(super) watches: BTreeMap<Watch, u64>,
 }
 
 /// A watch as /proc shows it, without the key of its target.
-pub(crate) struct SeenWatch {
+pub struct SeenWatch {
+    /// What the set holds.
     pub watch: Watch,
+    /// The inode number of the watched file.
     pub inode: u64,
     /// The position among the watches with the same number.
     pub nth: u32,
 }
 
 /// Reads the watches of an epoll descriptor. Their targets are not known yet.
-pub(crate) fn look(look: &Look<'_>) -> io::Result<Vec<SeenWatch>> {
+pub fn look(look: &Look<'_>) -> io::Result<Vec<SeenWatch>> {
     let mut nths: BTreeMap<i32, u32> = BTreeMap::new();
     let of = |seen: special::Watch| {
         let nth = nths.entry(seen.number).or_insert(0);
@@ -105,7 +107,7 @@ pub(crate) fn look(look: &Look<'_>) -> io::Result<Vec<SeenWatch>> {
 }
 
 /// Whether a descriptor belongs to the target of a watch.
-pub(crate) fn is_target(look: &Look<'_>, found: &SeenWatch, host: i32, candidate: &Glimpse) -> io::Result<bool> {
+pub fn is_target(look: &Look<'_>, found: &SeenWatch, host: i32, candidate: &Glimpse) -> io::Result<bool> {
     // A socket has only one description, so its inode identifies it.
     let name = candidate.link.as_os_str().as_encoded_bytes();
     if let Some(inode) = name.strip_prefix(b"socket:[").and_then(|rest| rest.strip_suffix(b"]")) {
@@ -121,7 +123,7 @@ pub(crate) fn is_target(look: &Look<'_>, found: &SeenWatch, host: i32, candidate
 }
 
 /// The obstacle for a watch whose target no process of the move has open.
-pub(crate) fn unknown(look: &Look<'_>, found: &SeenWatch) -> Refusal {
+pub fn unknown(look: &Look<'_>, found: &SeenWatch) -> Refusal {
     let why = format!(
         "it watches a file, added as descriptor {}, that no process of the move has open",
         found.watch.number

@@ -29,7 +29,7 @@ const AS_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fifo {
     /// Tells it from the other pipes and from the sockets of the move.
-    pub(crate) id: u64,
+    pub id: u64,
     /// `None` if it is deleted.
     file: Option<FileRef>,
     owner: (u32, u32),
@@ -187,7 +187,7 @@ impl Fifo {
     }
 
     /// The path of its new file until the commit, if the destination makes one.
-    pub(crate) fn hidden_path(&self, tag: &str) -> Option<Vec<u8>> {
+    pub fn hidden_path(&self, tag: &str) -> Option<Vec<u8>> {
         let file = self.file.as_ref().filter(|file| file.served.is_none())?;
         Some(beside(&file.path, &hidden_name(tag, self.id)))
     }
@@ -295,7 +295,7 @@ impl Fifo {
 }
 
 /// Removes what was made for a pipe that the program has closed or renamed since the plan.
-pub(crate) fn forget(id: u64, kit: &mut Kit<'_>) -> io::Result<()> {
+pub fn forget(id: u64, kit: &mut Kit<'_>) -> io::Result<()> {
     kit.common.fifos.remove(&id);
     kit.common
         .renamings

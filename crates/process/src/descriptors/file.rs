@@ -118,7 +118,7 @@ impl Kind for Named {
 
 impl Named {
     /// Opens the file for the process. The way in which it is open decides how much of it must be the same.
-    pub(crate) fn open(&self, flags: OFlags, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, FileError> {
+    pub fn open(&self, flags: OFlags, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, FileError> {
         let wanted = match self.kind {
             NamedKind::Path => return files.path(&self.file, flags, rights),
             NamedKind::Regular if flags.bits() & O_ACCMODE == 0 => Use::Content,
@@ -259,7 +259,7 @@ fn is_queue(link: &Path, target: &[u8]) -> io::Result<bool> {
 }
 
 /// Whether a file is in /proc or /sys. The kernel produces its content on each read, and its times mean nothing.
-pub(crate) fn is_of_kernel(link: &Path) -> io::Result<bool> {
+pub fn is_of_kernel(link: &Path) -> io::Result<bool> {
     const PROC_SUPER_MAGIC: i64 = 0x9fa0;
     const SYSFS_MAGIC: i64 = 0x6265_6572;
     Ok(matches!(
@@ -269,7 +269,7 @@ pub(crate) fn is_of_kernel(link: &Path) -> io::Result<bool> {
 }
 
 /// The cause and the hint for a file with a failed write.
-pub(crate) fn unwritten(error: &io::Error) -> (String, &'static str) {
+pub fn unwritten(error: &io::Error) -> (String, &'static str) {
     (
         format!("what was written to it did not reach the file server: {error}"),
         "remove the cause; the program can move when it has learned of the error, by fsync(2) or by closing the file",
@@ -277,7 +277,7 @@ pub(crate) fn unwritten(error: &io::Error) -> (String, &'static str) {
 }
 
 /// The obstacle for a file that was not found on this node.
-pub(crate) fn missing(pid: Pid, file: &FileRef, error: &FileError) -> Obstacle {
+pub fn missing(pid: Pid, file: &FileRef, error: &FileError) -> Obstacle {
     Obstacle {
         // The next attempt will describe the new file.
         is_passing: matches!(error, FileError::Replaced | FileError::Gone),

@@ -11,16 +11,19 @@ const O_ACCMODE: u32 = 0o3;
 /// What /proc shows about one descriptor. It is cheap to read, and enough to notice most changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Glimpse {
-    pub(crate) number: i32,
-    pub(crate) link: PathBuf,
-    pub(crate) info: FdInfo,
+    /// Its number in the table.
+    pub number: i32,
+    /// Its link in /proc/PID/fd.
+    pub link: PathBuf,
+    /// Its file in /proc/PID/fdinfo.
+    pub info: FdInfo,
     /// The lines of fdinfo that change only if a program changes the description.
-    pub(crate) steady: String,
+    pub steady: String,
 }
 
 impl Glimpse {
     /// Reads one descriptor. `None` if it was closed meanwhile, which cannot happen during a freeze.
-    pub(crate) fn of(dir: &ProcDir, number: i32) -> io::Result<Option<Glimpse>> {
+    pub fn of(dir: &ProcDir, number: i32) -> io::Result<Option<Glimpse>> {
         let (Ok(link), Ok(text)) = (dir.link(&format!("fd/{number}")), dir.text(&format!("fdinfo/{number}"))) else {
             return Ok(None);
         };
@@ -119,7 +122,7 @@ pub fn glimpse(dir: &ProcDir) -> io::Result<Vec<Glimpse>> {
 
 /// Like [`glimpse`], but faster for sockets that an `earlier` call has seen. `infos` are the open fdinfo files of
 /// the first descriptors of that call.
-pub(crate) fn glimpse_after(dir: &ProcDir, earlier: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
+pub fn glimpse_after(dir: &ProcDir, earlier: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
     let mut numbers = dir.numbers("fd")?;
     let table = dir.descriptors()?;
     let parts = in_two(&mut numbers, |part| -> io::Result<Vec<Glimpse>> {

@@ -236,7 +236,7 @@ impl Inotify {
 
 impl FileWatch {
     /// Opens the file with O_PATH, if this node sees its changes.
-    pub(crate) fn find(&self, pid: Pid, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, Refusal> {
+    pub fn find(&self, pid: Pid, rights: &Rights, files: &NestFiles<'_>) -> Result<OwnedFd, Refusal> {
         let found = files.path(&self.file, OFlags::NOFOLLOW, rights);
         // A view also shows the other node's directory where this node lacks a shared one.
         let device = found.as_ref().ok().and_then(|file| Some(identify(proc_fd(file))?.0));

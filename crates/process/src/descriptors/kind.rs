@@ -10,7 +10,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 /// The captured state of a descriptor, or the reason why it cannot move.
-pub(crate) type Found<T> = io::Result<Result<T, Refusal>>;
+pub type Found<T> = io::Result<Result<T, Refusal>>;
 
 /// What a kind makes of a description that it has recognized.
 pub(crate) enum Captured<K> {
@@ -96,7 +96,7 @@ pub(crate) trait Kind: PartialEq + Sized {
 }
 
 /// A description that is being made or changed.
-pub(crate) struct Making<'a, 'kit> {
+pub struct Making<'a, 'kit> {
     /// A process that has the description.
     pub tracee: &'a Tracee,
     /// The user's rights, with which files are opened for that process.
@@ -105,6 +105,7 @@ pub(crate) struct Making<'a, 'kit> {
     pub key: u64,
     /// The open flags without O_CLOEXEC.
     pub flags: OFlags,
+    /// What the destination provides.
     pub kit: &'a mut Kit<'kit>,
 }
 

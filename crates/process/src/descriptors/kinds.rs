@@ -33,7 +33,7 @@ macro_rules! kinds {
 
         impl DescriptionKind {
             /// Finds the kind of a descriptor and captures it.
-            pub(crate) fn capture(look: &Look<'_>) -> Found<Self> {
+            pub fn capture(look: &Look<'_>) -> Found<Self> {
                 $(
                     match <$state as Kind>::recognizes(look) {
                         Ok(true) => return Self::wrap(look, <$state as Kind>::capture(look)?, Self::$kind),
@@ -47,7 +47,8 @@ macro_rules! kinds {
                 )
             }
 
-            pub(crate) fn changes_unseen(&self) -> bool {
+            /// See `Kind::CHANGES_UNSEEN`.
+            pub fn changes_unseen(&self) -> bool {
                 match self {
                     $(Self::$kind(_) => <$state as Kind>::CHANGES_UNSEEN,)*
                 }
@@ -59,13 +60,15 @@ macro_rules! kinds {
                 }
             }
 
-            pub(crate) fn refuse_sharing(&self, look: &Look<'_>) -> io::Result<Option<Refusal>> {
+            /// See `Kind::refuse_sharing`.
+            pub fn refuse_sharing(&self, look: &Look<'_>) -> io::Result<Option<Refusal>> {
                 match self {
                     $(Self::$kind(_) => <$state as Kind>::refuse_sharing(look),)*
                 }
             }
 
-            pub(crate) fn make(
+            /// See `Kind::make`.
+            pub fn make(
                 &self,
                 making: &mut Making<'_, '_>,
             ) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
@@ -74,26 +77,30 @@ macro_rules! kinds {
                 }
             }
 
-            pub(crate) fn change(&self, before: &Self, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
+            /// See `Kind::change`. It is `false` for two different kinds.
+            pub fn change(&self, before: &Self, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
                 match (self, before) {
                     $((Self::$kind(now), Self::$kind(before)) => Kind::change(now, before, making),)*
                     _ => Ok(false),
                 }
             }
 
-            pub(crate) fn set_offset(&self, fd: &OwnedFd, offset: u64) -> io::Result<()> {
+            /// See `Kind::set_offset`.
+            pub fn set_offset(&self, fd: &OwnedFd, offset: u64) -> io::Result<()> {
                 match self {
                     $(Self::$kind(state) => Kind::set_offset(state, fd, offset),)*
                 }
             }
 
-            pub(crate) fn needs_all_processes(&self) -> bool {
+            /// See `Kind::needs_all_processes`.
+            pub fn needs_all_processes(&self) -> bool {
                 match self {
                     $(Self::$kind(state) => Kind::needs_all_processes(state),)*
                 }
             }
 
-            pub(crate) fn is_shown_by(&self, info: &str) -> Result<bool, ParseError> {
+            /// See `Kind::is_shown_by`.
+            pub fn is_shown_by(&self, info: &str) -> Result<bool, ParseError> {
                 match self {
                     $(Self::$kind(state) => Kind::is_shown_by(state, info),)*
                 }
@@ -166,7 +173,7 @@ kinds! {
 
 impl DescriptionKind {
     /// See [`served::Served::lease`].
-    pub(crate) fn lease(&self) -> Option<bool> {
+    pub fn lease(&self) -> Option<bool> {
         match self {
             Self::Served(served) => served.lease,
             _ => None,

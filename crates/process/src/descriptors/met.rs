@@ -45,7 +45,7 @@ impl Met {
     }
 
     /// Whether this shared memory is new in this round.
-    pub(crate) fn is_first(&mut self, memory: u64) -> bool {
+    pub fn is_first(&mut self, memory: u64) -> bool {
         self.memories.insert(memory)
     }
 
@@ -55,7 +55,7 @@ impl Met {
     }
 
     /// Whether this IPC namespace is new in this round.
-    pub(crate) fn is_first_in(&mut self, namespace: u64) -> bool {
+    pub fn is_first_in(&mut self, namespace: u64) -> bool {
         self.namespaces.insert(namespace)
     }
 
@@ -65,7 +65,7 @@ impl Met {
     }
 
     /// Returns the key of a description, and gives it one if it is new.
-    pub(crate) fn key(&mut self, host: i32, glimpse: &Glimpse) -> io::Result<u64> {
+    pub fn key(&mut self, host: i32, glimpse: &Glimpse) -> io::Result<u64> {
         let named = self.named.get(&glimpse.link).into_iter().flatten();
         let alike = || named.clone().filter(|at| self.all[**at].glimpse.is_like(glimpse));
         let is_of_now = |at: &&usize| self.all[**at].round == self.round;
@@ -112,12 +112,7 @@ impl Met {
 
     /// Whether the descriptors share descriptions as they did when they had these keys. Two descriptors of one file can
     /// begin or cease to share a description without a visible change in their glimpses.
-    pub(crate) fn share_as(
-        &mut self,
-        host: i32,
-        glimpses: &[Glimpse],
-        keys: impl Iterator<Item = u64>,
-    ) -> io::Result<bool> {
+    pub fn share_as(&mut self, host: i32, glimpses: &[Glimpse], keys: impl Iterator<Item = u64>) -> io::Result<bool> {
         for (glimpse, key) in glimpses.iter().zip(keys) {
             if !glimpse.names_one() && self.key(host, glimpse)? != key {
                 return Ok(false);

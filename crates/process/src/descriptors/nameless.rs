@@ -6,7 +6,7 @@
 //! [`make`] does that.
 
 pub mod bulk;
-pub(crate) mod make;
+pub mod make;
 mod shm;
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
@@ -78,7 +78,7 @@ pub struct NamelessFile {
 
 impl NamelessFile {
     /// A copy without the content.
-    pub(crate) fn outline(&self) -> NamelessFile {
+    pub fn outline(&self) -> NamelessFile {
         NamelessFile {
             id: self.id,
             origin: self.origin.clone(),
@@ -132,7 +132,7 @@ impl Kind for Nameless {
 }
 
 /// Identifies the file, or tells why it cannot move.
-pub(crate) fn identify(look: &Look<'_>) -> Found<Nameless> {
+pub fn identify(look: &Look<'_>) -> Found<Nameless> {
     let file = look.handle()?;
     let stat = fstat(file)?;
     if look
@@ -177,7 +177,7 @@ pub(crate) fn identify(look: &Look<'_>) -> Found<Nameless> {
 
 /// Adds the file of a description to the list. The first process that has it also reads the content.
 /// `planned` has what the destination already got from this process.
-pub(crate) fn add_file(
+pub fn add_file(
     look: &Look<'_>,
     Nameless(id): Nameless,
     planned: &[NamelessFile],
@@ -265,7 +265,7 @@ fn read(
 
 /// Runs `act` with root's rights. While `is_denied` says so of the result, runs it with those of each user of the move,
 /// because a file server may take root for nobody.
-pub(crate) fn with_access<T>(around: &Surroundings<'_>, act: impl Fn() -> T, is_denied: impl Fn(&T) -> bool) -> T {
+pub fn with_access<T>(around: &Surroundings<'_>, act: impl Fn() -> T, is_denied: impl Fn(&T) -> bool) -> T {
     let (mut result, mut tried) = (act(), Vec::new());
     for host in &around.moving {
         if !is_denied(&result) {
@@ -283,7 +283,7 @@ pub(crate) fn with_access<T>(around: &Surroundings<'_>, act: impl Fn() -> T, is_
 }
 
 /// Whether an access has failed for lack of rights.
-pub(crate) fn is_denied<T>(result: &io::Result<T>) -> bool {
+pub fn is_denied<T>(result: &io::Result<T>) -> bool {
     matches!(result, Err(error) if error.kind() == io::ErrorKind::PermissionDenied)
 }
 
@@ -308,7 +308,7 @@ fn attributes(file: &OwnedFd) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
 }
 
 /// The path of another name in the same directory.
-pub(crate) fn beside(path: &[u8], name: &str) -> Vec<u8> {
+pub fn beside(path: &[u8], name: &str) -> Vec<u8> {
     let directory = path.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1);
     [&path[..directory], name.as_bytes()].concat()
 }

@@ -54,7 +54,7 @@ pub(super) fn refuse_if_shared(look: &Look<'_>) -> io::Result<Option<Refusal>> {
 }
 
 /// `Some(true)` for a write lease, and `Some(false)` for a read lease.
-pub(crate) fn lease_of(look: &Look<'_>) -> Option<bool> {
+pub fn lease_of(look: &Look<'_>) -> Option<bool> {
     Some(
         look.glimpse
             .info

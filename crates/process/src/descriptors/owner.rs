@@ -15,7 +15,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 
 /// The owner of a description: F_GETOWN_EX's type, the PID that it calls its own, and the signal.
-pub(crate) fn look(handle: BorrowedFd<'_>) -> io::Result<Option<(i32, Pid, i32)>> {
+pub fn look(handle: BorrowedFd<'_>) -> io::Result<Option<(i32, Pid, i32)>> {
     let (kind, owner, signal) = fdcalls::signal_owner(handle)?;
     let status = (owner > 0).then(|| ProcDir::process(owner).status());
     let pid = status
@@ -25,7 +25,7 @@ pub(crate) fn look(handle: BorrowedFd<'_>) -> io::Result<Option<(i32, Pid, i32)>
 }
 
 /// Sets the owners of all descriptions of the move, and takes their leases.
-pub(crate) fn set(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
+pub fn set(blanks: &[Recipient<'_>]) -> Result<(), RestoreError> {
     const F_SETFL: u64 = 4;
     const F_SETSIG: u64 = 10;
     const F_SETOWN_EX: u64 = 15;

@@ -16,9 +16,12 @@ use std::os::fd::{AsRawFd, OwnedFd};
 const O_CLOEXEC: u32 = 0o2_000_000;
 
 /// The state of this work for one process.
-pub(crate) struct Recapture<'a> {
+pub struct Recapture<'a> {
+    /// The process that has the descriptor.
     pub pid: Pid,
+    /// What is known of its node.
     pub around: &'a Surroundings<'a>,
+    /// The descriptions that the capture has met so far.
     pub met: &'a mut Met,
     /// The pipes whose content a reading end has already brought.
     pub pipes: BTreeSet<u64>,

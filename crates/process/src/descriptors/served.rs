@@ -57,7 +57,7 @@ impl Served {
     }
 
     /// The files of the node that keeps the description.
-    pub(crate) fn root(&self, files: &NestFiles<'_>) -> io::Result<Arc<dyn FileRoot>> {
+    pub fn root(&self, files: &NestFiles<'_>) -> io::Result<Arc<dyn FileRoot>> {
         let files = if self.file.is_outside || self.shared_at.is_some() {
             files.outer()
         } else {

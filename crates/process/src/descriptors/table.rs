@@ -29,7 +29,7 @@ pub struct Files {
 
 impl Files {
     /// A copy without the content of files.
-    pub(crate) fn outline(&self) -> Files {
+    pub fn outline(&self) -> Files {
         Files {
             descriptions: self.descriptions.clone(),
             table: self.table.clone(),
@@ -49,12 +49,12 @@ impl Files {
     }
 
     /// The key of each descriptor's description.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = u64> {
+    pub fn keys(&self) -> impl Iterator<Item = u64> {
         self.table.iter().map(|d| self.descriptions[d.description as usize].key)
     }
 
     /// Whether a description of this nameless file was opened with O_TMPFILE.
-    pub(crate) fn is_temporary(&self, file: FileId) -> bool {
+    pub fn is_temporary(&self, file: FileId) -> bool {
         let of_it = |d: &&Description| d.kind == DescriptionKind::Nameless(Nameless(file));
         let mut descriptions = self.descriptions.iter().filter(of_it);
         descriptions.any(|d| OFlags::from_bits_retain(d.flags).contains(OFlags::TMPFILE))
@@ -76,7 +76,7 @@ impl Files {
     }
 
     /// The descriptions of named pipes.
-    pub(crate) fn fifos(&self) -> impl Iterator<Item = &Fifo> {
+    pub fn fifos(&self) -> impl Iterator<Item = &Fifo> {
         self.descriptions
             .iter()
             .filter_map(|description| match &description.kind {
@@ -124,15 +124,17 @@ impl Files {
 
 /// A process that gets descriptors.
 #[derive(Clone, Copy)]
-pub(crate) struct Recipient<'a> {
+pub struct Recipient<'a> {
+    /// The process that gets the descriptors.
     pub tracee: &'a Tracee,
     /// The user's rights, with which files are opened for the process.
     pub rights: &'a Rights,
+    /// Its captured descriptors.
     pub files: &'a Files,
 }
 
 /// The unix sockets in the tables of these blanks.
-pub(crate) fn unix_sockets<'a>(blanks: impl Iterator<Item = (&'a Tracee, &'a Files)>) -> Sockets<'a> {
+pub fn unix_sockets<'a>(blanks: impl Iterator<Item = (&'a Tracee, &'a Files)>) -> Sockets<'a> {
     let mut sockets = Sockets::default();
     for (tracee, files) in blanks {
         sockets.blanks.push(tracee);

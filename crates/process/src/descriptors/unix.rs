@@ -96,9 +96,9 @@ pub struct UnixSocket {
     pub queue: Vec<UnixMessage>,
 }
 
-pub(crate) mod call;
+pub mod call;
 mod logger;
-pub(crate) mod make;
+pub mod make;
 mod name;
 mod proxy;
 mod shared;

@@ -25,7 +25,7 @@ const MAX_WATCHES: usize = 1 << 22;
 
 /// Fills all epoll sets of the moved processes, and can be called again after changes. Watches that have fired are
 /// restored only in the `last` call, when their targets have their content.
-pub(crate) fn connect(blanks: &[Recipient<'_>], last: bool, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+pub fn connect(blanks: &[Recipient<'_>], last: bool, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let mut done = Vec::new();
     let all = blanks.iter().flat_map(|blank| &blank.files.descriptions);
     let all: BTreeMap<u64, &Description> = all.map(|description| (description.key, description)).collect();

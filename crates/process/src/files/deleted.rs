@@ -18,11 +18,11 @@ const MAX_DEPTH: usize = 64;
 
 /// The deleted directories that one move has made, by their ids at the source and whether they are outside its sandbox.
 #[derive(Default)]
-pub(crate) struct DeletedDirectories(Mutex<BTreeMap<(FileId, bool), OwnedFd>>);
+pub struct DeletedDirectories(Mutex<BTreeMap<(FileId, bool), OwnedFd>>);
 
 impl DeletedDirectories {
     /// Calls `open`, unless the file is a deleted directory that the move has already made.
-    pub(crate) fn reopen_or(
+    pub fn reopen_or(
         &self,
         file: &FileRef,
         flags: OFlags,

@@ -81,7 +81,7 @@ static OVERDUE: Mutex<BTreeMap<u64, JoinHandle<()>>> = Mutex::new(BTreeMap::new(
 
 /// Runs `work` on the top directory of each mount, all at once. Each mount has its own patience. The result for one that
 /// takes longer is [`io::ErrorKind::TimedOut`].
-pub(crate) fn on_each(
+pub fn on_each(
     root: BorrowedFd<'_>,
     mounts: &[(&NfsMount, Duration)],
     work: fn(&OwnedFd) -> io::Result<()>,

@@ -48,7 +48,7 @@ pub(crate) fn is_memory(target: &[u8]) -> bool {
 
 /// The name of a file that is being made for a move until it gets its own, or that is being removed. `inode` is that of
 /// the original.
-pub(crate) fn hidden_name(tag: &str, inode: u64) -> String {
+pub fn hidden_name(tag: &str, inode: u64) -> String {
     format!(".dunlin-{tag}-{inode:x}")
 }
 
@@ -240,7 +240,7 @@ impl NestFiles<'_> {
     }
 
     /// The directory of a path, and the name in it.
-    pub(crate) fn place<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p OsStr)> {
+    pub fn place<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p OsStr)> {
         let path = relative(path);
         let how = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;

@@ -360,7 +360,7 @@ impl Found {
 }
 
 /// Opens a file again through an existing descriptor. Flags that would create or truncate the file are ignored.
-pub(crate) fn reopen(file: &impl AsRawFd, flags: OFlags) -> Result<OwnedFd, Errno> {
+pub fn reopen(file: &impl AsRawFd, flags: OFlags) -> Result<OwnedFd, Errno> {
     // O_TMPFILE includes the bit of O_DIRECTORY, so remove it as a whole.
     let flags = if flags.contains(OFlags::TMPFILE) {
         flags - OFlags::TMPFILE

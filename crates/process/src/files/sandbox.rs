@@ -74,7 +74,7 @@ impl Sandbox {
         })
     }
 
-    /// Makes a namespace for a process with these rights. `contexts` is the result of [`crate::restore::open_file_systems`].
+    /// Makes a namespace for a process with these rights. `contexts` is the result of `checkpoint::restore::open_file_systems`.
     /// Without that, the namespace serves only to look for obstacles.
     pub fn build(
         table: &Arc<MountTable>,
@@ -112,12 +112,12 @@ impl Sandbox {
     }
 
     /// The argument of [`Sandbox::update`], on the source. `None` if only a new table can tell of the changes.
-    pub(crate) fn tmpfs_changes(&self) -> Option<TmpfsChanges> {
+    pub fn tmpfs_changes(&self) -> Option<TmpfsChanges> {
         self.reading()?.tmpfs_changes()
     }
 
     /// The device number of a file on the source, if it lies in a tmpfs that travels and can be written.
-    pub(crate) fn tmpfs_of(&self, file: &FileRef) -> Option<u64> {
+    pub fn tmpfs_of(&self, file: &FileRef) -> Option<u64> {
         let is_own = file.served.is_none() && file.carried.is_none() && !file.is_outside;
         self.reading().filter(|_| is_own)?.tmpfs_at(file.as_path())
     }

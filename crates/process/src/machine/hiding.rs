@@ -113,7 +113,7 @@ impl Hidden {
 
     /// The names of the features that were hidden from a process when it executed its program. `init` is the PID of the
     /// nest's init.
-    pub(crate) fn of_process(&self, host: i32, init: i32) -> Vec<String> {
+    pub fn of_process(&self, host: i32, init: i32) -> Vec<String> {
         let environment = ProcDir::process(host).bytes("environ").unwrap_or_default();
         let mut entries = environment.split_inclusive(|byte| *byte == 0);
         let prefix = format!("{VARIABLE}=");

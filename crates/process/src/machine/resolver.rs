@@ -30,7 +30,7 @@ pub fn masks(code: &[u8]) -> impl Iterator<Item = (usize, u32)> {
 }
 
 /// Cuts the masks of a process down to these components. The process may run.
-pub(crate) fn narrow(host: i32, space: &Space, components: u64) -> io::Result<()> {
+pub fn narrow(host: i32, space: &Space, components: u64) -> io::Result<()> {
     let memory = vmcopy::open_mem_writable(host)?;
     for mapping in space.mappings.iter().filter(|m| m.protection & PROT_EXEC != 0) {
         let file = mapping.kind.file().and_then(|file| space.files.get(file as usize));

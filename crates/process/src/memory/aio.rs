@@ -72,28 +72,33 @@ pub(crate) fn classify(
 }
 
 /// The mappings that are rings.
-pub(crate) fn rings(mappings: &[Mapping]) -> impl Iterator<Item = &Mapping> {
+pub fn rings(mappings: &[Mapping]) -> impl Iterator<Item = &Mapping> {
     mappings.iter().filter(|m| m.kind == MappingKind::AioRing)
 }
 
 /// Whether a ring of this size is at the place of the mapping.
-pub(crate) fn is_there(memory: &File, mapping: &Mapping) -> bool {
+pub fn is_there(memory: &File, mapping: &Mapping) -> bool {
     Ring::new(memory, mapping.start, mapping.end).is_whole()
 }
 
 /// A stopped process that runs scripts. No thread of it may run the program, even if this daemon dies.
 #[derive(Clone, Copy)]
-pub(crate) struct Target<'a> {
+pub struct Target<'a> {
+    /// The PID in the nest.
     pub pid: Pid,
 
+    /// The PID on this machine.
     pub host: i32,
+    /// The thread that makes the calls.
     pub thread: &'a Stopped,
+    /// Where it runs them.
     pub foothold: &'a Foothold,
+    /// Its /proc/PID/mem.
     pub memory: &'a File,
 }
 
 /// Reads the state of a context. The ring is as before afterwards, but for requests that have completed meanwhile.
-pub(crate) fn capture(target: Target<'_>, mapping: &Mapping) -> Result<AioContext, CaptureError> {
+pub fn capture(target: Target<'_>, mapping: &Mapping) -> Result<AioContext, CaptureError> {
     let ring = Ring::new(target.memory, mapping.start, mapping.end);
     let submitter = Submitter::new(target, ring)?;
     let head = ring.head()?;
@@ -135,7 +140,7 @@ fn becomes_full(ring: Ring<'_>, slots: u32) -> io::Result<bool> {
 }
 
 /// Removes the dummies that a dead daemon has left in the rings of a process.
-pub(crate) fn recover(target: Target<'_>) -> Result<(), CaptureError> {
+pub fn recover(target: Target<'_>) -> Result<(), CaptureError> {
     let all = maps::parse(&ProcDir::process(target.host).bytes("maps")?).map_err(io::Error::from)?;
     for mapping in all.iter().filter(|m| is(m) && m.length() <= MAX_RING_BYTES) {
         let ring = Ring::new(target.memory, mapping.start, mapping.end);
@@ -147,13 +152,7 @@ pub(crate) fn recover(target: Target<'_>) -> Result<(), CaptureError> {
 }
 
 /// Makes an empty context whose ring is at the place of `mapping`. Nothing may be mapped there.
-pub(crate) fn make(
-    pid: Pid,
-    host: i32,
-    thread: &Stopped,
-    foothold: &Foothold,
-    mapping: &Mapping,
-) -> Result<(), RestoreError> {
+pub fn make(pid: Pid, host: i32, thread: &Stopped, foothold: &Foothold, mapping: &Mapping) -> Result<(), RestoreError> {
     /// MAP_PRIVATE, MAP_ANONYMOUS and MAP_FIXED_NOREPLACE.
     const RESERVE: u64 = 0x10_0022;
     const MREMAP_TO: u64 = 3;
@@ -195,7 +194,7 @@ pub(crate) fn make(
 }
 
 /// Gives a context that [`make`] has made its position and its unread results.
-pub(crate) fn restore(target: Target<'_>, mappings: &[Mapping], context: &AioContext) -> Result<(), RestoreError> {
+pub fn restore(target: Target<'_>, mappings: &[Mapping], context: &AioContext) -> Result<(), RestoreError> {
     let pid = target.pid;
     let mapping = rings(mappings).find(|m| m.start == context.address);
     let (events, rest) = context.events.as_chunks::<EVENT_BYTES>();

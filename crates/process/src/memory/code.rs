@@ -17,7 +17,7 @@ const MAX_WINDOWS: usize = 1024;
 const FETCH_FOR: Duration = Duration::from_millis(500);
 
 /// An address in each window of its programs and libraries that a process has mapped.
-pub(crate) fn in_use(pagemap: &File, space: &Space) -> Vec<u64> {
+pub fn in_use(pagemap: &File, space: &Space) -> Vec<u64> {
     let private = || {
         space
             .mappings
@@ -38,7 +38,7 @@ pub(crate) fn in_use(pagemap: &File, space: &Space) -> Vec<u64> {
 }
 
 /// Touches those addresses in a blank, and adds its time to `spent`.
-pub(crate) fn fetch(memory: &File, addresses: &[u64], spent: &mut Duration) {
+pub fn fetch(memory: &File, addresses: &[u64], spent: &mut Duration) {
     let began = Instant::now();
     for address in addresses.iter().take_while(|_| *spent + began.elapsed() < FETCH_FOR) {
         // The program gets the error itself, if it uses that page again.

@@ -33,7 +33,8 @@ pub struct Changes {
 }
 
 impl Changes {
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether it has neither holes nor bytes.
+    pub fn is_empty(&self) -> bool {
         self.holes.is_empty() && self.extents.is_empty()
     }
 }
@@ -48,12 +49,12 @@ pub enum Contents {
 }
 
 /// So many bytes of one file can always travel. No more may change during a move.
-pub(crate) const MAX_BYTES: u64 = 256 << 20;
+pub const MAX_BYTES: u64 = 256 << 20;
 /// The unit in which content is read and compared, in bytes.
 const BLOCK: u64 = 64 << 10;
 
 /// Reads the content of a file of `length` bytes without its holes. `None` if it is too large.
-pub(crate) fn read(file: impl AsFd, length: u64) -> io::Result<Option<Vec<Extent>>> {
+pub fn read(file: impl AsFd, length: u64) -> io::Result<Option<Vec<Extent>>> {
     read_within(file, length, MAX_BYTES)
 }
 
@@ -87,7 +88,7 @@ fn read_within(file: impl AsFd, length: u64, most_bytes: u64) -> io::Result<Opti
 
 /// Compares the content of a file with an earlier one. Returns the parts that became holes, and those with new content.
 /// `None` if too much has changed.
-pub(crate) fn compare(file: impl AsFd, length: u64, before: &[Extent]) -> io::Result<Option<Changes>> {
+pub fn compare(file: impl AsFd, length: u64, before: &[Extent]) -> io::Result<Option<Changes>> {
     let Some(parts) = parts(&file, length, bytes_of(before) + MAX_BYTES)? else {
         return Ok(None);
     };
@@ -133,7 +134,7 @@ pub(crate) fn add(file: &File, extent: &Extent) -> io::Result<()> {
 }
 
 /// Replaces the content of a file, which gets `length` bytes.
-pub(crate) fn write(file: &File, length: u64, extents: &[Extent]) -> io::Result<()> {
+pub fn write(file: &File, length: u64, extents: &[Extent]) -> io::Result<()> {
     without_flags(file, || {
         file.set_len(0)?;
         file.set_len(length)?;
@@ -151,7 +152,7 @@ pub(crate) fn change(file: &File, length: u64, changes: &Changes) -> io::Result<
 }
 
 /// Writes the content to shared memory, whose length never changes.
-pub(crate) fn write_memory(memory: &File, contents: &Contents) -> io::Result<()> {
+pub fn write_memory(memory: &File, contents: &Contents) -> io::Result<()> {
     match contents {
         Contents::Whole(extents) => {
             punch(memory, &[(0, memory.metadata()?.len())])?;

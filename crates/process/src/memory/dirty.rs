@@ -193,7 +193,7 @@ impl DirtyTracker {
 }
 
 /// Whether a description with these flags reads with O_DIRECT.
-pub(crate) fn is_direct_reader(flags: u32) -> bool {
+pub fn is_direct_reader(flags: u32) -> bool {
     OFlags::from_bits_retain(flags) & (OFlags::DIRECT | OFlags::WRONLY) == OFlags::DIRECT
 }
 

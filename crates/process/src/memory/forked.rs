@@ -23,7 +23,7 @@ pub struct ForkedArea {
 
 impl ForkedArea {
     /// The area of a mapping. `None` if its pages always travel for each process.
-    pub(crate) fn of(mapping: &Mapping) -> Option<ForkedArea> {
+    pub fn of(mapping: &Mapping) -> Option<ForkedArea> {
         let is_plain = mapping.kind == MappingKind::Anonymous && !mapping.flags.contains(b"gd");
         (is_plain && u64::from(mapping.protection) == READ_WRITE).then(|| ForkedArea {
             start: mapping.start,
@@ -56,7 +56,7 @@ impl ForkedArea {
 
 /// What a blank has kept of its forked memory.
 #[derive(Debug, Default)]
-pub(crate) struct Inherited {
+pub struct Inherited {
     /// The mappings that it has kept.
     pub mappings: Vec<Run>,
     /// The pages that they have.

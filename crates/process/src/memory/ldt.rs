@@ -8,7 +8,7 @@ const TABLE_BYTES: usize = 64 << 10;
 const WRITE: u64 = 0x11;
 
 /// The entries as the CPU has them, up to the last one in use. The result has at least one.
-pub(crate) fn read(thread: &Stopped, arena: &Arena) -> Result<Vec<u64>, ScriptError> {
+pub fn read(thread: &Stopped, arena: &Arena) -> Result<Vec<u64>, ScriptError> {
     let mut script = Script::new(arena);
     let table = script.space(TABLE_BYTES);
     script.call("modify_ldt", nr::MODIFY_LDT, &[0, table.address, TABLE_BYTES as u64]);
@@ -25,7 +25,8 @@ pub(crate) fn read(thread: &Stopped, arena: &Arena) -> Result<Vec<u64>, ScriptEr
     Ok(all)
 }
 
-pub(crate) fn write(thread: &Stopped, arena: &Arena, entries: &[u64]) -> Result<(), ScriptError> {
+/// Sets the local descriptor table of a process.
+pub fn write(thread: &Stopped, arena: &Arena, entries: &[u64]) -> Result<(), ScriptError> {
     for (number, entry) in (0..)
         .zip(entries)
         .filter(|(number, entry)| *number == 0 || **entry != 0)

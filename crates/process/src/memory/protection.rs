@@ -19,15 +19,17 @@ use std::io;
 pub struct KeyedRange([u64; 4]);
 
 /// Asks a process which keys it has. pkey_mprotect(2) checks the key before it finds that nothing is mapped.
-pub(crate) struct KeyQuestions(Vec<Call>);
+pub struct KeyQuestions(Vec<Call>);
 
 impl KeyQuestions {
+    /// Adds a call for each key to a script.
     pub fn ask(script: &mut Script<'_>) -> KeyQuestions {
         const NOWHERE: u64 = 0x7fff_ffff_f000;
         let ask = |key: u32| script.attempt("pkey_mprotect", nr::PKEY_MPROTECT, &[NOWHERE, PAGE, 0, key.into()]);
         KeyQuestions((1..u16::BITS).map(ask).collect())
     }
 
+    /// The allocated keys, as bits.
     pub fn read(&self, answers: &Answers<'_>) -> u16 {
         const ENOMEM: i64 = -12;
         (1..)
@@ -48,7 +50,7 @@ pub(crate) fn key_of(mapping: &Mapping, flags: &VmFlags) -> Option<u8> {
 }
 
 /// The ranges of a frozen process with these keys. Only smaps shows a new key, so `known` counts only without any.
-pub(crate) fn read(
+pub fn read(
     pid: Pid,
     dir: &ProcDir,
     keys: u16,
@@ -84,7 +86,7 @@ pub(crate) fn read(
 }
 
 /// Gives a blank these keys, before the kernel takes one. It gives out the lowest that is free.
-pub(crate) fn allocate(pid: Pid, thread: &Stopped, foothold: &Foothold, keys: u16) -> Result<(), RestoreError> {
+pub fn allocate(pid: Pid, thread: &Stopped, foothold: &Foothold, keys: u16) -> Result<(), RestoreError> {
     let Some(highest) = keys.checked_ilog2() else {
         return Ok(());
     };
@@ -112,7 +114,8 @@ pub(crate) fn allocate(pid: Pid, thread: &Stopped, foothold: &Foothold, keys: u1
     )]))
 }
 
-pub(crate) fn apply(tracee: &Tracee, ranges: &[KeyedRange]) -> Result<(), RestoreError> {
+/// Gives each range its key.
+pub fn apply(tracee: &Tracee, ranges: &[KeyedRange]) -> Result<(), RestoreError> {
     const AT_ONCE: usize = 256;
     ranges.chunks(AT_ONCE).try_for_each(|some| {
         let mut script = Script::new(&tracee.foothold.arena);

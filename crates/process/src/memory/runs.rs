@@ -6,7 +6,7 @@ use dunlin_sys::PAGE;
 pub type Run = (u64, u64);
 
 /// Whether a list from a peer has whole pages, in ascending order and without overlaps.
-pub(crate) fn are_sound(runs: &[Run]) -> bool {
+pub fn are_sound(runs: &[Run]) -> bool {
     let next = |end: u64, &(start, pages): &Run| {
         start
             .checked_add(pages.checked_mul(PAGE)?)
@@ -16,18 +16,18 @@ pub(crate) fn are_sound(runs: &[Run]) -> bool {
 }
 
 /// Whether one of the runs has an address in this range.
-pub(crate) fn overlaps(runs: &[Run], start: u64, end: u64) -> bool {
+pub fn overlaps(runs: &[Run], start: u64, end: u64) -> bool {
     let at = runs.partition_point(|(first, pages)| first + pages * PAGE <= start);
     runs.get(at).is_some_and(|(first, _)| *first < end)
 }
 
 /// The pages that are in both lists.
-pub(crate) fn both(one: &[Run], other: &[Run]) -> Vec<Run> {
+pub fn both(one: &[Run], other: &[Run]) -> Vec<Run> {
     without(one, &without(one, other))
 }
 
 /// The pages of `all` that are not in `some`. Both lists must be in ascending order and without overlaps.
-pub(crate) fn without(all: &[Run], some: &[Run]) -> Vec<Run> {
+pub fn without(all: &[Run], some: &[Run]) -> Vec<Run> {
     let mut rest = Vec::new();
     for &(start, pages) in all {
         let (mut at, end) = (start, start + pages * PAGE);

@@ -41,17 +41,17 @@ pub(crate) fn classify(dir: &ProcDir, mapping: &maps::Mapping) -> io::Result<Res
 }
 
 /// The IPC namespace of a process.
-pub(crate) fn namespace(dir: &ProcDir) -> io::Result<File> {
+pub fn namespace(dir: &ProcDir) -> io::Result<File> {
     File::open(dir.path("ns/ipc"))
 }
 
 /// Identifies the segment's memory within a move, as that of anonymous memory does.
-pub(crate) fn memory_of(segment: &Segment) -> u64 {
+pub fn memory_of(segment: &Segment) -> u64 {
     SEGMENTS | segment.id as u64
 }
 
 /// Opens the shared memory that a process has mapped at an address, for reading and writing.
-pub(crate) fn open(dir: &ProcDir, start: u64, end: u64) -> io::Result<File> {
+pub fn open(dir: &ProcDir, start: u64, end: u64) -> io::Result<File> {
     let link = dir.path(&format!("map_files/{start:x}-{end:x}"));
     OpenOptions::new().read(true).write(true).open(link)
 }

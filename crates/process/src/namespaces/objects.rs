@@ -36,10 +36,12 @@ pub(crate) fn list() -> io::Result<Option<Vec<ObjectId>>> {
     Ok((all.len() <= MAX_OBJECTS && parts <= MAX_PARTS && bytes <= MAX_BYTES).then_some(all))
 }
 
-pub(crate) fn save(namespace: &File, ids: &[ObjectId]) -> io::Result<Vec<SavedObject>> {
+/// Reads these objects of an IPC namespace.
+pub fn save(namespace: &File, ids: &[ObjectId]) -> io::Result<Vec<SavedObject>> {
     in_ipc(namespace.as_fd(), || ids.iter().map(|id| id.save()).collect())
 }
 
-pub(crate) fn restore(namespace: &File, all: &[SavedObject]) -> io::Result<()> {
+/// Makes them in another.
+pub fn restore(namespace: &File, all: &[SavedObject]) -> io::Result<()> {
     all.iter().try_for_each(|it| in_ipc(namespace.as_fd(), || it.restore()))
 }

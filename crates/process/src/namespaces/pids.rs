@@ -19,7 +19,7 @@ pub struct InnerPids(BTreeMap<Pid, Pid>);
 
 impl InnerPids {
     /// Those of a process's threads and children, and of their groups and sessions.
-    pub(crate) fn read(dir: &ProcDir, status: &Status) -> InnerPids {
+    pub fn read(dir: &ProcDir, status: &Status) -> InnerPids {
         if status.inner_ids().is_none() {
             return InnerPids::default();
         }
@@ -74,7 +74,7 @@ impl InnerPids {
 }
 
 /// Reports a `kernel.pid_max` below the machine's, if this thread is PID 1 of a namespace. /proc shows that only to members.
-pub(crate) fn lowered_limit(thread: &Stopped, foothold: &Foothold) -> Result<Option<Obstacle>, CaptureError> {
+pub fn lowered_limit(thread: &Stopped, foothold: &Foothold) -> Result<Option<Obstacle>, CaptureError> {
     /// CLONE_VM, CLONE_FS and CLONE_FILES, so that nothing is copied.
     const FLAGS: u64 = 0x700;
     const EINVAL: i64 = 22;

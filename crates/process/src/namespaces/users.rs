@@ -17,7 +17,7 @@ const MAPS: [&str; 3] = ["uid_map", "gid_map", "projid_map"];
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserNamespace {
     /// Identifies it within the move.
-    pub(crate) id: u64,
+    pub id: u64,
     creator: u32,
     /// Each of [`MAPS`] has ranges: the first ID inside, the first outside, and their number.
     maps: [Vec<[u32; 3]>; 3],
@@ -67,7 +67,7 @@ impl UserNamespace {
     }
 
     /// Makes those of a process that do not exist yet, without their limits.
-    pub(crate) fn make_all(all: &[UserNamespace], made: &mut Made) -> io::Result<()> {
+    pub fn make_all(all: &[UserNamespace], made: &mut Made) -> io::Result<()> {
         for (own, parent) in all.iter().zip([None].into_iter().chain(all.iter().map(Some))) {
             if !made.contains_key(&own.id) {
                 made.insert(own.id, own.make(parent, made)?);
@@ -107,7 +107,7 @@ impl UserNamespace {
     }
 
     /// The limits could forbid the other namespaces of the move, so they come last.
-    pub(crate) fn limit(&self, made: &Made) -> io::Result<()> {
+    pub fn limit(&self, made: &Made) -> io::Result<()> {
         self.limits.iter().try_for_each(|(name, value)| {
             let own = made
                 .get(&self.id)

@@ -27,7 +27,7 @@ impl Surroundings<'_> {
     }
 
     /// Whether the processes may leave their message queues.
-    pub(crate) fn may_leave_objects(&self) -> bool {
+    pub fn may_leave_objects(&self) -> bool {
         self.nest.may_leave_objects()
     }
 
@@ -45,7 +45,7 @@ impl Surroundings<'_> {
     }
 
     /// The controlling terminal of a process, if its master moves along.
-    pub(crate) fn own_terminal(&self, dir: &ProcDir) -> Option<OwnTerminal> {
+    pub fn own_terminal(&self, dir: &ProcDir) -> Option<OwnTerminal> {
         let number = number_of(dir.stat().ok()?.terminal())?;
         let size = self.terminal_size(End {
             number,

@@ -38,7 +38,7 @@ pub(super) struct Findings {
 
 impl Surroundings<'_> {
     /// Reports the first thing that keeps the namespaces of a process from moving.
-    pub(crate) fn own_namespaces(&self, dir: &ProcDir, status: &Status) -> io::Result<Option<Obstacle>> {
+    pub fn own_namespaces(&self, dir: &ProcDir, status: &Status) -> io::Result<Option<Obstacle>> {
         let pid = Pid(status.nest_pid());
 
         let (has_pids, has_users) = (status.inner_ids().is_some(), self.has_own(dir, namespaces::USERS)?);
@@ -106,7 +106,7 @@ impl Surroundings<'_> {
     }
 
     /// Whether any moving process has a namespace of its own. Its ancestors need the rights to make that.
-    pub(crate) fn has_namespaces(&self) -> bool {
+    pub fn has_namespaces(&self) -> bool {
         let has_any = |host: &i32| {
             (0..=namespaces::PIDS).any(|kind| self.has_own(&ProcDir::process(*host), kind).unwrap_or(false))
         };
@@ -117,7 +117,7 @@ impl Surroundings<'_> {
     }
 
     /// Whether a process has the mounts of the move's sandbox.
-    pub(crate) fn is_sandboxed(&self, dir: &ProcDir) -> io::Result<bool> {
+    pub fn is_sandboxed(&self, dir: &ProcDir) -> io::Result<bool> {
         Ok(self.files.sandbox().is_some() && !self.has_own(dir, namespaces::MOUNTS)?)
     }
 
@@ -136,7 +136,8 @@ impl Surroundings<'_> {
         })
     }
 
-    pub(crate) fn user_namespaces(&self, dir: &ProcDir) -> io::Result<Vec<UserNamespace>> {
+    /// The user namespaces between the nest's and a process.
+    pub fn user_namespaces(&self, dir: &ProcDir) -> io::Result<Vec<UserNamespace>> {
         let (link, mut known) = (dir.link("ns/user")?, self.findings.users.borrow_mut());
         if link != self.namespaces()?[namespaces::USERS] && !known.contains_key(&link) {
             known.insert(link.clone(), UserNamespace::read_all(File::open(dir.path("ns/user"))?)?);
@@ -145,7 +146,7 @@ impl Surroundings<'_> {
     }
 
     /// See [`Lineage::pids_owner`](crate::image::Lineage::pids_owner).
-    pub(crate) fn pids_owner(&self, dir: &ProcDir, status: &Status) -> io::Result<Vec<UserNamespace>> {
+    pub fn pids_owner(&self, dir: &ProcDir, status: &Status) -> io::Result<Vec<UserNamespace>> {
         /// CAP_SYS_ADMIN, CAP_SYS_BOOT and CAP_CHECKPOINT_RESTORE.
         const OVER_PIDS: u64 = 1 << 21 | 1 << 22 | 1 << 40;
         if !status.is_inner_init() {
@@ -159,7 +160,7 @@ impl Surroundings<'_> {
     }
 
     /// See [`Traits::clock_owners`](crate::image::Traits::clock_owners).
-    pub(crate) fn clock_owners(&self, dir: &ProcDir) -> io::Result<[u64; 2]> {
+    pub fn clock_owners(&self, dir: &ProcDir) -> io::Result<[u64; 2]> {
         let of = |entry| io::Result::Ok(owner_of(&File::open(dir.path(entry))?)?.metadata()?.ino());
         Ok(if self.findings.users.borrow().is_empty() {
             [0; 2]
@@ -168,7 +169,8 @@ impl Surroundings<'_> {
         })
     }
 
-    pub(crate) fn for_children(&self, dir: &ProcDir) -> io::Result<ForChildren> {
+    /// What the next child of a process would get.
+    pub fn for_children(&self, dir: &ProcDir) -> io::Result<ForChildren> {
         Ok(ForChildren {
             init: (self.moving.len() > 1).then(|| self.init_below(dir)).flatten(),
             clocks_ns: clocks::lead_of_children(dir)?,
@@ -189,7 +191,7 @@ impl Surroundings<'_> {
     }
 
     /// Whether the mounts of frozen processes differ from their plan.
-    pub(crate) fn have_mounts_changed(&self) -> bool {
+    pub fn have_mounts_changed(&self) -> bool {
         *self
             .findings
             .have_mounts_changed
@@ -197,7 +199,7 @@ impl Surroundings<'_> {
     }
 
     /// Reads the UTS, IPC, cgroup and network namespaces that move with a process.
-    pub(crate) fn carried_namespaces(
+    pub fn carried_namespaces(
         &self,
         pid: Pid,
         dir: &ProcDir,
@@ -233,7 +235,7 @@ impl Surroundings<'_> {
     }
 
     /// The sets and queues that [`Surroundings::carried_namespaces`] has found for a process.
-    pub(crate) fn own_objects(&self, dir: &ProcDir) -> io::Result<Vec<ObjectId>> {
+    pub fn own_objects(&self, dir: &ProcDir) -> io::Result<Vec<ObjectId>> {
         Ok(self
             .findings
             .objects

@@ -33,7 +33,7 @@ pub(crate) fn lead_of_children(dir: &ProcDir) -> io::Result<Option<[i64; 2]>> {
 }
 
 /// Advances the clocks of the time namespace that a process has just unshared.
-pub(crate) fn advance(dir: &ProcDir, by_ns: [i64; 2]) -> io::Result<()> {
+pub fn advance(dir: &ProcDir, by_ns: [i64; 2]) -> io::Result<()> {
     let now = time_offsets(&dir.text("timens_offsets")?);
     let lines = [(0, "monotonic"), (1, "boottime")].map(|(clock, name)| {
         let ns = now[clock].saturating_add(by_ns[clock]);

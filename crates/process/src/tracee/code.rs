@@ -27,12 +27,14 @@ pub fn mmap_arguments(address: u64, bytes: u64) -> [u64; 6] {
     [address, bytes, PROT_READ_EXEC, MAP_FLAGS, u64::MAX, 0]
 }
 
+/// Whether its name is that of glibc or musl.
 pub fn is_c_library(mapping: &Mapping) -> bool {
     let file = mapping.name.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
     let names = ["libc.so", "libc-2.", "libpthread", "ld-musl"];
     names.iter().any(|name| file.starts_with(name.as_bytes()))
 }
 
+/// The first bytes of a mapping.
 pub fn content(memory: &File, mapping: &Mapping, max_bytes: u64) -> Option<Vec<u8>> {
     let mut bytes = vec![0; mapping.length().min(max_bytes) as usize];
     vmcopy::read(memory, mapping.start, &mut bytes).ok().map(|()| bytes)

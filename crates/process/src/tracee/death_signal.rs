@@ -20,7 +20,7 @@ const THREADS_AT_ONCE: usize = 1024;
 const BELOW_RED_ZONE: u64 = 128 + 8;
 
 /// Clears the setting in the threads of a parked process.
-pub(crate) fn clear(foothold: &Foothold, threads: &[&Stopped]) -> Result<(), CaptureError> {
+pub fn clear(foothold: &Foothold, threads: &[&Stopped]) -> Result<(), CaptureError> {
     for some in threads.chunks(THREADS_AT_ONCE) {
         let mut batch = Batch::new(&foothold.arena);
         for thread in some {

@@ -42,7 +42,8 @@ impl Note {
             .note([ignored, handler, flags, restorer, mask, blank, 0, 0]);
     }
 
-    pub(crate) fn of(foothold: &Foothold) -> Note {
+    /// Reads the note from the arena.
+    pub fn of(foothold: &Foothold) -> Note {
         let [ignored, handler, flags, restorer, mask, blank, ..]: [u64; NOTE_WORDS] = foothold.arena.noted();
         Note {
             trap: Trap::known(ignored != 0),
@@ -52,7 +53,7 @@ impl Note {
     }
 
     /// A table of signal actions that is correct for SIGTRAP only.
-    pub(crate) fn actions(&self) -> Vec<[u64; 4]> {
+    pub fn actions(&self) -> Vec<[u64; 4]> {
         vec![self.action; 5]
     }
 }

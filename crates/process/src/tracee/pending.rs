@@ -37,7 +37,7 @@ pub fn add_pending(script: &mut Script<'_>, process: Pid, thread: Option<Pid>, p
 
 /// Removes captured signals from the old copy, as far as the kernel would merge them with new ones. `leader` is the
 /// parked first thread. `captured` are the numbers of the captured signals; the removed ones are taken from it.
-pub(crate) fn set_aside(leader: &Stopped, foothold: &Foothold, captured: &mut Vec<i32>) -> Result<(), ScriptError> {
+pub fn set_aside(leader: &Stopped, foothold: &Foothold, captured: &mut Vec<i32>) -> Result<(), ScriptError> {
     if !captured.iter().any(|signal| merges(*signal)) {
         return Ok(());
     }
@@ -65,7 +65,7 @@ pub(crate) fn set_aside(leader: &Stopped, foothold: &Foothold, captured: &mut Ve
 
 /// Makes the removed signals pending again, because the old copy runs on. `leader` is the parked first thread, with all
 /// signals blocked.
-pub(crate) fn bring_back(leader: &Stopped, process: Pid, foothold: &Foothold) -> Result<(), ScriptError> {
+pub fn bring_back(leader: &Stopped, process: Pid, foothold: &Foothold) -> Result<(), ScriptError> {
     let aside = foothold.arena.aside();
     if aside.is_empty() {
         return Ok(());

@@ -19,7 +19,8 @@ const PR_GET_SECUREBITS: u64 = 27;
 const KEEP: u64 = u32::MAX as u64;
 pub(crate) const CAP_SETGID: u64 = 1 << 6;
 pub(crate) const CAP_SETUID: u64 = 1 << 7;
-pub(crate) const CAP_SYS_ADMIN: u64 = 1 << 21;
+/// Its bit in a set of capabilities.
+pub const CAP_SYS_ADMIN: u64 = 1 << 21;
 /// Root's programs get no capabilities by execve(2). See "The securebits flags" in capabilities(7).
 const SECBIT_NOROOT: u64 = 1;
 const SECBIT_NO_CAP_AMBIENT_RAISE: u64 = 1 << 6;

@@ -36,7 +36,7 @@ pub(super) fn is_allowed(thread: &Stopped, number: i64, arguments: [u64; 6]) -> 
 
 /// If the kernel will repeat a call with a relative timeout because of [`avoid`], returns the registers with which the
 /// thread enters that call.
-pub(crate) fn again(registers: &Registers) -> Option<Registers> {
+pub fn again(registers: &Registers) -> Option<Registers> {
     let [first, second, third, ..] = arguments_of(registers);
     let is_relative = match registers.orig_rax as i64 {
         nr::POLL => third as i32 >= 0,

@@ -10,10 +10,10 @@ use dunlin_sys::ptrace::{Options, Running, Stop, Stopped, TraceError};
 use std::time::{Duration, Instant};
 
 /// How long a thread may take to stop before the move is refused.
-pub(crate) const STOP_PATIENCE: Duration = Duration::from_secs(2);
+pub const STOP_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Waits until a thread that was asked to stop has stopped.
-pub(crate) fn await_stop(pid: Pid, running: Running, deadline: Instant) -> Result<(Stopped, Stop), CaptureError> {
+pub fn await_stop(pid: Pid, running: Running, deadline: Instant) -> Result<(Stopped, Stop), CaptureError> {
     let (thread, stop) = running.stopped(deadline).map_err(|error| match error {
         TraceError::Unstoppable { tid, .. } => CaptureError::Obstacles(vec![unstoppable(pid, tid)]),
         other => other.into(),
@@ -27,7 +27,7 @@ pub(crate) fn await_stop(pid: Pid, running: Running, deadline: Instant) -> Resul
 ///
 /// No other thread is taken while another tracer has the first one. That tracer may have it call execve(2), which waits until
 /// we reap the other threads, while our next attach waits for the call.
-pub(crate) fn stop_all_within(host: i32, patience: Duration) -> Result<Vec<Borrowed>, CaptureError> {
+pub fn stop_all_within(host: i32, patience: Duration) -> Result<Vec<Borrowed>, CaptureError> {
     const EPERM: i32 = 1;
     let deadline = Instant::now() + patience;
     let mut stopped: Vec<Borrowed> = Vec::new();
@@ -77,6 +77,15 @@ fn unstoppable(pid: Pid, tid: i32) -> Obstacle {
         format!("it sleeps uninterruptibly ({wchan}): a vfork parent, or a file system that does not answer"),
         "wait until the call has ended, then try again",
     ))
+}
+
+/// How long we wait until the kernel has detached a dead daemon's tracer threads, and until a thread stops.
+pub const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Stops all threads of a process. The kernel may still be detaching a former tracer.
+pub fn stop_all(host: i32) -> Result<Vec<dunlin_sys::ptrace::Stopped>, CaptureError> {
+    let threads = stop_all_within(host, PATIENCE)?;
+    Ok(threads.into_iter().map(Borrowed::into_thread).collect())
 }
 
 #[cfg(test)]

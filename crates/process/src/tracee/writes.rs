@@ -33,8 +33,10 @@ use std::os::unix::fs::FileExt;
 
 const MSG_CTRUNC: u64 = 8;
 const MSG_DONTWAIT: u64 = 0x40;
-pub(crate) const MSG_WAITALL: u64 = 0x100;
-pub(crate) const MSG_PEEK: u64 = 2;
+/// The flag of recv(2) that waits for a full buffer.
+pub const MSG_WAITALL: u64 = 0x100;
+/// The flag of recv(2) that leaves the bytes in the queue.
+pub const MSG_PEEK: u64 = 2;
 /// With MSG_OOB and MSG_ERRQUEUE, a call does not wait.
 const OTHER_QUEUES: u64 = 0x2001;
 const MSG_ZEROCOPY: u64 = 0x400_0000;

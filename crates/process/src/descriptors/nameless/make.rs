@@ -28,7 +28,7 @@ const SETTABLE: u32 = 0o2000 | 0o4000 | 0o40_000 | 0o1_000_000 | 0o20_000;
 
 /// The nameless files of a move.
 #[derive(Default)]
-pub(crate) struct Made(pub(super) BTreeMap<FileId, MadeFile>);
+pub struct Made(pub(super) BTreeMap<FileId, MadeFile>);
 
 pub(super) struct MadeFile {
     pub(super) file: File,
@@ -147,7 +147,7 @@ impl MadeFile {
 }
 
 /// Opens a description of a restored file. `key` is the description's key.
-pub(crate) fn open(common: &mut Common, key: u64, id: FileId, flags: OFlags) -> io::Result<OwnedFd> {
+pub fn open(common: &mut Common, key: u64, id: FileId, flags: OFlags) -> io::Result<OwnedFd> {
     let one = common.nameless.0.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
     // Two properties belong only to the description that has made the file. That of a memfd does not count as a writer,
     // so the memory can be executed. And only that of a temporary file has O_TMPFILE among its flags.

@@ -19,7 +19,7 @@ impl NamelessFile {
     }
 
     /// The obstacle that the node already has a file of this name.
-    pub(crate) fn taken(&self, pid: Pid, nest: &NestFiles<'_>) -> Option<Obstacle> {
+    pub fn taken(&self, pid: Pid, nest: &NestFiles<'_>) -> Option<Obstacle> {
         let is_taken = matches!(&self.origin, Origin::Shm(path) if nest.is_taken(path, self.owner.0));
         is_taken.then(|| *refusal(pid, self, &io::ErrorKind::AlreadyExists.into()))
     }

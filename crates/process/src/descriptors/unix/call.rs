@@ -29,7 +29,7 @@ const WHAT: &str = "connecting unix sockets";
 /// Makes the connections to named sockets that do not exist yet. All processes must have their users.
 ///
 /// The daemon makes a call that no blank can make, as one without /proc or one that has changed its user since.
-pub(crate) fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+pub fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let mut missing: BTreeMap<u64, (&Tracee, &UnixSocket)> = BTreeMap::new();
     for open in &sockets.open {
         if open.socket.peer_process.is_some() && !kit.common.descriptions.contains_key(&open.key) {

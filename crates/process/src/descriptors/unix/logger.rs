@@ -49,7 +49,7 @@ impl SystemLogger {
     }
 
     /// Connects a socket with the user's rights. Without one, it only checks that this is possible.
-    pub(crate) fn connect(
+    pub fn connect(
         self,
         fd: Option<BorrowedFd<'_>>,
         pid: Pid,

@@ -33,24 +33,28 @@ use std::os::fd::{AsFd, OwnedFd};
 
 /// The blanks of a move, and the unix sockets in their tables.
 #[derive(Default)]
-pub(crate) struct Sockets<'a> {
+pub struct Sockets<'a> {
+    /// The processes that arrive.
     pub blanks: Vec<&'a Tracee>,
+    /// Their unix sockets.
     pub open: Vec<Open<'a>>,
 }
 
 /// A unix socket of one blank.
-pub(crate) struct Open<'a> {
+pub struct Open<'a> {
+    /// A process that has the socket.
     pub tracee: &'a Tracee,
     /// The key of its description.
     pub key: u64,
     /// Its lowest descriptor number. `None` if it is in flight.
     pub number: Option<i32>,
+    /// Its captured state.
     pub socket: &'a UnixSocket,
 }
 
 /// The unix sockets of a move while they are being restored.
 #[derive(Debug, Default)]
-pub(crate) struct Making {
+pub struct Making {
     /// Ends that were made with their peers and are not needed yet, by inode on the source.
     ready: BTreeMap<u64, OwnedFd>,
     /// The other end of each socket, by inode on the source. It sends the messages that waited in the socket.
@@ -186,7 +190,7 @@ pub(super) fn pair(
 }
 
 /// Sets the options and the owner.
-pub(crate) fn set(fd: &OwnedFd, socket: &UnixSocket) -> io::Result<()> {
+pub fn set(fd: &OwnedFd, socket: &UnixSocket) -> io::Result<()> {
     let all = socket.options.iter().cloned();
     let all: Vec<SocketOption> = all
         .map(|(level, name, value)| SocketOption { level, name, value })
@@ -230,7 +234,7 @@ pub(super) fn change(fd: &OwnedFd, before: &UnixSocket, now: &UnixSocket) -> io:
 
 /// Has the processes listen again. The kernel shows whoever connects the process that has called listen(2). All processes
 /// must have their users.
-pub(crate) fn listen(sockets: &Sockets<'_>) -> Result<(), RestoreError> {
+pub fn listen(sockets: &Sockets<'_>) -> Result<(), RestoreError> {
     let mut done = BTreeSet::new();
     for &Open {
         tracee, number, socket, ..
@@ -249,7 +253,7 @@ pub(crate) fn listen(sockets: &Sockets<'_>) -> Result<(), RestoreError> {
 }
 
 /// Sends the waiting messages again, and then shuts down what was shut down. All descriptions of the move must exist.
-pub(crate) fn fill(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+pub fn fill(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let hosts: BTreeMap<Pid, i32> = sockets.blanks.iter().map(|blank| (blank.pid, blank.host)).collect();
     let mut making = std::mem::take(&mut kit.common.unix);
     for &Open {

@@ -22,7 +22,7 @@ impl UnixSocket {
 
     /// Only one socket of a network namespace can have an abstract name. So such a proxy gets a namespace of its own. The senders of an
     /// unconnected one may have such names.
-    pub(crate) fn is_apart(&self) -> bool {
+    pub fn is_apart(&self) -> bool {
         self.is_unconnected || self.names().iter().flatten().any(|name| name.starts_with(&[0]))
     }
 

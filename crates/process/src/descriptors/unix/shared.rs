@@ -108,7 +108,7 @@ fn refuse_users(look: &Look<'_>, peer: u64) -> io::Result<Option<Refusal>> {
 }
 
 /// The settings for the proxy of a connected socket, or the reason why it can have none.
-pub(crate) fn template(fd: BorrowedFd<'_>) -> io::Result<Result<UnixSocket, &'static str>> {
+pub fn template(fd: BorrowedFd<'_>) -> io::Result<Result<UnixSocket, &'static str>> {
     let Ok(peer) = getpeername(fd) else {
         return Ok(Err("a unix socket that is not connected cannot be relayed"));
     };

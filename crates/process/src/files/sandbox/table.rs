@@ -162,7 +162,8 @@ impl MountTable {
         }
     }
 
-    pub(crate) fn kernel_kinds(&self) -> impl Iterator<Item = Option<&str>> {
+    /// For each file system, its type if it is one that the kernel fills, such as proc.
+    pub fn kernel_kinds(&self) -> impl Iterator<Item = Option<&str>> {
         self.systems.iter().map(|system| match system {
             FileSystem::Kernel { kind, .. } => KERNEL_KINDS.into_iter().find(|known| known == kind),
             _ => None,

@@ -16,7 +16,7 @@ use std::path::Path;
 
 impl<'a> NestFiles<'a> {
     /// The files around the sandbox, or these if there is none.
-    pub(crate) fn outer(&self) -> &NestFiles<'a> {
+    pub fn outer(&self) -> &NestFiles<'a> {
         self.outer.as_deref().unwrap_or(self)
     }
 
@@ -79,7 +79,7 @@ impl<'a> NestFiles<'a> {
     }
 
     /// Whether the path of a file would lead to another one in the sandbox.
-    pub(crate) fn is_outside_sandbox(&self, file: &FileRef, link: &Path) -> bool {
+    pub fn is_outside_sandbox(&self, file: &FileRef, link: &Path) -> bool {
         let (found, own) = (|| self.identity(file.as_path()), || identify(link));
         self.sandbox().is_some()
             && !file.is_outside
@@ -95,7 +95,7 @@ impl<'a> NestFiles<'a> {
     }
 
     /// Whether the root directory of a process is on a removed mount, or in another namespace. Its path means nothing then.
-    pub(crate) fn has_lost_root(&self, process: &ProcDir) -> io::Result<bool> {
+    pub fn has_lost_root(&self, process: &ProcDir) -> io::Result<bool> {
         let link = process.path("root");
         if !self.has_other_mount(&link)? {
             return Ok(false);

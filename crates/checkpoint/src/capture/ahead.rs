@@ -1,0 +1,168 @@
+//! Tracks the writes of a running program, so that its memory can be sent before the freeze.
+//!
+//! The tracking uses a userfaultfd, which was made in the process and taken out of it, so the program has no descriptor
+//! of it. When the [`Source`] is dropped, the last descriptor is closed and the tracking ends.
+
+use crate::capture::Source;
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::Plan;
+use dunlin_process::memory::dirty::{Content, DirtyError, DirtyTracker, is_direct_reader};
+use dunlin_process::memory::runs::{Run, both, without};
+use dunlin_process::memory::space;
+use dunlin_process::space::MappingKind;
+use dunlin_sys::foothold::{Foothold, take_descriptor};
+use dunlin_sys::ptrace::Stopped;
+use dunlin_sys::script::Script;
+use dunlin_sys::uffd::Uffd;
+use dunlin_sys::{PAGE, nr};
+use std::io;
+use std::os::unix::fs::FileExt;
+
+/// The state of the tracking.
+pub(crate) enum Writes {
+    /// Writes cannot be tracked.
+    Unwatched,
+    /// Writes can be tracked from now on.
+    Watchable(Uffd),
+    /// Writes are being tracked.
+    Watched(DirtyTracker),
+}
+
+/// A tracking that is no longer needed. Dropping it takes time.
+pub struct Watch {
+    _held: Writes,
+}
+
+/// Makes a userfaultfd in a stopped process with a foothold, and moves it to the daemon.
+pub(crate) fn userfaultfd_of(thread: &Stopped, host: i32, foothold: &Foothold) -> Result<Uffd, CaptureError> {
+    /// Any user may make such a userfaultfd. It does not report faults of the kernel, but write tracking reports no
+    /// faults at all.
+    const USER_MODE_ONLY: u64 = 1;
+    const O_CLOEXEC_NONBLOCK: u64 = 0o2_004_000;
+    // These calls are scripts. If this daemon dies between them, the arena tells which descriptor must be closed.
+    let mut script = Script::new(&foothold.arena);
+    let made = script.call("userfaultfd", nr::USERFAULTFD, &[O_CLOEXEC_NONBLOCK | USER_MODE_ONLY]);
+    let answers = script.run(thread)?;
+    let fd = answers.of(made);
+    let taken = take_descriptor(host, fd as i32);
+    let mut script = Script::new(&foothold.arena);
+    script.call("close", nr::CLOSE, &[fd as u64]);
+    script.run(thread)?;
+    Uffd::from_fd(taken?).map_err(|source| CaptureError::Kernel {
+        what: "watching its writes",
+        source: source.into(),
+    })
+}
+
+impl Source {
+    /// Starts to track writes. A page that is read from now on is up to date unless the next [`Source::written`]
+    /// returns it.
+    pub fn watch_writes(&mut self) -> Result<(), CaptureError> {
+        let uffd = match std::mem::replace(&mut self.writes, Writes::Unwatched) {
+            Writes::Watchable(uffd) => uffd,
+            Writes::Watched(_) | Writes::Unwatched => {
+                return Err(CaptureError::Kernel {
+                    what: "watching its writes",
+                    source: "it was not prepared for that; hint: use --mode demand".into(),
+                });
+            }
+        };
+        let pagemap = self.pagemap.try_clone()?;
+        let mut tracker = DirtyTracker::new(uffd, pagemap, self.host).map_err(untracked)?;
+        tracker.collect_running(&demanded(&self.plan)).map_err(untracked)?;
+        self.writes = Writes::Watched(tracker);
+        Ok(())
+    }
+
+    /// The pages with content that were written since the last call, or since the tracking began. The caller must read
+    /// them again, because their tracking starts anew with this call.
+    pub fn written(&mut self) -> Result<Vec<Run>, CaptureError> {
+        let regions = demanded(&self.plan);
+        let found = self.tracker()?.collect_running(&regions).map_err(untracked)?;
+        self.inherited = both(&self.inherited, &runs(found.iter().filter(|c| !c.written)));
+        Ok(runs(found.iter().filter(|c| c.written)))
+    }
+
+    /// The parts of `regions` that must be read again: all but the pages with content that were not written since the
+    /// last call. `regions` are the present ones. Call this only while the program is stopped.
+    pub fn stale(&mut self, regions: &[Run]) -> Result<Vec<Run>, CaptureError> {
+        if self.reads_directly() && self.inherited.is_empty() {
+            return Ok(regions.to_vec());
+        }
+        let found = self.tracker()?.collect(regions).map_err(untracked)?;
+        let mut clean = runs(found.iter().filter(|c| !c.written));
+        // A shared page is copied before it is pinned for writing, and the tracking sees that.
+        if self.reads_directly() {
+            clean = both(&clean, &self.inherited);
+        }
+        Ok(without(regions, &clean))
+    }
+
+    /// The pages that were sent as [forked memory](super::forked), and are not known to have changed since.
+    pub fn inherited(&self) -> &[Run] {
+        &self.inherited
+    }
+
+    /// Whether the process can read a file with O_DIRECT, or in a view. The device or the file service then writes to pinned
+    /// pages, which the tracking does not see. So only inherited pages are known to be up to date.
+    pub fn reads_directly(&self) -> bool {
+        let mut all = self.plan.image.files.descriptions.iter();
+        self.is_in_view
+            || matches!(&self.writes, Writes::Watched(tracker) if tracker.may_miss_writes())
+            || all.any(|description| is_direct_reader(description.flags))
+    }
+
+    /// Whether the address space still exists. It ends with the process, or when the process executes another program.
+    pub fn has_memory(&self) -> bool {
+        // For a living address space, the kernel returns an entry for every address. For a dead one it returns none.
+        self.pagemap.read_at(&mut [0; 8], 0).is_ok_and(|n| n == 8)
+    }
+
+    /// Lists the mappings again shortly before the freeze, because the program may have made new ones since the plan.
+    /// Reading their flags during the freeze would take too long.
+    pub fn look_again(&mut self) -> Result<(), CaptureError> {
+        self.listing = space::listing(&self.dir)?;
+        self.looked_again = true;
+        Ok(())
+    }
+
+    /// Whether writes are being tracked.
+    pub fn is_sent_ahead(&self) -> bool {
+        matches!(self.writes, Writes::Watched(_))
+    }
+
+    /// Takes the tracking out, to be dropped after the freeze. Ending it takes time for every page.
+    pub fn take_watch(&mut self) -> Watch {
+        Watch {
+            _held: std::mem::replace(&mut self.writes, Writes::Unwatched),
+        }
+    }
+
+    fn tracker(&mut self) -> Result<&mut DirtyTracker, CaptureError> {
+        match &mut self.writes {
+            Writes::Watched(tracker) => Ok(tracker),
+            Writes::Watchable(_) | Writes::Unwatched => Err(CaptureError::Kernel {
+                what: "asking for its writes",
+                source: io::Error::other("nobody watched").into(),
+            }),
+        }
+    }
+}
+
+fn untracked(error: DirtyError) -> CaptureError {
+    CaptureError::Kernel {
+        what: "watching its writes",
+        source: error.into(),
+    }
+}
+
+/// The regions of a process that are served on demand.
+pub fn demanded(plan: &Plan) -> Vec<Run> {
+    let anonymous = plan.image.space.mappings.iter();
+    let anonymous = anonymous.filter(|m| m.kind == MappingKind::Anonymous);
+    anonymous.map(|m| (m.start, (m.end - m.start) / PAGE)).collect()
+}
+
+fn runs<'a>(content: impl Iterator<Item = &'a Content>) -> Vec<Run> {
+    content.map(|c| (c.start, c.pages)).collect()
+}

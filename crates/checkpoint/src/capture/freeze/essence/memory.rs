@@ -1,0 +1,205 @@
+//! The state of the address space, the files and the pages that are sent with the essence.
+
+use super::TIMESPEC_BYTES;
+use crate::capture::descriptors::{add_mapped, find_mapped};
+use crate::capture::freeze::Frozen;
+use crate::capture::{MAX_LISTED_BYTES, descriptors};
+use dunlin_process::descriptors::Files;
+use dunlin_process::descriptors::glimpse::glimpse_after;
+use dunlin_process::descriptors::met::Met;
+use dunlin_process::descriptors::nameless::NamelessFile;
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::{Pages, ThreadImage};
+use dunlin_process::memory::space;
+use dunlin_process::space::{MappingKind, Space};
+use dunlin_process::surroundings::Surroundings;
+use dunlin_process::tracee::sleep;
+use dunlin_proto::control::Obstacle;
+use dunlin_sys::PAGE;
+use dunlin_sys::pagemap::{self, Query};
+use dunlin_sys::procfs::maps;
+use dunlin_sys::ptrace::registers::from_words;
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+impl Frozen {
+    pub(super) fn space_now(
+        &mut self,
+        brk: u64,
+        around: &Surroundings<'_>,
+        obstacles: &mut Vec<Obstacle>,
+    ) -> Result<Option<Space>, CaptureError> {
+        let source = &mut self.source;
+        let now = maps::parse(&source.dir.bytes("maps")?).map_err(io::Error::from)?;
+        // Compare with the mappings of which the plan was made, because the program ran between that and the freeze.
+        let same = now.iter().eq(source.listing.iter().map(|(mapping, _)| mapping));
+        if same && !source.looked_again && brk == source.plan.image.space.layout[5] {
+            return Ok(None);
+        }
+        // Only smaps shows the flags of a new mapping, and reading it walks all page tables. For a large process, a new
+        // mapping gets the flags of the old one at its place.
+        let listing = if !same && source.plan.resident_bytes <= MAX_LISTED_BYTES {
+            space::listing(&source.dir)?
+        } else {
+            space::relisting(now, &source.listing)
+        };
+        let layout = source.dir.stat()?.layout;
+        let space = space::read(
+            source.pid,
+            &source.dir,
+            &around.files,
+            &|memory| around.segment(memory),
+            source.foothold.range(),
+            layout,
+            brk,
+            &listing,
+            obstacles,
+        )?;
+        source.listing = listing;
+        Ok(Some(space))
+    }
+
+    /// Returns the descriptor table and the files that travel, if they are not as in the plan. `space` is the address space,
+    /// if that has changed.
+    pub(super) fn files_now(
+        &mut self,
+        space: Option<&Space>,
+        around: &Surroundings<'_>,
+        met: &mut Met,
+        obstacles: &mut Vec<Obstacle>,
+    ) -> Result<Option<Files>, CaptureError> {
+        let source = &mut self.source;
+        let glimpses = glimpse_after(&source.dir, &source.glimpses, &source.infos)?;
+        obstacles.extend(source.readings.obstacles(source.pid, &glimpses));
+        let owner = descriptors::Owner {
+            pid: source.pid,
+            host: source.host,
+            around,
+        };
+        // The destination has the content of the plan. Without it, files are equal if nothing has changed.
+        let outlines = source
+            .plan
+            .image
+            .files
+            .nameless
+            .iter()
+            .map(NamelessFile::outline)
+            .collect();
+        let nameless = std::mem::replace(&mut source.plan.image.files.nameless, outlines);
+        let planned = &source.plan.image.files;
+        // Something that was closed while the plan was made is missing in it, even if the same file is open again now.
+        let same = glimpses == source.glimpses
+            && glimpses.len() == planned.table.len()
+            && planned
+                .descriptions
+                .iter()
+                .all(|description| description.owner.is_none())
+            && met.share_as(source.host, &glimpses, planned.keys())?;
+        let space = space.unwrap_or(&source.plan.image.space);
+        if same && !descriptors::is_volatile(planned) && space.carried().next().is_none() {
+            descriptors::shared_since(&owner, &glimpses, planned, obstacles)?;
+            return Ok(None);
+        }
+        let mut files = if same {
+            planned.clone()
+        } else {
+            let before = Some((source.glimpses.as_slice(), planned));
+            descriptors::read(&owner, &glimpses, before, met, obstacles)?
+        };
+        descriptors::refresh(&owner, &glimpses, &nameless, &mut files, met, obstacles)?;
+        let carried = find_mapped(&source.dir, space)?;
+        add_mapped(&owner, carried, &nameless, &mut files.nameless, met, obstacles)?;
+        descriptors::shared_since(&owner, &glimpses, &files, obstacles)?;
+        source.glimpses = glimpses;
+        if files == source.plan.image.files {
+            return Ok(None);
+        }
+        source.plan.image.files = files.clone();
+        Ok(Some(files))
+    }
+
+    /// Reads the pages that will certainly be touched at once: those around the stack pointers, thread-local storage,
+    /// rseq areas, robust lists, and the words that the kernel clears when a thread ends. Also those that the pager must
+    /// not serve.
+    pub(super) fn hot_pages(&self, threads: &[ThreadImage]) -> Vec<Pages> {
+        let mut wanted = BTreeSet::new();
+        for thread in threads {
+            let Some(registers) = from_words(&thread.registers) else {
+                continue;
+            };
+            let mut add = |address: u64| {
+                wanted.insert(address & !(PAGE - 1));
+            };
+            let few = threads.len() <= 16;
+            // If many threads wait in calls, few of them wake up at once.
+            if few || (registers.orig_rax as i64) < 0 {
+                add(registers.rsp);
+                add(registers.rsp.wrapping_sub(128));
+            }
+            if few {
+                add(registers.rsp + PAGE);
+                for word in [
+                    registers.rdi,
+                    registers.rsi,
+                    registers.rdx,
+                    registers.rbx,
+                    registers.rbp,
+                    registers.r12,
+                ] {
+                    add(word);
+                }
+            }
+            add(registers.fs_base);
+            add(thread.clear_tid);
+            add(thread.robust_list[0]);
+            if let Some([pointer, length, _]) = thread.rseq {
+                add(pointer);
+                add(pointer + length.saturating_sub(1));
+            }
+            // The destination repeats the call during the freeze. Whatever the call reads must be there by then.
+            if let Some(sleep) = &thread.sleep {
+                for address in sleep::reads(sleep) {
+                    add(address);
+                    add(address.saturating_add(TIMESPEC_BYTES - 1));
+                }
+            }
+        }
+        // Arguments and environment are read through /proc, where a missing page is no fault but reads as nothing.
+        let [.., arg_start, _, _, env_end] = self.source.plan.image.space.layout;
+        let words = (arg_start & !(PAGE - 1)..env_end).step_by(PAGE as usize);
+        wanted.extend(words.take(MAX_ARGUMENT_PAGES));
+        // The destination renews the table of a stat shim.
+        wanted.extend(crate::identities::tables(&self.source.plan.image.space).take(1));
+        // The pager does not learn that a fork has wiped these (MADV_WIPEONFORK), and would fill them in the child.
+        let mappings = &self.source.plan.image.space.mappings;
+        for wiped in mappings
+            .iter()
+            .filter(|m| m.kind == MappingKind::Anonymous && m.flags.contains(b"wf"))
+        {
+            for range in pagemap::scan(&self.source.pagemap, wiped.start, wiped.end, Query::CONTENT).flatten() {
+                wanted.extend((range.start..range.end).step_by(PAGE as usize));
+            }
+        }
+        let anonymous = |address: u64| {
+            let at = mappings.partition_point(|m| m.end <= address);
+            mappings
+                .get(at)
+                .is_some_and(|m| m.start <= address && m.kind == MappingKind::Anonymous)
+        };
+        let mut pages = Vec::new();
+        for address in wanted.into_iter().filter(|a| anonymous(*a)) {
+            let mut bytes = vec![0u8; PAGE as usize];
+            // A page without content is left to the pager.
+            let present =
+                pagemap::scan(&self.source.pagemap, address, address + PAGE, Query::CONTENT).any(|range| range.is_ok());
+            if present && self.source.memory.read_exact_at(&mut bytes, address).is_ok() {
+                pages.push(Pages { address, bytes });
+            }
+        }
+        pages
+    }
+}
+
+/// The most pages of arguments and environment that travel in the essence. The pager fetches the others.
+const MAX_ARGUMENT_PAGES: usize = 32;

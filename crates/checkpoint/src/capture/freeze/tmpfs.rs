@@ -1,0 +1,43 @@
+//! Reads what a frozen sandbox has written to its tmpfs since the plan.
+
+use dunlin_process::error::CaptureError;
+use dunlin_process::files::sandbox::TmpfsChanges;
+use dunlin_process::image::ProcessImage;
+use dunlin_process::obstacle::obstacle;
+use dunlin_process::surroundings::Surroundings;
+use rustix::fs::FileType;
+
+/// `images` are those of all frozen processes. `can_update` tells that the destination takes such changes.
+pub fn tmpfs_changes<'i>(
+    around: &Surroundings<'_>,
+    images: impl Iterator<Item = &'i ProcessImage>,
+    can_update: bool,
+) -> Result<TmpfsChanges, CaptureError> {
+    let Some(sandbox) = around.files.sandbox() else {
+        return Ok(TmpfsChanges::default());
+    };
+    let mut is_watched = false;
+    for image in images {
+        // A watch would report the update.
+        is_watched |= image
+            .files
+            .file_watches()
+            .any(|it| sandbox.tmpfs_of(&it.file).is_some());
+        let regular = image
+            .held_files()
+            .filter(|it| FileType::from_raw_mode(it.mode) == FileType::RegularFile);
+        for (device, file) in regular.filter_map(|it| Some((sandbox.tmpfs_of(it)?, it))) {
+            let opener = around.opener((device, file.inode), false);
+            if let Some(other) = opener.or_else(|| around.maps_outside(device, file.inode)) {
+                let why = format!("its tmpfs moves, and process {other}, which stays here, uses the file too");
+                let hint = "close it in that process, or keep it in a volume";
+                let found = obstacle(image.lineage.pid, "file", file.as_path().display(), why, hint);
+                return Err(CaptureError::Obstacles(vec![found]));
+            }
+        }
+    }
+    let changes = sandbox
+        .tmpfs_changes()
+        .filter(|it| it.is_empty() || can_update && !is_watched);
+    changes.ok_or(CaptureError::Changed("the files of a tmpfs have changed"))
+}

@@ -1,0 +1,135 @@
+//! Finds the file locks that a move would give to somebody else. [`dunlin_process::locks`] hands the others over.
+//!
+//! /proc/locks lists who waits for a lock of a local file system. It lists no waiter on NFS, so the system calls of the
+//! nest's processes are read, too.
+
+use crate::capture::Source;
+use crate::capture::descriptors::Owner;
+use dunlin_process::descriptors::file::{Named, NamedKind};
+use dunlin_process::descriptors::glimpse::Glimpse;
+use dunlin_process::descriptors::{Description, DescriptionKind, Files, Look, Refusal};
+use dunlin_process::files::FileHandle;
+use dunlin_process::surroundings::Surroundings;
+use dunlin_process::waiting;
+use dunlin_proto::control::Obstacle;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::{Lock, LockKind, Waiter};
+use std::io;
+
+const O_ACCMODE: u32 = 0o3;
+const O_WRONLY: u32 = 0o1;
+
+impl Source {
+    /// Like [`look`], in the freeze, when the descriptors have been read again.
+    pub(super) fn look_at_locks(&self, around: &Surroundings<'_>, obstacles: &mut Vec<Obstacle>) -> io::Result<()> {
+        let (pid, host) = (self.pid, self.host);
+        look(
+            &Owner { pid, host, around },
+            &self.glimpses,
+            &self.plan.image.files,
+            obstacles,
+        )
+    }
+}
+
+/// Reports the locks that cannot move now. For a process without locks, this makes no system call.
+pub(super) fn look(
+    owner: &Owner<'_>,
+    glimpses: &[Glimpse],
+    files: &Files,
+    obstacles: &mut Vec<Obstacle>,
+) -> io::Result<()> {
+    let dir = ProcDir::process(owner.host);
+    let mut listed = None;
+    for glimpse in glimpses.iter().filter(|glimpse| !glimpse.info.locks.is_empty()) {
+        let look = owner.look(&dir, glimpse);
+        if let Some(description) = files.at(glimpse.number)
+            && look.is_there()?
+        {
+            let checked = check(&look, description, &mut listed)?;
+            obstacles.extend(checked.err().map(|refusal| *refusal));
+        }
+    }
+    Ok(())
+}
+
+/// `listed` keeps the waiters of /proc/locks, because reading it waits for an RCU grace period.
+fn check(
+    look: &Look<'_>,
+    description: &Description,
+    listed: &mut Option<Vec<Waiter>>,
+) -> io::Result<Result<(), Refusal>> {
+    let is_served = matches!(description.kind, DescriptionKind::Served(_));
+    for lock in look
+        .glimpse
+        .info
+        .locks
+        .iter()
+        .filter(|lock| !is_served || lock.kind == LockKind::Posix)
+    {
+        if lock.kind != LockKind::Posix && look.around.shares_description(look.handle()?)? {
+            return look.refuse_shared(
+                "it holds a lock together with a process that stays here",
+                "move the tree (--tree) of the process that has opened the file",
+            );
+        }
+        let gap = gap(description, lock);
+        if gap.is_none() && !lock.write {
+            continue;
+        }
+        let listed = match listed {
+            Some(listed) => listed,
+            None => listed.insert(waiting::listed_for_locks()?),
+        };
+        let gets_it = |waiter: &Waiter| lock.blocks(&waiter.wanted) && (gap.is_some() || !waiter.wanted.write);
+        if waiters(look, lock, listed)?.iter().any(gets_it) {
+            let why = gap.unwrap_or("it waits for a shared lock");
+            return look.refuse(
+                &format!("another process waits for its lock, and would get it in the move: {why}"),
+                "try again when the program has released the lock, or when nobody waits for it",
+            );
+        }
+    }
+    Ok(Ok(()))
+}
+
+/// Why the original and its copy cannot share this lock during the move, if they cannot.
+fn gap(description: &Description, lock: &Lock) -> Option<&'static str> {
+    let (is_shared, is_nfs) = match &description.kind {
+        DescriptionKind::Named(Named {
+            file,
+            kind: NamedKind::Regular | NamedKind::Directory,
+        }) => (
+            file.handle.is_some(),
+            file.handle.as_ref().is_some_and(FileHandle::is_nfs),
+        ),
+        kind => (matches!(kind, DescriptionKind::Served(_)), false),
+    };
+    if !is_shared {
+        return Some("the file is not on a shared file system");
+    }
+    // NFS makes a record lock of flock(2), and a shared record lock needs the right to read.
+    let is_record = lock.kind != LockKind::Flock || is_nfs;
+    (is_record && description.flags & O_ACCMODE == O_WRONLY).then_some("the file is open for writing only")
+}
+
+/// Who waits for a lock of the same file, and does not move along.
+fn waiters(look: &Look<'_>, lock: &Lock, listed: &[Waiter]) -> io::Result<Vec<Waiter>> {
+    let stat = rustix::fs::fstat(look.handle()?)?;
+    let file = (stat.st_dev, stat.st_ino);
+    let of = |host: &i32| waiting::for_locks(*host, file, lock.file);
+    let stays = |waiter: &&Waiter| waiter.wanted.file == lock.file && !look.around.moving.contains(&waiter.pid);
+    let mut all: Vec<Waiter> = listed.iter().filter(stays).copied().collect();
+    // The list names no process for a lock of an open file description.
+    let is_nameless = |waiter: &Waiter| waiter.wanted.kind == LockKind::OpenFile;
+    if all.iter().any(is_nameless) {
+        for own in look.around.moving.iter().flat_map(of).filter(is_nameless) {
+            let same = |waiter: &Waiter| is_nameless(waiter) && waiter.wanted.write == own.wanted.write;
+            if let Some(at) = all.iter().position(same) {
+                all.swap_remove(at);
+            }
+        }
+    }
+    all.extend(look.around.openers(file).iter().flat_map(of));
+    Ok(all)
+}

@@ -1,0 +1,57 @@
+//! Lets a moved process go on seeing the device and inode numbers that its files had, by the [stat shim](dunlin_sys::stat_shim).
+//!
+//! Programs tell by those numbers whether two names lead to one file, and where a file system ends. See
+//! docs/design/file-numbers.md.
+
+mod calls;
+mod devices;
+mod installation;
+mod subject;
+mod translation;
+
+pub(crate) use subject::{Subject, tables};
+pub(crate) use translation::{Arriving, Translation};
+
+use dunlin_process::files::{FileRef, NestFiles};
+use dunlin_process::image::ProcessImage;
+use dunlin_process::numbering::FileNumbering;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::stat_shim::{SWITCHED_OFF, table};
+use dunlin_sys::vmcopy;
+use std::fs::File;
+use std::io;
+
+/// Looks at a running process.
+pub(crate) fn read(
+    dir: &ProcDir,
+    memory: &File,
+    image: &ProcessImage,
+    files: &NestFiles<'_>,
+) -> io::Result<FileNumbering> {
+    let environment = dir.bytes("environ").unwrap_or_default();
+    let is_switched_off = environment
+        .split(|byte| *byte == 0)
+        .any(|it| it == SWITCHED_OFF.as_bytes());
+    let is_here = |file: &FileRef| file.volume.is_some() || file.served.is_some() && files.view().is_none();
+    let mut search = calls::Search::new(dir, image);
+    let code = calls::code(&image.space).filter(|it| !is_switched_off && is_here(it.file));
+    let read = |address| {
+        table::read(|length| {
+            let mut bytes = vec![0; length];
+            vmcopy::read(memory, address, &mut bytes).ok().map(|()| bytes)
+        })
+    };
+    Ok(FileNumbering {
+        file_systems: devices::read(dir)?,
+        calls: code.filter_map(|it| Some((it.start, search.find(&it).ok()?))).collect(),
+        is_switched_off,
+        had_database: tables(&image.space).filter_map(read).any(|it| it.had_database),
+    })
+}
+
+/// What a user should know before a move.
+pub(crate) fn note(numbering: &FileNumbering) -> Option<&'static str> {
+    numbering.calls.iter().any(|it| !it.1.missed.is_empty()).then_some(
+        "one of its stat(2) calls cannot be patched; that call will give other device numbers than before the move",
+    )
+}

@@ -1,0 +1,197 @@
+//! Plans the mappings and the patches that lead the stat calls of a blank to its shim, and makes them in the freeze.
+
+use super::calls::{Code, Search, code};
+use dunlin_process::error::{During, RestoreError};
+use dunlin_process::image::ProcessImage;
+use dunlin_process::space::Space;
+use dunlin_process::tracee::Tracee;
+use dunlin_process::tracee::code::{free_places, mmap_arguments};
+use dunlin_sys::procfs::{ProcDir, maps};
+use dunlin_sys::script::Script;
+use dunlin_sys::stat_shim::sites::CallSites;
+use dunlin_sys::stat_shim::stubs::{self, Detour, Stubs};
+use dunlin_sys::stat_shim::{self, table};
+use dunlin_sys::{PAGE, nr, vmcopy};
+use rustix::mm::ProtFlags;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+
+pub(super) const DOING: &str = "keeping the numbers of its files";
+/// How far apart the calls of one area may be. The area may be twice as far from the first, and no nearer to the heap's end.
+const SPAN: u64 = 512 << 20;
+const MAX_AREAS: usize = 32;
+
+/// The calls in the code of one process, or why they are unknown.
+#[derive(Default)]
+pub(super) struct Calls(BTreeMap<[u64; 4], Result<CallSites, String>>);
+
+fn key(code: &Code<'_>) -> [u64; 4] {
+    [code.start, code.end, code.offset, code.file.inode]
+}
+
+impl Calls {
+    /// Those that the source has found.
+    pub fn sent(space: &Space, sent: &[(u64, CallSites)]) -> Calls {
+        let each = |code: Code<'_>| {
+            let (_, sites) = sent.iter().find(|it| it.0 == code.start)?;
+            let is_sound = sites.detours.iter().all(|it| it.is_within(code.end - code.start));
+            is_sound.then(|| (key(&code), Ok(sites.clone())))
+        };
+        Calls(code(space).filter_map(each).collect())
+    }
+
+    fn complete(&mut self, dir: &ProcDir, image: &ProcessImage) {
+        let mut search = Search::new(dir, image);
+        for code in code(&image.space) {
+            self.0
+                .entry(key(&code))
+                .or_insert_with(|| search.find(&code).map_err(|error| error.to_string()));
+        }
+    }
+}
+
+/// A new mapping. The first one of a process has the shim and its table before the stubs.
+struct Area {
+    start: u64,
+    stubs_at: u64,
+    end: u64,
+    stubs: Stubs,
+}
+
+/// What a blank lacks.
+#[derive(Default)]
+pub(super) struct Installation {
+    areas: Vec<Area>,
+    /// The address of the table afterwards.
+    pub table: Option<u64>,
+    /// Why some call will show the kernel's numbers.
+    pub flaw: Option<String>,
+}
+
+impl Installation {
+    /// `table` is that of the shim which the process has. The calls that lead to `legacy` shims are taken over.
+    pub fn plan(
+        (host, memory): (i32, &File),
+        image: &ProcessImage,
+        calls: &mut Calls,
+        table: Option<u64>,
+        legacy: &BTreeSet<u64>,
+    ) -> io::Result<Installation> {
+        let (dir, mut wanted) = (ProcDir::process(host), Vec::new());
+        let mut planned = Installation {
+            table,
+            ..Installation::default()
+        };
+        calls.complete(&dir, image);
+        for code in code(&image.space) {
+            let path = code.file.as_path().display();
+            let sites = match &calls.0[&key(&code)] {
+                Ok(sites) => sites,
+                Err(error) => {
+                    planned.flaw = Some(format!("{path} cannot be searched for stat(2) calls: {error}"));
+                    continue;
+                }
+            };
+            let mut is_whole = sites.missed.is_empty();
+            for detour in &sites.detours {
+                let (offset, original) = detour.replaced();
+                let (address, mut present) = (code.start + offset, vec![0; original.len()]);
+                let is_read = vmcopy::read(memory, address, &mut present).is_ok();
+                let is_legacy = stubs::target(&present, address).is_some_and(|it| legacy.contains(&(it - it % PAGE)));
+                match is_read && (present == original || is_legacy) {
+                    true => wanted.push((code.start, detour)),
+                    false => is_whole &= table.is_some() && stubs::is_patch(&present),
+                }
+            }
+            if !is_whole {
+                planned.flaw = Some(format!("a stat(2) call in {path} cannot be patched"));
+            }
+        }
+        if !wanted.is_empty() {
+            planned.place(&wanted, maps::parse(&dir.bytes("maps")?)?, &image.space);
+        }
+        Ok(planned)
+    }
+
+    fn place(&mut self, mut wanted: &[(u64, &Detour)], mut mappings: Vec<maps::Mapping>, space: &Space) {
+        let [.., brk, _, _, _, _, _] = space.layout;
+        let address = |(base, detour): &(u64, &Detour)| base + detour.replaced().0;
+        while let Some(near) = wanted.first().map(address) {
+            let (some, rest) =
+                wanted.split_at(wanted.iter().take_while(|it| address(it).abs_diff(near) < SPAN).count());
+            wanted = rest;
+            let head = if self.table.is_some() { 0 } else { PAGE + table::BYTES };
+            let bytes = head + (Stubs::new(some, near, 0).code.len() as u64).next_multiple_of(PAGE);
+            let is_good = |it: &u64| it.abs_diff(near) < 2 * SPAN && it.wrapping_sub(brk) >= SPAN;
+            let free = free_places(&mappings, near, bytes).into_iter().find(is_good);
+            let Some(start) = free.filter(|_| self.areas.len() < MAX_AREAS) else {
+                self.flaw = Some("no code can be mapped near one of its stat(2) calls".into());
+                continue;
+            };
+            let (shim, stubs_at, end) = (
+                *self.table.get_or_insert(start + PAGE) - PAGE,
+                start + head,
+                start + bytes,
+            );
+            let stubs = Stubs::new(some, stubs_at, shim);
+            self.areas.push(Area {
+                start,
+                stubs_at,
+                end,
+                stubs,
+            });
+            let taken = maps::Mapping {
+                start,
+                end,
+                name: Vec::new(),
+                ..mappings[0].clone()
+            };
+            mappings.insert(mappings.partition_point(|it| it.start < start), taken);
+        }
+    }
+
+    /// Makes all but the table's content. No call is patched if the process may not map that much.
+    pub fn make(&mut self, tracee: &Tracee, memory: &File) -> Result<(), RestoreError> {
+        let Some(first) = self.areas.first() else { return Ok(()) };
+        let new_shim = (first.start != first.stubs_at).then_some(first.start);
+        if let Err(error) = self.map(tracee, new_shim) {
+            self.flaw = Some(format!("its shim cannot be mapped: {error}"));
+            self.table.take_if(|_| new_shim.is_some());
+            self.areas.clear();
+            return Ok(());
+        }
+        let write = |address, bytes: &[u8]| vmcopy::write(memory, address, bytes).during(tracee.pid, DOING);
+        if let Some(shim) = new_shim {
+            write(shim, stat_shim::code())?;
+        }
+        for Area { stubs_at, stubs, .. } in &self.areas {
+            write(*stubs_at, &stubs.code)?;
+            stubs
+                .patches
+                .iter()
+                .try_for_each(|(address, bytes)| write(*address, bytes))?;
+        }
+        Ok(())
+    }
+
+    fn map(&self, tracee: &Tracee, new_shim: Option<u64>) -> Result<(), RestoreError> {
+        let mut script = Script::new(&tracee.foothold.arena);
+        for area in &self.areas {
+            script.call("mmap", nr::MMAP, &mmap_arguments(area.start, area.end - area.start));
+        }
+        if let Some(shim) = new_shim {
+            script.call(
+                "mprotect",
+                nr::MPROTECT,
+                &[shim + PAGE, table::BYTES, ProtFlags::READ.bits().into()],
+            );
+        }
+        tracee.run(tracee.host, script, DOING)
+    }
+
+    /// See [`Stubs::twin`].
+    pub fn twin(&self, address: u64, call: i64) -> Option<u64> {
+        self.areas.iter().find_map(|it| it.stubs.twin(address, call))
+    }
+}

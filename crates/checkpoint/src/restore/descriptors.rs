@@ -1,0 +1,389 @@
+//! Fills the descriptor table of a blank.
+//!
+//! The processes of a move may share open file descriptions. Each description is made once, and updated once during the
+//! freeze, whichever process has it. [`dunlin_process::descriptors`] knows how each kind is made. What has not changed since the
+//! plan is not touched. A file that is not the same here is an obstacle.
+
+use crate::caches::Holding;
+use crate::restore::blank::{Blank, Installed};
+use crate::restore::paths::install_path;
+use dunlin_process::descriptors::file::{Named, NamedKind};
+use dunlin_process::descriptors::kind::Making;
+use dunlin_process::descriptors::nameless::Nameless;
+use dunlin_process::descriptors::stream::Stream;
+use dunlin_process::descriptors::{
+    Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, fifo, owner, unix, unix_sockets, watches,
+};
+use dunlin_process::error::{During, RestoreError};
+use dunlin_process::tracee::install::Wanted;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::nr;
+use dunlin_sys::rights::Rights;
+use dunlin_sys::script::Script;
+use rustix::fs::OFlags;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::{AsFd, OwnedFd};
+
+const O_LARGEFILE: u32 = 0o100_000;
+
+/// How far a move is restored, which decides what descriptions can be made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Only this process exists, without its threads and credentials. Files in /proc cannot be opened yet.
+    Alone,
+    /// All processes exist.
+    Complete,
+}
+
+impl Stage {
+    fn has(self, description: &Description) -> bool {
+        self == Stage::Complete || !description.kind.needs_all_processes()
+    }
+}
+
+/// Installs the descriptors in a blank's empty table.
+pub fn install_all(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    make_missing(blank, files, Stage::Alone, kit)?;
+    install_changed(blank, files, Stage::Alone, kit)
+}
+
+/// Updates the table to the state in the freeze.
+pub fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let pid = blank.tracee.pid;
+    if !files.is_sound() {
+        return Err(RestoreError::Unsound {
+            pid,
+            why: "a descriptor of a description that is not listed",
+        });
+    }
+    let old = std::mem::take(&mut blank.image.files);
+    make_files(pid, &blank.image.traits.rights(), files, kit)?;
+    for description in &files.descriptions {
+        let before = old.descriptions.iter().find(|d| d.key == description.key);
+        let Some(before) = before.filter(|before| *before != description) else {
+            continue;
+        };
+        // Every process that shares the description has the same state of it.
+        if kit.common.corrected.insert(description.key) && !change(blank, before, description, kit)? {
+            kit.common.forget(description.key);
+        }
+    }
+    blank.image.files = files.clone();
+    make_missing(blank, files, Stage::Complete, kit)?;
+    install_changed(blank, files, Stage::Complete, kit)
+}
+
+/// Makes the files that travel, or updates their content.
+pub fn make_files(pid: Pid, rights: &Rights, files: &Files, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let Common { nameless, tag, .. } = &mut kit.common;
+    let updated = nameless.update(
+        pid,
+        &files.nameless,
+        |file| files.is_temporary(file),
+        rights,
+        &kit.files,
+        tag,
+    );
+    let renewed = updated
+        .during(pid, "making files that travel")?
+        .map_err(|obstacle| RestoreError::Obstacles(vec![*obstacle]))?;
+    for description in &files.descriptions {
+        if let DescriptionKind::Nameless(Nameless(id)) = &description.kind
+            && renewed.contains(id)
+        {
+            kit.common.forget(description.key);
+        }
+    }
+    Ok(())
+}
+
+/// Makes the connections that need the descriptors of all processes of a move.
+pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    unix::call::connect_all(&sockets(blanks), kit)?;
+    for blank in blanks.iter_mut() {
+        if blank
+            .image
+            .files
+            .descriptions
+            .iter()
+            .all(|description| Stage::Alone.has(description))
+        {
+            continue;
+        }
+        kit.options = blank.tracee.options;
+        let files = std::mem::take(&mut blank.image.files);
+        let installed = make_missing(blank, &files, Stage::Complete, kit)
+            .and_then(|()| install_changed(blank, &files, Stage::Complete, kit));
+        blank.image.files = files;
+        installed?;
+    }
+    let rights = rights(blanks);
+    watches::connect(&recipients(blanks, &rights), false, kit)
+}
+
+/// Like [`connect`], but during the freeze, with the complete state. Descriptions that are no longer needed are closed.
+/// For instance, if the program has closed one end of a pipe, the other end must see that.
+pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let all = blanks.iter().flat_map(|blank| &blank.files().descriptions);
+    let listed: BTreeSet<u64> = all.map(|description| description.key).collect();
+    kit.common.descriptions.retain(|key, _| listed.contains(key));
+    kit.common.made.retain(|key, _| listed.contains(key));
+    let is_closed = |id: &u64| {
+        blanks
+            .iter()
+            .flat_map(|blank| blank.files().fifos())
+            .all(|fifo| fifo.id != *id)
+    };
+    for id in Vec::from_iter(kit.common.fifos.keys().copied().filter(is_closed)) {
+        fifo::forget(id, kit).during(blanks[0].tracee.pid, "removing a named pipe")?;
+    }
+    let rights = rights(blanks);
+    let all = recipients(blanks, &rights);
+
+    unix::make::fill(&sockets(blanks), kit)?;
+    watches::connect(&all, true, kit)?;
+    owner::set(&all)?;
+    // The view takes note of the leases that it finds now.
+    bind_served(&all, kit)?;
+    for blank in blanks {
+        let sealed = kit.common.nameless.seal(&blank.files().nameless);
+        sealed.during(blank.tracee.pid, "sealing memory")?;
+    }
+    // The mappings are corrected later and need this memory.
+    kit.common = Common {
+        tag: std::mem::take(&mut kit.common.tag),
+        shared: std::mem::take(&mut kit.common.shared),
+        nameless: std::mem::take(&mut kit.common.nameless),
+        deleted_directories: std::mem::take(&mut kit.common.deleted_directories),
+        segments: std::mem::take(&mut kit.common.segments),
+        renamings: std::mem::take(&mut kit.common.renamings),
+        ..Common::default()
+    };
+    Ok(())
+}
+
+/// Makes the descriptions of views stand for those that other nodes keep.
+fn bind_served(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreError> {
+    const STEP: &str = "taking over its open files";
+    let mut by_node = BTreeMap::new();
+    for process in all {
+        let pid = process.tracee.pid;
+        for description in &process.files.descriptions {
+            let DescriptionKind::Served(served) = &description.kind else {
+                continue;
+            };
+            let (why, fd) = (
+                "a file whose description has no number",
+                kit.common.descriptions.get(&description.key),
+            );
+            let (fd, opening) = fd.zip(served.opening).ok_or(RestoreError::Unsound { pid, why })?;
+            let (.., of_node) =
+                by_node
+                    .entry((served.shared_at, served.file.volume))
+                    .or_insert((pid, served, BTreeMap::new()));
+            of_node.insert(description.key, (fd.as_fd(), opening, process.rights));
+        }
+    }
+    for (pid, served, descriptions) in by_node.into_values() {
+        let (root, all) = (
+            served.root(&kit.files).during(pid, STEP)?,
+            Vec::from_iter(descriptions.into_values()),
+        );
+        if root.view().is_some() {
+            root.bind(&all).during(pid, STEP)?;
+            let mut shared = all.iter().filter(|_| served.shared_at.is_some());
+            shared
+                .try_for_each(|(fd, ..)| root.share_offset(*fd, false))
+                .during(pid, STEP)?;
+        }
+    }
+    Ok(())
+}
+
+/// Has the processes listen at their unix sockets.
+pub fn listen(blanks: &[Blank]) -> Result<(), RestoreError> {
+    unix::make::listen(&sockets(blanks))
+}
+
+fn sockets(blanks: &[Blank]) -> unix::make::Sockets<'_> {
+    unix_sockets(blanks.iter().map(|blank| (&blank.tracee, blank.files())))
+}
+
+fn rights(blanks: &[Blank]) -> Vec<Rights> {
+    blanks.iter().map(|blank| blank.image.traits.rights()).collect()
+}
+
+fn recipients<'a>(blanks: &'a [Blank], rights: &'a [Rights]) -> Vec<Recipient<'a>> {
+    let recipient = |(blank, rights): (&'a Blank, &'a Rights)| Recipient {
+        tracee: &blank.tracee,
+        rights,
+        files: &blank.image.files,
+    };
+    blanks.iter().zip(rights).map(recipient).collect()
+}
+
+fn make_missing(blank: &Blank, files: &Files, stage: Stage, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let mut obstacles = Vec::new();
+    for description in &files.descriptions {
+        let is_there = kit.common.descriptions.contains_key(&description.key);
+        if is_there || is_path(description) || !stage.has(description) {
+            continue;
+        }
+        match make(blank, description, kit)? {
+            Ok(fd) => kit.common.keep(description.key, fd),
+            Err(obstacle) => obstacles.push(*obstacle),
+        }
+    }
+    if obstacles.is_empty() {
+        Ok(())
+    } else {
+        Err(RestoreError::Obstacles(obstacles))
+    }
+}
+
+/// Installs the descriptors that are missing or have changed.
+fn install_changed(blank: &mut Blank, files: &Files, stage: Stage, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let pid = blank.tracee.pid;
+    let mut wanted = Vec::new();
+    let mut installed = Installed::new();
+    let mut paths = Vec::new();
+    for descriptor in &files.table {
+        let description = &files.descriptions[descriptor.description as usize];
+        if !stage.has(description) {
+            continue;
+        }
+        let key = description.key;
+        let made = match is_path(description) {
+            // Such a description is opened for each process anew, whenever its number has changed.
+            true => 0,
+            false => kit.common.made.get(&key).copied().ok_or(RestoreError::Unsound {
+                pid,
+                why: "a descriptor of nothing",
+            })?,
+        };
+        let entry = (key, made, descriptor.close_on_exec);
+        installed.insert(descriptor.number, entry);
+        if blank.installed.get(&descriptor.number) == Some(&entry) {
+            continue;
+        }
+        if is_path(description) {
+            paths.push(descriptor.description as usize);
+            continue;
+        }
+        let fd = kit.common.descriptions.get(&key).map(OwnedFd::try_clone);
+        let fd = fd
+            .ok_or(RestoreError::Unsound {
+                pid,
+                why: "a descriptor of nothing",
+            })?
+            .during(pid, "dup")?;
+        wanted.push(Wanted {
+            fd,
+            number: descriptor.number,
+            close_on_exec: descriptor.close_on_exec,
+        });
+    }
+    let mut script = Script::new(&blank.tracee.foothold.arena);
+    for number in blank.installed.keys().filter(|number| !installed.contains_key(number)) {
+        script.attempt("close", nr::CLOSE, &[*number as u64]);
+    }
+    blank.tracee.run(blank.tracee.host, script, "closing descriptors")?;
+    kit.install(&blank.tracee, wanted)?;
+    blank.installed = installed;
+    paths.dedup();
+    paths
+        .into_iter()
+        .try_for_each(|index| install_path(blank, files, index, kit))
+}
+
+impl Blank {
+    /// The files that it holds.
+    pub fn holding(&self) -> Holding<'_> {
+        Holding::of(self.tracee.host, &self.image)
+    }
+
+    /// Makes a process group the foreground group of the session's terminal. Nothing happens unless this process has that open.
+    pub fn set_foreground(&self, group: Option<i32>) -> Result<(), RestoreError> {
+        const TIOCSPGRP: u64 = 0x5410;
+        let files = &self.image.files;
+        let own = self.image.lineage.own_terminal.map(|it| it.number);
+        let is_it = |kind: &DescriptionKind| match kind {
+            DescriptionKind::Stream(it) => own.is_none() && it.stream == Stream::TERMINAL,
+            DescriptionKind::Pty(it) => own == Some(it.number),
+            _ => false,
+        };
+        let mut table = files.table.iter();
+        let terminal = table.find(|d| is_it(&files.descriptions[d.description as usize].kind));
+        let group = group.and_then(|group| self.image.lineage.inner.seen(Pid(group)));
+        let (Some(terminal), Some(Pid(group))) = (terminal, group) else {
+            return Ok(());
+        };
+        let mut script = Script::new(&self.tracee.foothold.arena);
+        let group = script.bytes(&group.to_ne_bytes());
+        // If the group has just ended, the terminal has no foreground group. The same would happen at its home.
+        script.attempt(
+            "ioctl(TIOCSPGRP)",
+            nr::IOCTL,
+            &[terminal.number as u64, TIOCSPGRP, group.address],
+        );
+        self.tracee
+            .run(self.tracee.host, script, "putting a process group in front")
+    }
+}
+
+fn is_path(description: &Description) -> bool {
+    matches!(
+        description.kind,
+        DescriptionKind::Named(Named {
+            kind: NamedKind::Path,
+            ..
+        })
+    )
+}
+
+/// Updates an existing description. Returns `false` if it must be made anew.
+fn change(blank: &Blank, before: &Description, now: &Description, kit: &mut Kit<'_>) -> Result<bool, RestoreError> {
+    /// The flags that fcntl(2) can change.
+    const SETTABLE: u32 = 0o2000 | 0o4000 | 0o40_000 | 0o1_000_000 | 0o20_000;
+    let pid = blank.tracee.pid;
+    if (before.flags ^ now.flags) & !(SETTABLE | O_LARGEFILE) != 0 {
+        return Ok(false);
+    }
+    let Some(fd) = kit.common.descriptions.get(&now.key) else {
+        return Ok(false);
+    };
+    if before.flags != now.flags {
+        rustix::fs::fcntl_setfl(fd, OFlags::from_bits_retain(now.flags & SETTABLE)).during(pid, "setting flags")?;
+    }
+    let rights = blank.image.traits.rights();
+    let changed = now.kind.change(&before.kind, &mut making(blank, &rights, now, kit))?;
+    if changed && let Some(fd) = kit.common.descriptions.get(&now.key) {
+        now.kind.set_offset(fd, now.position).during(pid, "setting offsets")?;
+    }
+    Ok(changed)
+}
+
+fn make(blank: &Blank, description: &Description, kit: &mut Kit<'_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
+    let rights = blank.image.traits.rights();
+    let made = description.kind.make(&mut making(blank, &rights, description, kit))?;
+    if let Ok(fd) = &made {
+        let set = description.kind.set_offset(fd, description.position);
+        set.during(blank.tracee.pid, "setting offsets")?;
+    }
+    Ok(made)
+}
+
+fn making<'a, 'kit>(
+    blank: &'a Blank,
+    rights: &'a Rights,
+    description: &Description,
+    kit: &'a mut Kit<'kit>,
+) -> Making<'a, 'kit> {
+    Making {
+        tracee: &blank.tracee,
+        rights,
+        key: description.key,
+        flags: OFlags::from_bits_retain(description.flags),
+        kit,
+    }
+}

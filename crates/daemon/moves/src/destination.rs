@@ -1,0 +1,220 @@
+//! The destination of a move. One thread handles it from the proposal until the home knows that the processes run.
+//!
+//! A state machine of `dunlin_cluster::relocation` asks for every step, and [`incoming`] runs it. After the [`checks`],
+//! each stage has a module and a type: [`preparation`], [`rebuild`] in the freeze, and [`waiting`] if an earlier daemon
+//! has done both. All stages work on one [`site`], which an abort clears. [`arrival`] follows the commit. [`paging`] and
+//! [`memory`] make the pager fetch the pages. Each stage calls the [parts](super::parts) of the move.
+
+mod arrival;
+mod checks;
+mod forks;
+mod incoming;
+mod memory;
+mod paging;
+mod preparation;
+mod rebuild;
+mod site;
+mod waiting;
+
+use crate::Needs;
+use crate::commits::Commits;
+use crate::ends::ExitForwarder;
+use crate::files::SharedFiles;
+use crate::leftovers::Leftovers;
+use crate::links::speed::LinkProbe;
+use crate::machine::GetMachine;
+use crate::memory::Arrivals;
+use crate::parts::Parts;
+use crate::parts::streams::StreamsPart;
+use crate::precopy::{Ahead, GetAhead, Recall};
+use crate::relatives::Relatives;
+use crate::requests::{Examine, GetClocks};
+use crate::router::Router;
+use crate::transfer::Transfers;
+use dunlin_ipc::custody::Custody;
+use dunlin_nest::{Nest, Response};
+use dunlin_pager::spaces::Pager;
+use dunlin_peers::config::NodeConfig;
+use dunlin_peers::failure::failure;
+use dunlin_peers::{Peers, RequestHandlers};
+use dunlin_process::machine::Machine;
+use dunlin_process::tracee::clocks;
+use dunlin_process::tracee::install::{Installer, Verdict};
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::{MoveId, Pid, Slot};
+use dunlin_relays::Relays;
+use dunlin_shm::SharedMemory;
+use dunlin_storage::roots::FileRoots;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::home::Home;
+use dunlin_tasks::home::introductions::Introductions;
+use dunlin_tasks::processes::Busy;
+use dunlin_tasks::processes::exits::Exits;
+use dunlin_tasks::processes::quotas::Quotas;
+use dunlin_tasks::surrogates::job_control::JobControl;
+use dunlin_tasks::surrogates::registry::{HiddenTasks, Residents};
+use dunlin_tasks::surrogates::tasks::Surrogates;
+use dunlin_transport::Channel;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+/// Takes in the processes that other nodes move here.
+pub struct Destination {
+    here: Slot,
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    quotas: Arc<Quotas>,
+    custody: Arc<Custody>,
+    exits: Arc<Exits>,
+    hidden: Arc<HiddenTasks>,
+    residents: Arc<Residents>,
+    surrogates: Arc<Surrogates>,
+    job_control: Arc<JobControl>,
+    home: Arc<Home>,
+    introductions: Arc<Introductions>,
+    busy: Arc<Busy>,
+    pager: Pager,
+    installer: Arc<Installer>,
+    streams: StreamsPart,
+    relays: Arc<Relays>,
+    roots: Arc<FileRoots>,
+    segments: Arc<SharedMemory>,
+    arrivals: Arc<Arrivals>,
+    relatives: Arc<Relatives>,
+    ends: Arc<ExitForwarder>,
+    router: Arc<Router>,
+    commits: Arc<Commits>,
+    files: Arc<SharedFiles>,
+    leftovers: Arc<Leftovers>,
+    parts: Arc<Parts>,
+    ahead: Ahead,
+    transfers: Transfers,
+    /// Whether this node takes no processes in.
+    is_closed: AtomicBool,
+    /// How many calls of [`Destination::admit_during`] are under way.
+    admissions: AtomicUsize,
+}
+
+impl Destination {
+    pub(super) fn new(
+        tasks: &Tasks,
+        needs: &Needs,
+        router: Arc<Router>,
+        commits: Arc<Commits>,
+        files: Arc<SharedFiles>,
+        leftovers: Arc<Leftovers>,
+        parts: Arc<Parts>,
+    ) -> Arc<Destination> {
+        let this = Arc::new(Destination {
+            here: Slot(tasks.config.slot),
+            config: tasks.config.clone(),
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            custody: needs.custody.clone(),
+            quotas: tasks.quotas.clone(),
+            exits: tasks.exits.clone(),
+            hidden: tasks.hidden.clone(),
+            residents: tasks.residents.clone(),
+            surrogates: tasks.surrogates.clone(),
+            job_control: tasks.job_control.clone(),
+            home: tasks.home.clone(),
+            introductions: tasks.introductions.clone(),
+            busy: tasks.busy.clone(),
+            pager: tasks.pager.clone(),
+            installer: tasks.installer.clone(),
+            streams: StreamsPart::new(needs),
+            relays: needs.relays.clone(),
+            roots: needs.roots.clone(),
+            segments: needs.segments.clone(),
+            arrivals: needs.arrivals.clone(),
+            relatives: needs.relatives.clone(),
+            ends: needs.ends.clone(),
+            router,
+            commits,
+            files,
+            leftovers,
+            parts,
+            ahead: Ahead::default(),
+            transfers: Transfers::default(),
+            is_closed: AtomicBool::default(),
+            admissions: AtomicUsize::default(),
+        });
+        let weak = Arc::downgrade(&this);
+        this.router.accept_by(Box::new(move |id, home, proposal| {
+            if let Some(this) = weak.upgrade() {
+                this.accept_proposal(id, home, proposal);
+            }
+        }));
+        this
+    }
+
+    /// Registers these requests.
+    pub(super) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |destination, _, Examine { plans }| {
+            let examined = destination.examine_plans(&plans);
+            examined.map_err(|why| failure(FailureKind::Other, format!("the nest: {why}"), None))
+        });
+        handlers.add(self, |destination, _, GetAhead { by, pid }| {
+            Ok(destination.ahead.pages_left(by, pid))
+        });
+        handlers.add(self, |destination, _, Recall { by, pid, ranges }| {
+            Ok(destination.ahead.recall(by, pid, ranges))
+        });
+        handlers.add(self, |_, _, GetClocks| Ok(clocks::now()));
+        handlers.add(self, |_, _, _: LinkProbe| Ok(()));
+        handlers.add(self, |destination, _, GetMachine| {
+            let machine = Machine::here(destination.nest.init_pid(), !destination.config.cpu.hide.is_empty());
+            machine.map_err(|why| failure(FailureKind::Other, format!("its machine: {why}"), None))
+        });
+    }
+
+    /// Takes the connection on which the state of a move's processes comes. It is closed if this node is not the
+    /// destination of the move.
+    pub fn take_state(&self, from: Slot, id: MoveId, stream: Channel) {
+        // Keep the lock until the connection is entered. A move that ends removes its connection after that.
+        let destinations = self.router.destinations();
+        if id.source == from && destinations.contains_key(&id) {
+            self.transfers.enter(id, stream);
+        }
+    }
+
+    /// Answers a system call that the nest's filter has reported, if a traced thread has made it for a restore.
+    /// Otherwise returns `false`.
+    pub fn notified(&self, id: u64, tid: Pid, number: i64, arguments: &[u64; 6]) -> bool {
+        let listener = self.nest.listener().as_fd();
+        let response = match self.installer.notified(listener, id, tid, number, arguments) {
+            None => return false,
+            Some(Verdict::Return(value)) => Response::Value(value),
+            Some(Verdict::Fail(errno)) => Response::Errno(errno),
+        };
+        if let Err(error) = self.nest.respond(id, response) {
+            tracing::warn!(%error, "a call of a traced process could not be answered");
+        }
+        true
+    }
+
+    /// Has this node refuse all processes that want to come, or take them again.
+    pub fn close(&self, is_closed: bool) {
+        self.is_closed.store(is_closed, Ordering::Relaxed);
+    }
+
+    /// Lets moves come to a closed node during `work`.
+    pub fn admit_during<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.admissions.fetch_add(1, Ordering::Relaxed);
+        let result = work();
+        self.admissions.fetch_sub(1, Ordering::Relaxed);
+        result
+    }
+
+    /// Whether this node refuses all processes that want to come.
+    pub fn is_closed(&self) -> bool {
+        self.stays_closed() || !self.custody.has_own()
+    }
+
+    /// Whether it would do so even with its IPC objects.
+    pub fn stays_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+}

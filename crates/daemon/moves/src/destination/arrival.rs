@@ -1,0 +1,130 @@
+//! Lets rebuilt processes run, after the commit. What a later daemon must know of a process is stored before it runs.
+
+use crate::destination::Destination;
+use crate::destination::rebuild::{RebuiltArrival, RebuiltProcess};
+use crate::destination::site::Site;
+use crate::memory::arrivals::{Arrival, elsewhere};
+use dunlin_peers::failure::log;
+use dunlin_process::descriptors::Common;
+use dunlin_process::error::RestoreError;
+use dunlin_process::steps;
+use dunlin_proto::control::Side;
+use dunlin_proto::ids::MoveId;
+use dunlin_sys::mutex::lock;
+use dunlin_tasks::surrogates::registry::Resident;
+use std::time::{Duration, Instant};
+
+/// How long a program runs before the drain and the cleanup begin. Its first page faults must not wait behind them.
+pub(super) const QUIET: Duration = Duration::from_millis(3);
+
+impl RebuiltArrival {
+    /// Lets the processes run. From now on they belong to this node.
+    pub(super) fn resume(&mut self, site: &mut Site) {
+        let (destination, id) = (&*site.destination, site.id);
+        steps::mark("asking the home");
+        for process in &self.processes {
+            destination.arrivals.remember(&process.record.arrival);
+        }
+        steps::mark("keeping the record of the arrival");
+        // Enter all of them before any runs, so that a signal from one to another reaches the process and not a
+        // surrogate.
+        for process in &mut self.processes {
+            process.enter(destination, id);
+        }
+        let blanks = std::mem::take(&mut site.blanks);
+        site.parts.iter_mut().for_each(|part| part.commit(&blanks));
+        site.file_root.iter().for_each(|root| root.end_guard());
+        for (blank, process) in blanks.iter().zip(&self.processes) {
+            let pid = blank.tracee.pid;
+            match blank.resume(&process.frozen.essence) {
+                Ok(()) => {}
+                // It was killed. Its end is reported like any other.
+                Err(RestoreError::Died(_)) => tracing::debug!(%pid, "a granted process has ended before it ran"),
+                Err(error) => tracing::error!(%pid, %error, "a granted process could not be resumed"),
+            }
+        }
+        let resumed = Instant::now();
+        let steps = steps::take(Side::Destination);
+        site.common = Common::default();
+        site.parts.iter_mut().for_each(|part| part.running());
+        // A new blank has begun as a surrogate, too.
+        for target in &site.targets {
+            log(
+                "unregistering a surrogate",
+                destination.nest.unregister_surrogate(target.pid),
+            );
+        }
+        if !site.parts.iter().any(|part| part.is_awaited()) {
+            std::thread::sleep(QUIET.saturating_sub(resumed.elapsed()));
+        }
+        drop(blanks);
+        for process in &self.processes {
+            process.space.drain_from(resumed + QUIET);
+        }
+        site.parts.iter_mut().for_each(|part| part.settled());
+        for process in &self.processes {
+            let (pid, moves) = (process.record.pid, process.record.arrival.moves);
+            tracing::info!(%pid, from = %id.source, moves, "a process has arrived");
+        }
+        destination.finish(id, false);
+        // The source is told next.
+        let told_after_us = resumed.elapsed().as_secs_f64() * 1e6;
+        for process in &self.processes {
+            destination
+                .arrivals
+                .ran(process.record.pid, steps.clone(), told_after_us);
+        }
+    }
+}
+
+impl RebuiltProcess {
+    /// Registers the process as being here. From now on its PID means the process, not the surrogate.
+    fn enter(&mut self, destination: &Destination, by: MoveId) {
+        let record = self.record.arrival.clone();
+        let (pid, incarnation) = (record.pid, record.incarnation);
+        let space = self.space.clone();
+        let elsewhere = elsewhere(space.clone());
+        destination.residents.insert(
+            pid,
+            Resident {
+                moves: record.moves,
+                command: record.command,
+                incarnation,
+                frozen: false,
+                reaped: None,
+                elsewhere,
+            },
+        );
+        destination.arrivals.insert(
+            pid,
+            Arrival {
+                ids: record.ids,
+                images: record.images.into_iter().collect(),
+                space: Some(space),
+                relatives: record.relatives,
+                verified_pages: self.verified_pages,
+                by: Some(by),
+                steps: Vec::new(),
+                told_after_us: 0.0,
+            },
+        );
+        lock(&destination.busy).insert(pid, by);
+        destination.job_control.insert(pid, self.frozen.last_applied.clone());
+        destination.hidden.remove(pid);
+        // Watch it before its first instruction, so that its exit status is known.
+        let pidfd = self
+            .prepared
+            .pidfd
+            .take()
+            .filter(|fd| dunlin_sys::pidfd::send(fd, 0, None).is_ok());
+        match pidfd.map_or_else(|| destination.nest.pidfd(pid), |pidfd| Ok(Some(pidfd))) {
+            Ok(Some(pidfd)) => {
+                let watched = destination.exits.watch(pid, pidfd, record.uid);
+                log("watching an arrived process", watched.map(|_| ()));
+            }
+            // It was killed. The kernel has told its parent here.
+            Ok(None) => destination.exits.vanished(pid),
+            Err(error) => tracing::error!(%pid, %error, "an arrived process cannot be watched"),
+        }
+    }
+}

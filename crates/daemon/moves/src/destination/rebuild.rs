@@ -1,0 +1,315 @@
+//! Gives the blanks the state that the source has captured in the freeze.
+//!
+//! No program runs here before the decision. A blank that has its state waits in the script loop, even if this daemon
+//! dies.
+
+use crate::destination::Destination;
+use crate::destination::memory::{await_all, page_map, stop_filling};
+use crate::destination::preparation::{PreparedArrival, PreparedProcess};
+use crate::destination::site::{Site, with_kit};
+use crate::error::{ArrivalError, during, family_not_made, other};
+use crate::memory::arrivals::ArrivalRecord;
+use crate::parts::{Rebuilt, Sent};
+use crate::payload::{self, Frozen, FrozenProcess};
+use crate::records::WaitingProcess;
+use dunlin_checkpoint::restore::{Blank, take_files_home};
+use dunlin_checkpoint::verify;
+use dunlin_cluster::relocation::Limits;
+use dunlin_pager::spaces::SpaceHandle;
+use dunlin_process::descriptors::socket::FrozenSocket;
+use dunlin_process::files::FileRoot;
+use dunlin_process::steps;
+use dunlin_proto::ids::{ImageId, MoveId};
+use dunlin_proto::relocation::Member;
+use dunlin_sys::mutex::lock;
+use dunlin_tasks::surrogates::registry::HiddenKind;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// A move to this node whose processes are complete, and wait for the decision.
+pub(super) struct RebuiltArrival {
+    /// In the order of the site's blanks.
+    pub(super) processes: Vec<RebuiltProcess>,
+}
+
+/// A process that is complete.
+pub(super) struct RebuiltProcess {
+    pub(super) prepared: PreparedProcess,
+    pub(super) frozen: FrozenProcess,
+    /// Its memory in the pager.
+    pub(super) space: SpaceHandle,
+    /// How many pages were compared with the original, if that was asked for.
+    pub(super) verified_pages: Option<u64>,
+    /// What a later daemon must know of it.
+    pub(super) record: WaitingProcess,
+}
+
+/// A process while it is rebuilt.
+type Loading = (PreparedProcess, FrozenProcess);
+
+impl RebuiltArrival {
+    /// Rebuilds all processes of the move. After an error, the caller must [clear](Site::clear) the site.
+    pub(super) fn rebuild(
+        site: &mut Site,
+        prepared: PreparedArrival,
+        members: &[Member],
+        payload: &[u8],
+    ) -> Result<RebuiltArrival, ArrivalError> {
+        steps::begin(Instant::now());
+        let state = site.spent.insert(prepared.state);
+        let Frozen { sockets } = payload::decode(payload)?;
+        state.set_patience(Limits::of(site.blanks.len()).parked);
+        let mut all: Vec<Loading> = Vec::with_capacity(site.blanks.len());
+        for process in prepared.processes {
+            let frozen: FrozenProcess = state.read()?;
+            if frozen.essence.lineage.pid != process.target.pid {
+                return Err(ArrivalError::Protocol(
+                    "the essence is not of the processes that were prepared",
+                ));
+            }
+            all.push((process, frozen));
+        }
+        let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;
+        steps::mark("reading the essence");
+        site.load(&mut all, sockets)?;
+        let holdings: Vec<_> = site.blanks.iter().map(Blank::holding).collect();
+        prepared.refresh.finish(site.destination.nest.root(), &holdings)?;
+        steps::mark("caches of files");
+        let drains_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
+        let mut spaces = site.paging.serve(drains_now).map_err(during(UNSERVED))?;
+        steps::mark("giving the memory to the pager");
+        let serves = |(_, frozen): &&Loading| frozen.shared.iter().any(|place| place.is_served);
+        let servers: Vec<ImageId> = all.iter().filter(serves).map(|(process, _)| process.image).collect();
+        let mut processes = Vec::with_capacity(all.len());
+        for (blank, (prepared, frozen)) in site.blanks.iter_mut().zip(all) {
+            let space = spaces.remove(&blank.tracee.pid).ok_or(UNPREPARED)?;
+            await_all(&space, &frozen)?;
+            blank.complete(&frozen.essence)?;
+            steps::mark("rseq areas and clocks");
+            let verified_pages = verify(blank, &frozen, &space, || {
+                site.parts.iter().try_for_each(|part| part.verify())
+            })?;
+            if let Some(root) = &site.file_root {
+                take_files_home(blank, &frozen.essence, root, site.id.source)?;
+            }
+            blank.keep_identities(&frozen.essence)?;
+            steps::mark("mapped files and the numbers of files");
+            let record = WaitingProcess {
+                pid: prepared.target.pid,
+                host: prepared.target.task.host,
+                comm: prepared.target.comm.clone(),
+                arrival: arrival_of(site.id, &prepared, &frozen, members, &servers),
+                sockets: Vec::new(),
+                locks: Vec::new(),
+            };
+            processes.push(RebuiltProcess {
+                prepared,
+                frozen,
+                space,
+                verified_pages,
+                record,
+            });
+        }
+        if let Some(root) = &site.file_root {
+            let all = site.blanks.iter().map(|it| (it.tracee.pid, it.tracee.host, it.files()));
+            if let Some(rival) = root.guard_locks(&Vec::from_iter(all), false)? {
+                return Err(Box::new(rival).into());
+            }
+        }
+        site.complete(&mut processes)?;
+        Ok(RebuiltArrival { processes })
+    }
+}
+
+const UNSERVED: &str = "the pager could not take its memory";
+const UNPREPARED: ArrivalError = ArrivalError::Pages("its memory was not prepared");
+
+impl Site {
+    /// Gives the blanks their descriptors, memory, threads and children.
+    fn load(&mut self, all: &mut [Loading], sockets: Vec<FrozenSocket>) -> Result<(), ArrivalError> {
+        if let Some((sandbox, (_, first))) = self.file_root.as_ref().and_then(FileRoot::sandbox).zip(all.first()) {
+            sandbox
+                .update(&first.tmpfs_changes)
+                .map_err(during("filling a tmpfs"))?;
+        }
+        let processes = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
+        let mut sent = Sent {
+            processes: processes.collect(),
+            sockets,
+        };
+        for part in &mut self.parts {
+            part.freeze(&mut sent, &mut self.common)?;
+        }
+        let (destination, essences) = (&*self.destination, all.iter().map(|(_, frozen)| &frozen.essence));
+        with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
+            Blank::load_descriptors(&mut self.blanks, essences, kit)
+        })?;
+        steps::mark("descriptors");
+        // Hold back news of its children until it has arrived.
+        for blank in &self.blanks {
+            destination.job_control.hold(blank.tracee.pid);
+        }
+        let sharing = all.iter().filter(|(_, frozen)| !frozen.shared.is_empty());
+        let sharing: Vec<_> = sharing.map(|(process, _)| process.target.pid).collect();
+        self.paging
+            .join(destination, &self.blanks, &sharing)
+            .map_err(during(UNSERVED))?;
+        for (blank, (process, frozen)) in self.blanks.iter_mut().zip(all) {
+            let pid = blank.tracee.pid;
+            let came = stop_filling(destination, self.id, pid, frozen)?;
+            let mut stale = frozen.ahead.as_ref().map_or(Vec::new(), |ahead| ahead.stale.clone());
+            // Pages that have to be fetched again, and have not come yet, are here in an older version.
+            let awaited = came.iter().flat_map(|came| came.map.runs_away());
+            stale.extend(awaited.map(|(_, start, pages)| (start, pages)));
+            let known = destination.hidden.job(pid).is_some_and(|job| lock(&job).stopped);
+            blank.settle_stop(&frozen.essence, known)?;
+            let remade = with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
+                blank.load(&frozen.essence, &stale, kit)
+            })?;
+            make_children(destination, blank, process, frozen)?;
+            steps::mark("children");
+            let paged = page_map(blank, frozen, process.image, came.map(|came| (came, remade))).map_err(other)?;
+            let space = self.paging.unserved(pid).ok_or(UNPREPARED)?;
+            (space.map, space.claims) = paged;
+            steps::mark("making the page map");
+        }
+        Ok(())
+    }
+
+    /// Does what needs all processes to be there, and lets them outlive this daemon.
+    fn complete(&mut self, processes: &mut [RebuiltProcess]) -> Result<(), ArrivalError> {
+        let all = || self.blanks.iter().zip(&*processes);
+        for (parent, process) in all() {
+            // Let the parent wait for the stops and continuations of its children in this move that it has not waited for.
+            let essence = &process.frozen.essence;
+            for child in essence.lineage.children.iter().filter(|child| child.along) {
+                let is_stop = child.stop.as_ref().is_some_and(|stop| stop.waitable);
+                if !is_stop && !child.continued {
+                    continue;
+                }
+                match all().find(|(blank, _)| blank.tracee.pid == child.pid) {
+                    Some((blank, child)) if is_stop => blank.show_stopped(&child.frozen.essence)?,
+                    Some((blank, child)) => blank.show_continued(&child.frozen.essence)?,
+                    None => {}
+                }
+            }
+            if essence.lineage.children.iter().any(|child| child.along) {
+                parent.unhear_children(essence, process.prepared.target.task.was_surrogate, false)?;
+            }
+        }
+        for (
+            blank,
+            RebuiltProcess {
+                prepared,
+                frozen,
+                record,
+                ..
+            },
+        ) in self.blanks.iter().zip(&mut *processes)
+        {
+            if let Some(settings) = frozen.pid_settings {
+                let set = self.destination.nest.set_pid_settings(blank.tracee.host, settings);
+                set.map_err(during("its PID namespace"))?;
+            }
+            let rebuilt = Rebuilt {
+                blank,
+                essence: &frozen.essence,
+                files: prepared.files(frozen),
+            };
+            self.parts
+                .iter_mut()
+                .try_for_each(|part| part.complete(&rebuilt, record))?;
+        }
+        with_kit(&self.destination, self.file_root.as_ref(), &mut self.common, |kit| {
+            Blank::publish(&self.blanks, kit)
+        })?;
+        for (blank, process) in self.blanks.iter().zip(processes) {
+            blank.outlive(&process.frozen.essence).map_err(other)?;
+        }
+        steps::mark("outliving the daemon");
+        Ok(())
+    }
+}
+
+/// Makes surrogates of the children that do not move with the process, so that it can wait for them.
+fn make_children(
+    destination: &Destination,
+    blank: &Blank,
+    process: &mut PreparedProcess,
+    frozen: &FrozenProcess,
+) -> Result<(), ArrivalError> {
+    let (pid, host) = (blank.tracee.pid, blank.tracee.host);
+    if frozen.essence.traits.subreaper != process.plan.image.traits.subreaper {
+        destination.nest.set_reaper(pid, frozen.essence.traits.subreaper)?;
+    }
+    let mut children = frozen.essence.lineage.children.clone();
+    children.retain(|child| !child.along);
+    if !children.is_empty() {
+        let made =
+            destination
+                .surrogates
+                .make_children(host, blank.scratch(), &children, &frozen.essence.lineage.inner);
+        made.map_err(|error| family_not_made(pid, "making surrogates of its children", error))?;
+    }
+    let reaped = destination.surrogates.compare_family(host, &frozen.essence.lineage)?;
+    if children.is_empty() && !reaped {
+        return Ok(());
+    }
+    // The children that move with it are dealt with when they are here.
+    let unheard = blank.unhear_children(&frozen.essence, process.target.task.was_surrogate, reaped);
+    unheard.map_err(during("waiting for its children"))?;
+    let made = children.iter().map(|child| child.pid);
+    let made = made.filter(|pid| destination.hidden.kind(*pid) == Some(HiddenKind::Relative));
+    process.relatives.extend(made);
+    Ok(())
+}
+
+/// Compares the copy with the original, which is stopped at the source, if that was asked for. Returns the number of pages.
+fn verify(
+    blank: &Blank,
+    frozen: &FrozenProcess,
+    space: &SpaceHandle,
+    compare_parts: impl FnOnce() -> Result<(), String>,
+) -> Result<Option<u64>, ArrivalError> {
+    const PATIENCE: Duration = Duration::from_secs(240);
+    let Some(source) = &frozen.digest else { return Ok(None) };
+    verify::compare_space(blank.tracee.host, blank.space(), blank.hole())
+        .and_then(|()| verify::compare_threads(blank, &frozen.essence))
+        .and_then(|()| verify::compare_files(blank.tracee.host, blank.files()))
+        .and_then(|()| compare_parts())
+        .map_err(ArrivalError::Differs)?;
+    if space.wait_finished(PATIENCE).is_none() {
+        return Err(ArrivalError::Pages("the pages did not come in time to be compared"));
+    }
+    let copy = blank.digest(&frozen.essence).map_err(other)?;
+    let pages = verify::compare_pages(source, &copy).map_err(ArrivalError::Differs)?;
+    tracing::debug!(pages, "verified");
+    Ok(Some(pages))
+}
+
+/// The record of an arriving process for later daemons. `servers` are the images of the move that serve shared memory.
+fn arrival_of(
+    by: MoveId,
+    process: &PreparedProcess,
+    frozen: &FrozenProcess,
+    members: &[Member],
+    servers: &[ImageId],
+) -> ArrivalRecord {
+    let lineage = &frozen.essence.lineage;
+    let member = members.iter().find(|m| m.pid == lineage.pid);
+    let mut images: BTreeMap<ImageId, MoveId> = frozen.images.iter().copied().collect();
+    images.insert(process.image, by);
+    if !frozen.shared.is_empty() {
+        images.extend(servers.iter().map(|image| (*image, by)));
+    }
+    ArrivalRecord {
+        pid: lineage.pid,
+        moves: lineage.moves + 1,
+        command: lineage.command.clone(),
+        incarnation: member.map(|m| m.incarnation.after_commit()).unwrap_or_default(),
+        ids: member.map(|m| m.ids.clone()).unwrap_or_default(),
+        images: images.into_iter().collect(),
+        relatives: process.relatives.clone(),
+        uid: frozen.essence.traits.uids[0],
+    }
+}

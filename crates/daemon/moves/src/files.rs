@@ -1,0 +1,233 @@
+//! What two nodes settle about files before a move: whether their shared directories are one, and whether files with
+//! different times have the same content.
+
+use crate::asker::Asker;
+use crate::shared_paths::SharedPaths;
+use dunlin_nest::Nest;
+use dunlin_peers::config::NodeConfig;
+use dunlin_peers::failure::unreachable;
+use dunlin_peers::{Peers, RequestHandlers, request};
+use dunlin_process::descriptors::DescriptionKind;
+use dunlin_process::files::content::{self, Hash};
+use dunlin_process::files::{FileRef, FileRoot, NestFiles, SharedDirectory, Use, nfs_mounts};
+use dunlin_process::image::Plan;
+use dunlin_proto::control::{Failure, Obstacle};
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_storage::roots::{FileRoots, Root};
+use dunlin_sys::rights::Rights;
+use dunlin_tasks::Tasks;
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a node hashes for one request.
+const HASH_SLICE: Duration = Duration::from_secs(1);
+/// How long the files of one move may be hashed. The next move goes on from there.
+const HASH_PATIENCE: Duration = Duration::from_secs(60);
+
+/// Asks a node which of these directories it does not share with the caller. The reply has a sentence for each.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CompareShared {
+    /// The directories that the caller's `shared` names.
+    pub directories: Vec<SharedDirectory>,
+}
+
+request!(CompareShared, "compare-shared", Vec<String>);
+
+/// Asks a node to compare its file with one of the caller, and to keep the verdict for a move.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CompareContent {
+    /// The caller's file.
+    pub file: FileRef,
+    /// The rights of the process's user.
+    pub rights: Rights,
+    /// The hash of the caller's file, after [`Comparison::NeedsHash`].
+    pub hash: Option<Hash>,
+}
+
+request!(CompareContent, "compare-content", Comparison);
+
+/// How far a comparison of two files is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Comparison {
+    /// The content would decide nothing. For instance, the file is missing or has another size.
+    Pointless,
+    /// The files differ only in their times, as far as can be seen without the content.
+    NeedsHash,
+    /// The called node has not finished its hash. Ask again.
+    NotYet,
+    /// The called node has the verdict.
+    Done,
+}
+
+/// Knows which files this node shares with the others.
+pub struct SharedFiles {
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    roots: Arc<FileRoots>,
+}
+
+impl SharedFiles {
+    pub(super) fn new(tasks: &Tasks, roots: Arc<FileRoots>) -> Arc<SharedFiles> {
+        Arc::new(SharedFiles {
+            config: tasks.config.clone(),
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            roots,
+        })
+    }
+
+    /// The files as the nest's programs see them.
+    pub(super) fn in_nest(&self) -> NestFiles<'_> {
+        NestFiles::new(self.nest.root(), &self.config.shared)
+    }
+
+    /// The files as processes with this file root see them.
+    pub(super) fn in_root<'a>(&'a self, root: Option<&'a Root>) -> NestFiles<'a> {
+        self.in_nest().with_root(root.map(|root| root as &dyn FileRoot))
+    }
+
+    /// The file root with which these processes move. Those with another one than the first are refused later.
+    pub(super) fn root_of(&self, process_set: &[(Pid, i32)], asker: Asker) -> Option<Root> {
+        let lasts = |node| node != self.peers.own() && !self.peers.is_dead(node);
+        let (hosts, is_kept) = (Vec::from_iter(process_set.iter().map(|it| it.1)), |node| {
+            asker.keeps_files(lasts(node))
+        });
+        self.roots
+            .sandbox_of(&hosts, is_kept)
+            .or_else(|| Some(self.roots.of_process(*hosts.first()?, is_kept)))
+    }
+
+    /// What a user should know of the files of a process here that is to move.
+    pub fn note(&self, pid: Pid, leaves_files: bool) -> Option<String> {
+        // A container has no file root.
+        if !self.roots.has_own_files(pid) && self.roots.node_of(pid).is_none() {
+            return None;
+        }
+        let paths = self.shared_paths();
+        if leaves_files {
+            return paths.note();
+        }
+        let node = self
+            .roots
+            .node_of(pid)
+            .or((!self.roots.shares_all()).then(|| self.peers.own()))?;
+        Some(paths.note_of_root(&self.peers.name(node)))
+    }
+
+    /// Registers these requests.
+    pub(super) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |files, _, asked: CompareShared| Ok(files.compare_shared(&asked)));
+        handlers.add(self, |files, _, asked: CompareContent| {
+            Ok(files.compare_content(&asked).unwrap_or(Comparison::Pointless))
+        });
+    }
+
+    /// The directories that the nodes share, as this node sees them.
+    pub fn shared_paths(&self) -> SharedPaths {
+        let mounts = nfs_mounts(self.nest.root()).unwrap_or_default();
+        let points = mounts.into_iter().flat_map(|mount| mount.points);
+        SharedPaths::new(self.config.shared.clone(), points.collect())
+    }
+
+    /// The obstacles that a destination has for these plans. `examine` asks it for those that the plans alone show.
+    pub(super) fn examine_with_files(
+        &self,
+        plans: &[&Plan],
+        to: Slot,
+        examine: impl Fn() -> Result<Vec<Obstacle>, Failure>,
+    ) -> Result<Vec<Obstacle>, Failure> {
+        let mut obstacles = examine()?;
+        if self.compare_files(plans, &obstacles, to)? {
+            obstacles = examine()?;
+        }
+        Ok(obstacles)
+    }
+
+    /// A note for each directory of `shared` that this node does not share with another. It is an obstacle only for a
+    /// process that works or writes there.
+    pub fn unshared_notes(&self, to: Slot) -> Vec<String> {
+        let directories = self.in_nest().shared_directories();
+        if directories.is_empty() {
+            return Vec::new();
+        }
+        let notes = self.peers.ask(to, &CompareShared { directories }).unwrap_or_default();
+        notes.iter().for_each(|note| tracing::warn!("{note}"));
+        notes
+    }
+
+    fn compare_shared(&self, asked: &CompareShared) -> Vec<String> {
+        let (files, here) = (self.in_nest(), &self.config.name);
+        let apart = asked.directories.iter().filter_map(|theirs| {
+            let (apart, path) = (files.is_apart(theirs)?, String::from_utf8_lossy(&theirs.path));
+            let hint = apart.hint();
+            Some(format!(
+                "`shared` names {path}, but it is not shared with {here}: {apart}; hint: {hint}"
+            ))
+        });
+        apart.collect()
+    }
+
+    /// Has the content of the files compared that the obstacles name. Returns whether the destination has a new verdict.
+    fn compare_files(&self, plans: &[&Plan], obstacles: &[Obstacle], to: Slot) -> Result<bool, Failure> {
+        let (until, mut seen, mut is_decided) = (Instant::now() + HASH_PATIENCE, BTreeSet::new(), false);
+        for found in obstacles {
+            let Some(plan) = plans.iter().find(|plan| plan.image.lineage.pid == found.pid) else {
+                continue;
+            };
+            for file in files_of(plan).filter(|file| String::from_utf8_lossy(&file.path) == found.object) {
+                if seen.insert(file) {
+                    is_decided |= self.compare_file(file, plan.image.traits.rights(), to, until)?;
+                }
+            }
+        }
+        Ok(is_decided)
+    }
+
+    fn compare_file(&self, file: &FileRef, rights: Rights, to: Slot, until: Instant) -> Result<bool, Failure> {
+        let mut request = CompareContent {
+            file: file.clone(),
+            rights,
+            hash: None,
+        };
+        while let Some(left) = until.checked_duration_since(Instant::now()) {
+            match self.peers.ask(to, &request) {
+                Ok(Comparison::Done) => return Ok(true),
+                Ok(Comparison::NotYet) => {}
+                Ok(Comparison::NeedsHash) if request.hash.is_none() => {
+                    // This also checks that the path still leads to a file of that size and time.
+                    let own = self.in_nest().open(file, OFlags::RDONLY, Use::Content, &request.rights);
+                    request.hash = own.ok().and_then(|own| content::hash(&own, left).ok()?);
+                    if request.hash.is_none() {
+                        break;
+                    }
+                }
+                Ok(Comparison::NeedsHash | Comparison::Pointless) => break,
+                Err(error) => return Err(unreachable(&error)),
+            }
+        }
+        Ok(false)
+    }
+
+    fn compare_content(&self, asked: &CompareContent) -> Option<Comparison> {
+        let own = self.in_nest().open_to_compare(&asked.file, &asked.rights)?;
+        let Some(hash) = &asked.hash else {
+            return Some(Comparison::NeedsHash);
+        };
+        let verdict = content::compare(&own, &asked.file, hash, HASH_SLICE).ok()?;
+        Some(verdict.map_or(Comparison::NotYet, |_| Comparison::Done))
+    }
+}
+
+/// The files that a process executes, has mapped or has open.
+fn files_of(plan: &Plan) -> impl Iterator<Item = &FileRef> {
+    let (space, descriptions) = (&plan.image.space, plan.image.files.descriptions.iter());
+    let open = descriptions.filter_map(|description| match &description.kind {
+        DescriptionKind::Named(named) => Some(&named.file),
+        _ => None,
+    });
+    std::iter::once(&space.exe).chain(&space.files).chain(open)
+}

@@ -1,0 +1,182 @@
+//! Moves processes between nodes: drives the state machines of the move protocol (`dunlin_cluster::relocation`) with
+//! real processes.
+//!
+//! The [`Mover`] is the source of moves, and the [`Destination`] takes processes in. What outlasts a move belongs to
+//! other parts: [`dunlin_tasks::home`], [`crate::memory`], [`crate::relatives`] and [`crate::ends`].
+//!
+//! Each move has one thread at its [`source`] and one at its [`destination`], because ptrace(2) binds a process to a
+//! thread. The home decides where its messages arrive ([`router`]). [`recovery`] continues the moves of an earlier
+//! daemon. [`parts`] lists what follows the processes. Only the state machines decide which copy of a process may run.
+
+mod asker;
+mod attempts;
+mod commits;
+mod destination;
+pub mod ends;
+mod error;
+pub mod failover;
+mod files;
+mod hints;
+mod kept_images;
+mod lasting;
+mod leftovers;
+mod links;
+pub mod machine;
+pub mod memory;
+mod outcome;
+mod parts;
+mod payload;
+mod precopy;
+mod preflight;
+mod records;
+mod recovery;
+pub mod relatives;
+mod requests;
+mod router;
+mod shared_paths;
+mod source;
+mod threads;
+mod transfer;
+mod upkeep;
+
+pub use asker::Asker;
+pub use asker::of_another_user;
+pub use commits::Commits;
+pub use destination::Destination;
+pub use files::SharedFiles;
+pub use outcome::{MoveOutcome, Report, Reporter};
+pub use preflight::Preflight;
+pub use recovery::Recovery;
+pub use router::Router;
+pub use source::Mover;
+pub(crate) use upkeep::TICK;
+
+use crate::ends::ExitForwarder;
+use crate::memory::Arrivals;
+use crate::memory::Keepers;
+use crate::relatives::Relatives;
+use dunlin_ipc::custody::Custody;
+use dunlin_nest::Nest;
+use dunlin_network::datapath::Datapath;
+use dunlin_peers::RequestHandlers;
+use dunlin_relays::Relays;
+use dunlin_relays::streams::{Streams, Terminals};
+use dunlin_runs::catalog::Catalog;
+use dunlin_shm::SharedMemory;
+use dunlin_storage::roots::FileRoots;
+use dunlin_storage::volumes::Volumes;
+use dunlin_tasks::Tasks;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+/// The number of seccomp filters that every process of the nest inherits from init.
+const NEST_FILTERS: usize = 1;
+/// The largest number of descriptors that the daemon has open for each process of a move.
+const FILES_PER_PROCESS: usize = 8;
+
+/// What moves need of the daemon, beside the [`Tasks`]. Only constructors see this struct.
+pub struct Needs {
+    /// Tells whether the IPC objects of this node are here.
+    pub custody: Arc<Custody>,
+    /// The file roots of processes.
+    pub roots: Arc<FileRoots>,
+    /// The directories that follow programs.
+    pub volumes: Arc<Volumes>,
+    /// The rows of runs.
+    pub catalog: Arc<Catalog>,
+    /// The pipes of runs.
+    pub streams: Arc<Streams>,
+    /// The terminals of runs.
+    pub terminals: Arc<Terminals>,
+    /// Steers the packets of sockets that move.
+    pub datapath: Datapath,
+    /// The shared memory that processes on several nodes use.
+    pub segments: Arc<SharedMemory>,
+    /// The pipes and sockets that processes on several nodes use.
+    pub relays: Arc<Relays>,
+    /// Takes the processes that have arrived.
+    pub arrivals: Arc<Arrivals>,
+    /// Takes the images of processes that have left.
+    pub keepers: Arc<Keepers>,
+    /// Knows which surrogates are needed.
+    pub relatives: Arc<Relatives>,
+    /// Passes on the ends of processes that have moved.
+    pub ends: Arc<ExitForwarder>,
+    /// Has the deputy's adjustments applied when their processes end.
+    pub watch_deputy: Arc<dyn Fn() -> io::Result<()> + Send + Sync>,
+}
+
+/// What this module adds to a daemon. Each user takes what it needs, and none keeps this struct.
+pub struct Built {
+    /// Moves processes away.
+    pub mover: Arc<Mover>,
+    /// Takes processes in.
+    pub destination: Arc<Destination>,
+    /// Finds obstacles.
+    pub preflight: Arc<Preflight>,
+    /// Carries the messages of moves and of the home.
+    pub router: Arc<Router>,
+    /// Knows which moves are committed.
+    pub commits: Arc<Commits>,
+    /// Knows which files the nodes share.
+    pub files: Arc<SharedFiles>,
+    /// Continues the moves of an earlier daemon.
+    pub recovery: Arc<Recovery>,
+}
+
+/// Builds the parts that move processes, and registers their requests. They send nothing before [`Recovery::recover`].
+pub fn build(tasks: &Tasks, needs: &Needs, handlers: &mut RequestHandlers) -> Built {
+    let router = Router::new(tasks, needs);
+    let commits = Commits::new(tasks, router.clone());
+    let files = SharedFiles::new(tasks, needs.roots.clone());
+    let parts = Arc::new(parts::Parts::new(tasks, needs, &router));
+    let preflight = Preflight::new(tasks, needs, files.clone());
+    let leftovers = leftovers::Leftovers::new(tasks, needs);
+    let upkeep = upkeep::Upkeep::new(tasks, needs, router.clone(), commits.clone(), parts.clone());
+    let destination = Destination::new(
+        tasks,
+        needs,
+        router.clone(),
+        commits.clone(),
+        files.clone(),
+        leftovers.clone(),
+        parts.clone(),
+    );
+    commits.serve_peers(handlers);
+    files.serve_peers(handlers);
+    parts.serve_peers(handlers);
+    destination.serve_peers(handlers);
+    let mover = Mover::new(
+        tasks,
+        needs,
+        (router.clone(), commits.clone()),
+        files.clone(),
+        preflight.clone(),
+        upkeep.clone(),
+        parts,
+    );
+    let recovery = Recovery::new(
+        tasks,
+        needs,
+        router.clone(),
+        leftovers,
+        mover.clone(),
+        destination.clone(),
+        upkeep,
+    );
+    Built {
+        mover,
+        destination,
+        preflight,
+        router,
+        commits,
+        files,
+        recovery,
+    }
+}
+
+/// Opens a namespace of the nest, by its name in /proc.
+fn namespace(nest: &Nest, name: &str) -> io::Result<File> {
+    File::open(format!("/proc/{}/ns/{name}", nest.init_pid()))
+}

@@ -1,0 +1,66 @@
+//! Answers madvise(2) on shared memory: [`MADV_RELEASE_CONSISTENCY`], and MADV_REMOVE, which removes pages.
+//!
+//! The kernel tells the pager only that a process has dropped pages, not whether the memory has lost them. So a call on
+//! memory whose pages are still coming waits until they are here. On a segment, the call fails as on memory that does not
+//! support it: other nodes would keep the pages.
+
+use dunlin_nest::{Nest, Response};
+use dunlin_pager::spaces::Pager;
+use dunlin_shm::SharedMemory;
+use dunlin_sys::seccomp::Answerer;
+use dunlin_sys::shared::MADV_RELEASE_CONSISTENCY;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::calls::{Call, Handler};
+use std::sync::Arc;
+use std::time::Duration;
+
+const EOPNOTSUPP: i32 = 95;
+/// How often to check whether the process still exists.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The handler of madvise(2). The nest's filter passes on only these two kinds of advice.
+pub fn handler(tasks: &Tasks, segments: Arc<SharedMemory>) -> Handler {
+    let parts = (tasks.nest.clone(), tasks.pager.clone(), segments);
+    let take = move |call: Call| {
+        let (nest, pager, segments) = parts.clone();
+        call.answer_by(Response::Continue, move |call| {
+            if call.number(2) as u32 == MADV_RELEASE_CONSISTENCY {
+                return relax(&segments, call);
+            }
+            if is_on_segment(&nest, &segments, call) {
+                return Response::Errno(EOPNOTSUPP);
+            }
+            await_pages(&nest, &pager, call);
+            Response::Continue
+        });
+    };
+    Handler {
+        answerer: Answerer::Advice,
+        take: Box::new(take),
+    }
+}
+
+fn relax(segments: &SharedMemory, call: &Call) -> Response {
+    let Ok(host) = call.host() else {
+        return Response::Continue;
+    };
+    match segments.relax(host, call.number(0), call.number(1)) {
+        Ok(()) => Response::Value(0),
+        Err(errno) => Response::Errno(errno.raw_os_error()),
+    }
+}
+
+fn is_on_segment(nest: &Nest, segments: &SharedMemory, call: &Call) -> bool {
+    let Ok(sender) = call.sender() else { return false };
+    let host = nest.host_pid(sender.process).ok().flatten();
+    host.is_some_and(|host| segments.has_at(host, call.number(0), call.number(1)))
+}
+
+fn await_pages(nest: &Nest, pager: &Pager, call: &Call) {
+    let Ok(sender) = call.sender() else { return };
+    let host = || nest.host_pid(sender.process).ok().flatten();
+    let Some(space) = host().and_then(|host| pager.space_of(host, CHECK_EVERY)) else {
+        return;
+    };
+    while space.wait_finished(CHECK_EVERY).is_none() && host().is_some() {}
+}

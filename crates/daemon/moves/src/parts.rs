@@ -1,0 +1,239 @@
+//! What takes part in a move, beside the processes and their private memory.
+//!
+//! A [`Part`] makes one object for each side of a move, which holds its state. The stages call these objects in the order
+//! of [`Parts::new`], and name none of them. Each method does nothing by default.
+
+mod adjustments;
+mod caches;
+mod catalog;
+mod locks;
+mod relays;
+mod segments;
+pub(super) mod sockets;
+pub(super) mod streams;
+mod terminals;
+
+use crate::Needs;
+use crate::error::ArrivalError;
+use crate::payload::FrozenProcess;
+use crate::records::{Left, WaitingProcess};
+use crate::router::Router;
+use dunlin_checkpoint::capture::Source;
+use dunlin_checkpoint::capture::freeze::Frozen;
+use dunlin_checkpoint::restore::Blank;
+use dunlin_cluster::relocation::source::Plan;
+use dunlin_peers::RequestHandlers;
+use dunlin_process::descriptors::socket::FrozenSocket;
+use dunlin_process::descriptors::{Common, Files};
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::{Essence, Lineage, Plan as ProcessPlan};
+use dunlin_proto::ids::MoveId;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::surrogates::tasks::KnownRelatives;
+use std::sync::Arc;
+
+/// All parts of a node.
+pub(super) struct Parts(Vec<Box<dyn Part>>);
+
+impl Parts {
+    /// The order matters:
+    ///
+    /// - Streams are settled before the packets of sockets are held, because that may wait for another node.
+    /// - Sockets follow the commit before locks, which may wait long for the other side.
+    /// - Sockets are after streams and relays, so that they are checked while those are [captured](capture).
+    pub(super) fn new(tasks: &Tasks, needs: &Needs, router: &Arc<Router>) -> Parts {
+        Parts(vec![
+            Box::new(caches::CachesPart::new(tasks)),
+            Box::new(catalog::CatalogPart::new(tasks, needs)),
+            Box::new(streams::StreamsPart::new(needs)),
+            Box::new(terminals::TerminalsPart::new(tasks)),
+            Box::new(relays::RelaysPart::new(needs)),
+            Box::new(sockets::SocketsPart::new(tasks, needs)),
+            Box::new(adjustments::AdjustmentsPart::new(tasks, needs)),
+            Box::new(locks::LocksPart::new(tasks, router)),
+            Box::new(segments::SegmentsPart::new(needs)),
+        ])
+    }
+
+    pub(super) fn serve_peers(&self, handlers: &mut RequestHandlers) {
+        self.0.iter().for_each(|part| part.serve_peers(handlers));
+    }
+
+    pub(super) fn tidy(&self) {
+        self.0.iter().for_each(|part| part.tidy());
+    }
+
+    pub(super) fn at_source(&self, plan: &Plan) -> SourceParts {
+        self.0.iter().map(|part| part.at_source(plan)).collect()
+    }
+
+    pub(super) fn at_destination(&self, id: MoveId) -> Vec<Box<dyn DestinationPart>> {
+        self.0.iter().map(|part| part.at_destination(id)).collect()
+    }
+}
+
+/// One kind of state that follows processes.
+trait Part: Send + Sync {
+    fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart>;
+
+    fn at_destination(&self, id: MoveId) -> Box<dyn DestinationPart>;
+
+    /// Registers the requests that its two sides send each other.
+    fn serve_peers(&self, _: &mut RequestHandlers) {}
+
+    /// Removes what earlier moves have left. It is called about once a second, while no process arrives.
+    fn tidy(&self) {}
+}
+
+pub(super) type SourceParts = Vec<Box<dyn SourcePart>>;
+
+/// A part of one move at its source. The methods are in the order of their calls. Until the commit, an abort may follow
+/// any of them, also one that has failed.
+pub(super) trait SourcePart {
+    /// The destination is ready. Does slow work before the freeze, and returns how many files the freeze will open.
+    fn prepare(&mut self, _: &Outlook<'_>) -> usize {
+        0
+    }
+
+    /// These processes are stopped next: holds back what is on its way to them. For a tree that is stopped first, this is
+    /// also called before `prepare`, once for each round.
+    fn hold(&mut self, _running: &[Source]) -> Result<(), CaptureError> {
+        Ok(())
+    }
+
+    /// All processes have stopped. Their last signals are not passed on yet.
+    fn freeze(&mut self, _: &[Frozen]) -> Result<(), CaptureError> {
+        Ok(())
+    }
+
+    /// Calls `rest`, which captures the processes and brings their plans up to date. A part may work before it, beside it
+    /// and after it.
+    fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
+        rest(stopped)
+    }
+
+    /// The processes are parked, and wait even if this daemon dies. So a part may change what they must not see.
+    fn parked(&mut self, _: &[Frozen], _: &mut Captured) -> Result<(), CaptureError> {
+        Ok(())
+    }
+
+    /// In place of all of the above: an earlier daemon has begun the move, and left these records.
+    fn recover(&mut self, _: &[Left]) {}
+
+    /// The move is given up, and the processes continue next.
+    fn abort(&mut self) {}
+
+    /// They continue. This call goes through the list backwards.
+    fn thawed(&mut self) {}
+
+    /// Whether the destination waits for `commit` or `resumed`. Otherwise the source lets it have the CPUs first.
+    fn is_awaited(&self, _: &[Frozen]) -> bool {
+        false
+    }
+
+    /// The processes belong to the destination, and are still whole here. The slice is empty after `recover`.
+    fn commit(&mut self, _: &[Frozen]) {}
+
+    /// The process with this PID on the machine loses its mappings next.
+    fn leaves(&mut self, _host: i32) {}
+
+    /// The processes run at the destination.
+    fn resumed(&mut self) {}
+}
+
+/// The processes of a move just before its freeze.
+pub(super) struct Outlook<'a> {
+    pub(super) examined: Vec<&'a Source>,
+    /// They do not run if they were stopped before they were examined.
+    pub(super) are_running: bool,
+    /// Tells that they have no other children by now.
+    pub(super) is_complete: &'a dyn Fn() -> bool,
+}
+
+/// What the freeze has captured.
+#[derive(Default)]
+pub(super) struct Captured {
+    pub(super) processes: Vec<FrozenProcess>,
+    pub(super) sockets: Vec<FrozenSocket>,
+}
+
+/// Captures stopped processes, and returns their states in the same order.
+type Capture<'a> = &'a mut dyn FnMut(&mut [Frozen]) -> Result<Vec<FrozenProcess>, CaptureError>;
+
+/// Calls `processes` within the [`SourcePart::capture`] of all parts. The last part begins first, and ends last.
+pub(super) fn capture(
+    parts: &mut [Box<dyn SourcePart>],
+    stopped: &mut [Frozen],
+    processes: Capture<'_>,
+) -> Result<Vec<FrozenProcess>, CaptureError> {
+    match parts.split_last_mut() {
+        Some((last, others)) => last.capture(stopped, &mut |stopped| capture(others, stopped, processes)),
+        None => processes(stopped),
+    }
+}
+
+/// A part of one move at its destination. The methods are in the order of their calls. An abort drops it, after the
+/// blanks.
+pub(super) trait DestinationPart {
+    /// The task of a process is made next, and those of its relatives. The process still runs at the source.
+    fn place(&mut self, _: &Lineage, _: &mut KnownRelatives) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
+    /// All tasks exist. Makes what the blank of one process will take from `Common`.
+    fn prepare(&mut self, _: &ProcessPlan, _: &mut Common) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
+    /// That blank has what its plan names.
+    fn prepared(&mut self, _: &mut Blank) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
+    /// The state of the freeze has come, and no blank has any of it yet.
+    fn freeze(&mut self, _: &mut Sent<'_>, _: &mut Common) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
+    /// For `--verify`: says what differs from the state that has come.
+    fn verify(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// All blanks have their state and their children. Finishes one of them, and adds to its record what `recover` needs.
+    fn complete(&mut self, _: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
+    /// In place of all of the above: an earlier daemon has rebuilt this process, and the move is committed.
+    fn recover(&mut self, _: &WaitingProcess) {}
+
+    /// The processes belong to this node, their pages are served, and none runs yet. The slice is empty after `recover`.
+    fn commit(&mut self, _: &[Blank]) {}
+
+    /// They have just begun to run. Anything slow would delay their first page faults.
+    fn running(&mut self) {}
+
+    /// Whether the processes miss something until the source knows that they run. Then `settled` follows at once.
+    fn is_awaited(&self) -> bool {
+        false
+    }
+
+    /// They have run for a moment. The source is told next.
+    fn settled(&mut self) {}
+}
+
+/// What the source has sent in the freeze.
+pub(super) struct Sent<'a> {
+    /// The essence of each process, with its earlier plan.
+    pub(super) processes: Vec<(&'a ProcessPlan, &'a Essence)>,
+    pub(super) sockets: Vec<FrozenSocket>,
+}
+
+/// A blank that has the state of its process.
+pub(super) struct Rebuilt<'a> {
+    pub(super) blank: &'a Blank,
+    pub(super) essence: &'a Essence,
+    /// Its descriptors in the freeze.
+    pub(super) files: &'a Files,
+}

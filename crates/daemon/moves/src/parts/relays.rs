@@ -1,0 +1,100 @@
+//! Relayed descriptors in a move: on both nodes, their bytes keep their order with the writes to segments. The callers
+//! of unix listeners wait at their origins during the freeze.
+
+use crate::Needs;
+use crate::error::{ArrivalError, during};
+use crate::parts::{Capture, DestinationPart, Part, Rebuilt, SourcePart};
+use crate::payload::FrozenProcess;
+use crate::records::WaitingProcess;
+use dunlin_checkpoint::capture::Source;
+use dunlin_checkpoint::capture::freeze::Frozen;
+use dunlin_checkpoint::restore::Blank;
+use dunlin_cluster::relocation::source::Plan;
+use dunlin_process::descriptors::DescriptionKind;
+use dunlin_process::error::CaptureError;
+use dunlin_process::relaying::Original;
+use dunlin_proto::ids::MoveId;
+use dunlin_relays::{HeldAcceptors, Relays};
+use std::sync::Arc;
+
+#[derive(Clone)]
+pub(super) struct RelaysPart(Arc<Relays>);
+
+impl RelaysPart {
+    pub(super) fn new(needs: &Needs) -> RelaysPart {
+        RelaysPart(needs.relays.clone())
+    }
+}
+
+impl Part for RelaysPart {
+    fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
+        Box::new(Leaving {
+            relays: self.0.clone(),
+            acceptors: HeldAcceptors::default(),
+            originals: Vec::new(),
+        })
+    }
+
+    fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
+        Box::new(self.clone())
+    }
+}
+
+struct Leaving {
+    relays: Arc<Relays>,
+    acceptors: HeldAcceptors,
+    /// Of the relayed descriptions of the stopped processes.
+    originals: Vec<Original>,
+}
+
+impl SourcePart for Leaving {
+    fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+        let descriptions = running.iter().flat_map(|source| &source.plan.image.files.descriptions);
+        let listeners = Vec::from_iter(descriptions.filter_map(|it| it.acceptor()));
+        self.acceptors.add(
+            &self.relays,
+            &listeners,
+            &Vec::from_iter(running.iter().map(|source| source.host)),
+        );
+        Ok(())
+    }
+
+    fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
+        for description in stopped.iter().flat_map(|it| &it.source.plan.image.files.descriptions) {
+            if let DescriptionKind::Relayed(relayed) = &description.kind {
+                self.originals.push(relayed.original);
+            }
+        }
+        let processes = rest(stopped)?;
+        // Processes that stay may share their proxies, and their memory may just have become a segment.
+        for image in stopped.iter().map(|frozen| &frozen.source.plan.image) {
+            self.relays.order_by_segments(&image.files, &image.space)?;
+        }
+        Ok(processes)
+    }
+
+    fn abort(&mut self) {
+        self.acceptors = HeldAcceptors::default();
+        self.relays.note_stay(&std::mem::take(&mut self.originals));
+    }
+
+    fn commit(&mut self, _: &[Frozen]) {
+        self.acceptors.leave();
+    }
+}
+
+impl DestinationPart for RelaysPart {
+    fn complete(&mut self, process: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        self.0
+            .join_fifos(process.blank.tracee.host, process.blank.files())
+            .map_err(during("its named pipes"))?;
+        let ordered = self.0.order_by_segments(process.blank.files(), process.blank.space());
+        ordered.map_err(during("its relayed descriptors"))
+    }
+
+    fn commit(&mut self, blanks: &[Blank]) {
+        for blank in blanks {
+            self.0.open_acceptors(blank.tracee.host, blank.files());
+        }
+    }
+}

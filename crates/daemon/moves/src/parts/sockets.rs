@@ -1,0 +1,286 @@
+//! Internet sockets in a move. Their packets are held at the source from just before the freeze until the processes run again.
+
+use crate::error::{ArrivalError, other};
+use crate::parts::{Capture, Captured, DestinationPart, Outlook, Part, Rebuilt, Sent, SourcePart};
+use crate::payload::FrozenProcess;
+use crate::records::{Left, WaitingProcess};
+use crate::{Needs, namespace};
+use dunlin_checkpoint::capture::Source;
+use dunlin_checkpoint::capture::freeze::Frozen;
+use dunlin_checkpoint::restore::Blank;
+use dunlin_cluster::relocation::source::Plan;
+use dunlin_nest::Nest;
+use dunlin_network::datapath::Datapath;
+use dunlin_network::sockets::arriving::Arriving;
+use dunlin_network::sockets::error::LeaveError;
+use dunlin_network::sockets::leaving::{EarlyLook, EarlyLooks, Leaving, Owner, Sealed};
+use dunlin_network::sockets::recovery::{self, SocketRecord};
+use dunlin_peers::failure::log;
+use dunlin_process::descriptors::socket::{FrozenSocket, Socket};
+use dunlin_process::descriptors::{Common, DescriptionKind};
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::obstacle::obstacle;
+use dunlin_process::steps;
+use dunlin_proto::ids::{MoveId, Pid};
+use dunlin_sys::links;
+use dunlin_sys::socket::FAMILY_V6;
+use dunlin_tasks::Tasks;
+use std::fs::File;
+use std::mem::take;
+use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
+use std::time::Instant;
+
+pub(super) struct SocketsPart {
+    nest: Nest,
+    datapath: Datapath,
+}
+
+impl SocketsPart {
+    pub(super) fn new(tasks: &Tasks, needs: &Needs) -> SocketsPart {
+        SocketsPart {
+            nest: tasks.nest.clone(),
+            datapath: needs.datapath.clone(),
+        }
+    }
+}
+
+impl Part for SocketsPart {
+    fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
+        Box::new(AtSource {
+            nest: self.nest.clone(),
+            datapath: self.datapath.clone(),
+            plan: *plan,
+            planned: Vec::new(),
+            sealed: Sealed::default(),
+            early: EarlyLooks::default(),
+            leaving: Leaving::default(),
+        })
+    }
+
+    fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
+        Box::new(AtDestination {
+            nest: self.nest.clone(),
+            datapath: self.datapath.clone(),
+            arriving: Arriving::default(),
+            own_network: None,
+            frozen: Vec::new(),
+            kept: Vec::new(),
+        })
+    }
+}
+
+struct AtSource {
+    nest: Nest,
+    datapath: Datapath,
+    plan: Plan,
+    /// The sockets in the plans: key, PID, PID on the machine, descriptor number and description.
+    planned: Vec<(u64, Pid, i32, i32, Socket)>,
+    sealed: Sealed,
+    early: EarlyLooks,
+    leaving: Leaving,
+}
+
+impl SourcePart for AtSource {
+    fn prepare(&mut self, outlook: &Outlook<'_>) -> usize {
+        let planned = outlook.examined.iter().flat_map(|source| {
+            let each = owner(source).sockets();
+            each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
+        });
+        self.planned = planned.collect();
+        if outlook
+            .examined
+            .iter()
+            .any(|it| it.plan.image.traits.own_network().is_some())
+        {
+            self.datapath = Datapath::NONE;
+        }
+        if self.planned.iter().any(|(.., socket)| socket.listening) {
+            self.datapath.load_porter();
+        }
+        if let Some(cgroup) = self.nest.cgroup().filter(|_| outlook.are_running) {
+            // A new child may have the sockets, too.
+            self.sealed = Sealed::new(cgroup, &self.planned, outlook.is_complete);
+        }
+        // The freeze needs a copy of each socket.
+        self.planned.len()
+    }
+
+    fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+        let (datapath, by) = (&self.datapath, self.plan.move_id);
+        if !running.is_empty() {
+            self.leaving.hold_ports(datapath, by, &self.planned)?;
+        }
+        let held = self.planned.iter().map(|(key, .., socket)| (*key, socket.clone()));
+        Ok(self.leaving.hold(datapath, by, held).map_err(LeaveError::from)?)
+    }
+
+    fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
+        // The seals end here, because they would slow down the calls that follow.
+        let sealed = take(&mut self.sealed);
+        let early = EarlyLook::at(&self.datapath, &self.planned, &sealed);
+        let captured = std::thread::scope(|scope| {
+            let other = (!self.planned.is_empty()).then(|| scope.spawn(|| early.help()));
+            let captured = rest(stopped);
+            early.help();
+            if let Some(Err(panic)) = other.map(std::thread::ScopedJoinHandle::join) {
+                std::panic::resume_unwind(panic);
+            }
+            captured
+        });
+        self.early = early.end();
+        captured
+    }
+
+    fn parked(&mut self, stopped: &[Frozen], captured: &mut Captured) -> Result<(), CaptureError> {
+        let early = take(&mut self.early);
+        if have_sockets(stopped) {
+            let owners: Vec<Owner<'_>> = stopped.iter().map(|frozen| owner(&frozen.source)).collect();
+            captured.sockets = self
+                .leaving
+                .capture(&self.datapath, self.plan.move_id, &owners, early)?;
+        }
+        steps::mark("sockets");
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &[Left]) {
+        self.leaving = Leaving::take_up(&self.datapath, self.plan.move_id);
+    }
+
+    fn abort(&mut self) {
+        // A copy of a socket would keep its connection open after the program's close(2).
+        (self.sealed, self.early) = Default::default();
+        self.leaving.put_back(&self.datapath);
+    }
+
+    fn thawed(&mut self) {
+        self.leaving.release(&self.datapath);
+    }
+
+    fn is_awaited(&self, stopped: &[Frozen]) -> bool {
+        have_sockets(stopped)
+    }
+
+    fn commit(&mut self, _: &[Frozen]) {
+        self.leaving.leave(&self.datapath);
+    }
+
+    fn resumed(&mut self) {
+        self.leaving.hand_over(&self.datapath, self.plan.destination);
+    }
+}
+
+struct AtDestination {
+    nest: Nest,
+    datapath: Datapath,
+    arriving: Arriving,
+    /// The namespace of all its sockets, unless that is the nest's.
+    own_network: Option<File>,
+    frozen: Vec<FrozenSocket>,
+    /// The sockets that an earlier daemon has rebuilt, with the PID on the machine of their process.
+    kept: Vec<(i32, Vec<SocketRecord>)>,
+}
+
+impl AtDestination {
+    fn network(&self) -> std::io::Result<OwnedFd> {
+        Ok(match &self.own_network {
+            Some(own) => own.try_clone()?.into(),
+            None => namespace(&self.nest, "net")?.into(),
+        })
+    }
+}
+
+impl DestinationPart for AtDestination {
+    /// Those that the process shares with an earlier one exist already.
+    fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
+        if let Some(own) = plan.image.traits.own_network().and_then(|id| common.namespace(id)) {
+            (self.own_network, self.datapath) = (Some(own.try_clone()?), Datapath::NONE);
+        }
+        let sockets = plan.image.files.descriptions.iter();
+        let sockets = sockets.filter_map(|description| match &description.kind {
+            DescriptionKind::Socket(socket) => Some((description.key, &**socket)),
+            _ => None,
+        });
+        let sockets: Vec<_> = sockets.collect();
+        if sockets.is_empty() {
+            return Ok(());
+        }
+        if sockets.iter().any(|(_, socket)| socket.family == FAMILY_V6) && !links::has_ipv6("lo") {
+            let why = "the kernel of the destination has no IPv6";
+            let hint = "choose another node, or have the program use IPv4 alone";
+            return Err(Box::new(obstacle(plan.image.lineage.pid, "network", "an IPv6 socket", why, hint)).into());
+        }
+        let network = self.network()?;
+        let made = self
+            .arriving
+            .prepare(&self.datapath, network.as_fd(), sockets.into_iter(), common);
+        made.map_err(other)
+    }
+
+    fn freeze(&mut self, sent: &mut Sent<'_>, common: &mut Common) -> Result<(), ArrivalError> {
+        self.frozen = take(&mut sent.sockets);
+        if !self.frozen.is_empty() || !self.arriving.is_empty() {
+            let (started, network) = (Instant::now(), self.network()?);
+            let rebuilt = self
+                .arriving
+                .rebuild(&self.datapath, network.as_fd(), &self.frozen, common);
+            rebuilt.map_err(other)?;
+            let (sockets, sockets_us) = (self.frozen.len(), started.elapsed().as_micros());
+            tracing::debug!(sockets, sockets_us, "sockets");
+        }
+        steps::mark("sockets");
+        Ok(())
+    }
+
+    fn verify(&self) -> Result<(), String> {
+        self.arriving.verify(&self.frozen)
+    }
+
+    fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        record.sockets = recovery::kept(&self.arriving, &self.frozen, process.blank.files());
+        record
+            .sockets
+            .iter_mut()
+            .filter(|_| self.own_network.is_some())
+            .for_each(|it| it.endpoints.clear());
+        Ok(())
+    }
+
+    fn recover(&mut self, process: &WaitingProcess) {
+        self.kept.push((process.host, process.sockets.clone()));
+    }
+
+    fn commit(&mut self, _: &[Blank]) {
+        self.arriving.speak(&self.datapath);
+        for (host, sockets) in &self.kept {
+            let spoken = recovery::speak(&self.datapath, *host, sockets);
+            log("letting sockets of an earlier daemon go on", spoken);
+        }
+        steps::mark("sockets and signals");
+    }
+
+    fn running(&mut self) {
+        self.arriving.let_go();
+    }
+
+    fn is_awaited(&self) -> bool {
+        !self.frozen.is_empty()
+    }
+}
+
+fn have_sockets(stopped: &[Frozen]) -> bool {
+    stopped
+        .iter()
+        .any(|frozen| owner(&frozen.source).sockets().next().is_some())
+}
+
+/// A process as the owner of sockets.
+pub(crate) fn owner(source: &Source) -> Owner<'_> {
+    Owner {
+        pid: source.pid,
+        host: source.host,
+        files: &source.plan.image.files,
+    }
+}

@@ -1,0 +1,74 @@
+//! Looks at processes while they run: which of them a move covers, and what is in its way here and at the destination.
+
+mod death_signals;
+mod discovery;
+mod examination;
+mod outsider;
+mod partners;
+mod sessions;
+mod sharing;
+
+pub(super) use discovery::Purpose;
+
+use crate::Needs;
+use crate::files::SharedFiles;
+use crate::memory::Arrivals;
+use crate::parts::streams::StreamsPart;
+use dunlin_nest::Nest;
+use dunlin_network::datapath::Datapath;
+use dunlin_peers::Peers;
+use dunlin_peers::config::NodeConfig;
+use dunlin_process::surroundings::OpenFiles;
+use dunlin_proto::ids::Slot;
+use dunlin_relays::Relays;
+use dunlin_shm::SharedMemory;
+use dunlin_storage::volumes::Volumes;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::processes::Busy;
+use dunlin_tasks::surrogates::registry::{HiddenTasks, Residents};
+use std::sync::Arc;
+
+/// Looks at processes that are to move, and reserves them.
+pub struct Preflight {
+    here: Slot,
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    hidden: Arc<HiddenTasks>,
+    residents: Arc<Residents>,
+    busy: Arc<Busy>,
+    streams: StreamsPart,
+    datapath: Datapath,
+    segments: Arc<SharedMemory>,
+    relays: Arc<Relays>,
+    arrivals: Arc<Arrivals>,
+    files: Arc<SharedFiles>,
+    open_files: Arc<OpenFiles>,
+    volumes: Arc<Volumes>,
+    /// Finds the trees that must move along.
+    pub partners: partners::Partners,
+}
+
+impl Preflight {
+    pub(super) fn new(tasks: &Tasks, needs: &Needs, files: Arc<SharedFiles>) -> Arc<Preflight> {
+        let open_files = Arc::<OpenFiles>::default();
+        Arc::new(Preflight {
+            here: Slot(tasks.config.slot),
+            config: tasks.config.clone(),
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            hidden: tasks.hidden.clone(),
+            residents: tasks.residents.clone(),
+            busy: tasks.busy.clone(),
+            streams: StreamsPart::new(needs),
+            datapath: needs.datapath.clone(),
+            segments: needs.segments.clone(),
+            relays: needs.relays.clone(),
+            volumes: needs.volumes.clone(),
+            arrivals: needs.arrivals.clone(),
+            partners: partners::Partners::new(tasks, needs, open_files.clone()),
+            files,
+            open_files,
+        })
+    }
+}

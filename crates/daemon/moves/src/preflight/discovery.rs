@@ -1,0 +1,347 @@
+//! Finds the processes that a move covers, and the obstacles on this node, while the processes run.
+//!
+//! Also reserves the processes for the move, so that no other move touches them.
+
+use crate::asker::Asker;
+use crate::outcome::MoveOutcome;
+use crate::parts::sockets::owner;
+use crate::preflight::Preflight;
+use crate::preflight::outsider::View;
+use crate::{FILES_PER_PROCESS, NEST_FILTERS};
+use dunlin_checkpoint::capture::Source;
+use dunlin_nest::tasks::{children_of, has_ended, inner_init_of, is_inner_init, task};
+use dunlin_peers::failure::{failure, nest_failure};
+use dunlin_process::confinement::tasks::limited_threads;
+use dunlin_process::descriptors::met::Met;
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::{Lineage, Relative};
+use dunlin_process::obstacle::obstacle;
+use dunlin_process::surroundings::Surroundings;
+use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::ids::{LAST_OWN_PID, MoveId, Pid};
+use dunlin_proto::relocation::MAX_MEMBERS;
+use dunlin_storage::roots::Root;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::open_files;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::processes::{census, fence};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// Why processes are looked at, and for whom.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// To find the obstacles of a move.
+    Examine(Asker),
+    /// To move them.
+    Move(Asker),
+    /// To move them, with a part of the memory ahead of the freeze. Their writes will be tracked.
+    MoveAhead(Asker),
+}
+
+/// The nonce that stands for an examination, in place of a real move.
+pub(crate) const EXAMINATION: u64 = 0;
+
+impl Preflight {
+    /// The processes that a move covers, if the asker may move all of them. They come with their PIDs on the machine,
+    /// parents first.
+    pub fn process_set(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
+        let mut process_set = vec![self.find(pid)?];
+        if tree {
+            process_set = self
+                .partners
+                .add_to(self.partners.families(process_set), asker)
+                .map_err(nest_failure)?;
+        }
+        asker.permit(&process_set).map_err(MoveOutcome::Refused)?;
+        Ok(process_set)
+    }
+
+    /// Whether a process moves with its tree in any case, because it is PID 1 of a namespace, or has only such a child.
+    pub fn needs_tree(&self, pid: Pid) -> bool {
+        self.find(pid).is_ok_and(|(_, host)| is_inner_init(host) || matches!(children_of(host)[..], [(child, host)] if is_inner_init(host) && self.hidden.kind(child).is_none()))
+    }
+
+    /// A program of this node, with its PID on the machine.
+    pub fn find(&self, pid: Pid) -> Result<(Pid, i32), Failure> {
+        let nobody = || {
+            failure(
+                FailureKind::NoProcess,
+                format!("process {pid} is not on this node"),
+                Some("it has just moved or ended; `dunlin ps` tells"),
+            )
+        };
+        if self.hidden.kind(pid).is_some() {
+            return Err(nobody());
+        }
+        let host = self.nest.host_pid(pid).ok().flatten().ok_or_else(nobody)?;
+        Ok((pid, host))
+    }
+
+    /// Fails if there are too many processes for one move. The limit of open files is checked before any process is
+    /// touched, because the move itself opens some.
+    pub(crate) fn has_room_for(&self, process_set: &[(Pid, i32)]) -> Result<(), Failure> {
+        let (root, size) = (process_set.first().map_or(Pid(0), |(pid, _)| *pid), process_set.len());
+        if size > MAX_MEMBERS {
+            let message =
+                format!("process {root} was not moved: a tree of {size} processes: at most {MAX_MEMBERS} move as one");
+            let hint = Some("move parts of the tree, each with --tree");
+            return Err(failure(FailureKind::Invalid, message, hint));
+        }
+        let most = open_files::left() / FILES_PER_PROCESS;
+        if size > most {
+            let message = format!(
+                "process {root} was not moved: a tree of {size} processes: the daemon's limit of open files allows {most}"
+            );
+            let hint = Some("raise the limit of the daemon (LimitNOFILE= in dunlin.service)");
+            return Err(failure(FailureKind::Other, message, hint));
+        }
+        Ok(())
+    }
+
+    /// Examines the members of a process set from index `from` on. Children that have ended meanwhile are removed from the
+    /// process set.
+    pub(crate) fn prepare_sources(
+        &self,
+        process_set: &mut Vec<(Pid, i32)>,
+        from: usize,
+        (met, file_root): (&mut Met, Option<&Root>),
+        purpose: Purpose,
+    ) -> Result<Vec<Source>, MoveOutcome> {
+        if !matches!(purpose, Purpose::Examine { .. }) {
+            self.nest
+                .set_leaving(process_set[from..].iter().map(|(pid, _)| *pid).collect())
+                .map_err(nest_failure)?;
+        }
+        let identify = |fd: std::os::fd::BorrowedFd<'_>| self.streams.identify(fd);
+        let around = self.surroundings(&identify, process_set, file_root, purpose);
+        let watch = matches!(purpose, Purpose::MoveAhead { .. });
+        let mut sources: Vec<Source> = Vec::new();
+        let mut obstacles = Vec::new();
+        let root = process_set.first().copied();
+        let mut ended = Vec::new();
+        let mut named: BTreeSet<Pid> = BTreeSet::new();
+        for member in &process_set[from..] {
+            let (pid, host) = member;
+            let prepared = self
+                .lineage(*pid, *host, &mut named)
+                .and_then(|lineage| Source::prepare(*host, lineage, NEST_FILTERS, &around, met, watch));
+            let is_gone = matches!(prepared, Err(CaptureError::Gone)) && has_ended(*host);
+            match prepared {
+                Ok(source) => sources.push(source),
+                Err(_) if is_gone && root != Some(*member) => ended.push(*member),
+                Err(CaptureError::Obstacles(more)) => obstacles.extend(more),
+                Err(error) => {
+                    sources.into_iter().for_each(Source::abandon);
+                    if is_gone {
+                        let message = format!("process {pid} has ended");
+                        return Err(MoveOutcome::Failed(failure(FailureKind::NoProcess, message, None)));
+                    }
+                    let error = match error {
+                        CaptureError::Gone => CaptureError::Changed("its mappings, files or threads have changed"),
+                        other => other,
+                    };
+                    let message = format!("process {pid} cannot be captured: {error}; it runs on here");
+                    return Err(MoveOutcome::because(
+                        error,
+                        failure(FailureKind::MoveFailed, message, None),
+                    ));
+                }
+            }
+        }
+        process_set.retain(|member| !ended.contains(member));
+        // The sockets of a process with an obstacle are not known. Their other ends would seem to be left behind.
+        let knows_all_sockets = obstacles.is_empty();
+        obstacles.extend(self.torn_sessions(process_set));
+        obstacles.extend(fence::left_container(&self.nest, &self.hidden, process_set));
+        obstacles.extend(
+            sources
+                .iter()
+                .filter_map(|it| super::death_signals::signalled_child(self, (it.pid, it.host), process_set)),
+        );
+        // A new process of a container joins the move later.
+        let is_outside =
+            |host| inner_init_of(host).is_none_or(|init| process_set.iter().all(|it| it.0 != init)) && !has_ended(host);
+        obstacles.extend(self.streams.torn_terminals(&sources, process_set, |pid| {
+            self.find(pid).is_ok_and(|it| is_outside(it.1))
+        }));
+        for source in &sources {
+            let watched = source.is_watched() && self.arrivals.get(source.pid).is_none_or(|a| a.space.is_none());
+            if watched {
+                obstacles.push(obstacle(
+                    source.pid,
+                    "memory",
+                    format_args!("process {}", source.pid),
+                    "it was forked by a process whose pages were still elsewhere, and so are some of its own",
+                    "try again when its parent's pages have come (see `pages_elsewhere` in `dunlin ps`)",
+                ));
+            }
+        }
+        if knows_all_sockets {
+            let each = sources.iter().map(|source| (source.pid, owner(source).sockets()));
+            let each = each.flat_map(|(pid, sockets)| sockets.map(move |(_, number, _, socket)| (pid, number, socket)));
+            obstacles.extend(dunlin_process::descriptors::internet::parted(each));
+        }
+        if obstacles.is_empty() {
+            if !matches!(purpose, Purpose::Examine { .. }) {
+                Source::watch_readings(&mut sources);
+            }
+            return Ok(sources);
+        }
+        sources.into_iter().for_each(Source::abandon);
+        Err(MoveOutcome::Refused(obstacles))
+    }
+
+    /// What the capture engine must know of the other processes of the nest.
+    pub(crate) fn surroundings<'a>(
+        &'a self,
+        identify: &'a dyn Fn(std::os::fd::BorrowedFd<'_>) -> Option<(dunlin_proto::ids::RunId, u8)>,
+        process_set: &[(Pid, i32)],
+        file_root: Option<&'a Root>,
+        purpose: Purpose,
+    ) -> Surroundings<'a> {
+        let moving: BTreeSet<i32> = process_set.iter().map(|(_, host)| *host).collect();
+        let (mut staying, mut others) = (Vec::new(), Vec::new());
+        for (host, pid) in census::all(&self.nest) {
+            if !moving.contains(&host) && pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none() {
+                staying.push((host, pid));
+            } else {
+                others.push(host);
+            }
+        }
+        let mut planned = BTreeSet::new();
+        if let Purpose::Examine(asker) = purpose {
+            let candidates = self.segments.candidates(process_set, false).into_iter();
+            planned.extend(
+                candidates
+                    .filter(|one| asker.may_split() || one.staying.is_empty())
+                    .map(|one| one.memory),
+            );
+        }
+        let moving = process_set.iter().map(|(_, host)| *host).collect();
+        let files = self.files.in_root(file_root);
+        let (Purpose::Examine(asker) | Purpose::Move(asker) | Purpose::MoveAhead(asker)) = purpose;
+        let view = View {
+            nest: self.nest.clone(),
+            segments: self.segments.clone(),
+            planned,
+            open_files: self.open_files.clone(),
+            relays: self.relays.clone(),
+            asker,
+            outsiders: Default::default(),
+        };
+        let inside = self.datapath.inside();
+        Surroundings::new(identify, moving, staying, others, inside, Box::new(view), files)
+    }
+
+    /// The relatives of a process. `named` has those that the destination knows already, and gets the others.
+    fn lineage(&self, pid: Pid, host: i32, named: &mut BTreeSet<Pid>) -> Result<Lineage, CaptureError> {
+        let dir = ProcDir::process(host);
+        let status = dir.status()?;
+
+        let parent = ProcDir::process(status.ppid)
+            .status()
+            .map(|s| Pid(s.nest_pid()))
+            .unwrap_or(Pid(1));
+        let resident = self.residents.get(pid);
+        let command = match &resident {
+            Some(resident) => resident.command.clone(),
+            None => {
+                let text = dir.bytes("cmdline")?;
+                let words: Vec<_> = text.split(|b| *b == 0).filter(|w| !w.is_empty()).collect();
+                String::from_utf8_lossy(&words.join(&b' ')).into_owned()
+            }
+        };
+        named.insert(pid);
+        let [_, pgid, sid] = status.nest_ids().map(Pid);
+        let reaper = status.inner_ids().and_then(|_| inner_init_of(host)).unwrap_or(Pid(1));
+        let relatives = self.relatives([parent, pgid, sid], (sid, reaper), named)?;
+        let mut reapers = if relatives.is_empty() {
+            Vec::new()
+        } else {
+            self.nest.reapers()?
+        };
+        reapers.retain(|reaper| relatives.iter().any(|it| it.pid == *reaper && !it.ended));
+        Ok(Lineage {
+            pid,
+            ppid: parent,
+            pgid,
+            sid,
+            terminal: self.streams.terminal(pid)?,
+            children: Vec::new(),
+            relatives,
+            reapers,
+            moves: resident.map_or(0, |r| r.moves),
+            command,
+            limited_threads: limited_threads(&status),
+            is_jailed: false,
+            needs_new_task: false,
+            pids_owner: Vec::new(),
+            own_terminal: None,
+            inner: Default::default(),
+            founder: self.nest.founder_of(sid)?,
+        })
+    }
+
+    /// Describes these relatives of a process in this session, and their relatives in turn. Ended ones count as children
+    /// of `reaper`.
+    fn relatives(
+        &self,
+        of: [Pid; 3],
+        (sid, reaper): (Pid, Pid),
+        named: &mut BTreeSet<Pid>,
+    ) -> Result<Vec<Relative>, CaptureError> {
+        let mut relatives = Vec::new();
+        let mut queue = of.to_vec();
+        while let Some(pid) = queue.pop() {
+            if pid.0 <= 1 || !named.insert(pid) {
+                continue;
+            }
+            let task = self.nest.host_pid(pid)?.and_then(task);
+            let relative = match task.filter(|task| !task.ended) {
+                Some(task) => Relative {
+                    pid,
+                    ppid: task.parent,
+                    pgid: task.group,
+                    sid: task.session,
+                    ended: false,
+                },
+                None => Relative {
+                    pid,
+                    ppid: reaper,
+                    pgid: pid,
+                    sid,
+                    ended: true,
+                },
+            };
+            queue.extend([relative.ppid, relative.pgid, relative.sid]);
+            relatives.push(relative);
+        }
+        Ok(relatives)
+    }
+
+    /// Reserves processes for a move. Waits up to 5 s for an examination or an arrival to end. Fails if another move
+    /// has one of them.
+    pub(crate) fn reserve_party(&self, process_set: &[(Pid, i32)], id: MoveId) -> Result<(), MoveOutcome> {
+        let mut busy = lock(&self.busy);
+        // An examination takes milliseconds. So does an arrival, which ends when the home knows where the process is.
+        let deadline = Instant::now() + Duration::from_secs(5);
+        let is_short = |by: &MoveId| by.source != self.here || by.nonce == EXAMINATION || id.nonce == EXAMINATION;
+        let in_use =
+            |busy: &BTreeMap<Pid, MoveId>| process_set.iter().any(|(pid, _)| busy.get(pid).is_some_and(is_short));
+        while in_use(&busy) && Instant::now() < deadline {
+            drop(busy);
+            std::thread::sleep(Duration::from_millis(1));
+            busy = lock(&self.busy);
+        }
+        for (pid, _) in process_set {
+            if let Some(other) = busy.get(pid) {
+                let message = format!("process {pid} is already being moved ({other})");
+                let hint = Some("wait for that move to end");
+                return Err(MoveOutcome::Failed(failure(FailureKind::Invalid, message, hint)));
+            }
+        }
+        busy.extend(process_set.iter().map(|(pid, _)| (*pid, id)));
+        Ok(())
+    }
+}

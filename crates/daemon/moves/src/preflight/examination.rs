@@ -1,0 +1,230 @@
+//! Finds the obstacles of a move without moving anything: for `dunlin can-move`, and before each move.
+
+use crate::asker::Asker;
+use crate::attempts::Attempts;
+use crate::hints;
+use crate::machine::{GetMachine, hidden_features};
+use crate::outcome::MoveOutcome;
+use crate::preflight::Preflight;
+use crate::preflight::discovery::{EXAMINATION, Purpose};
+use crate::requests::Examine;
+use dunlin_checkpoint::capture::Source;
+use dunlin_peers::failure::{failure, unreachable};
+use dunlin_process::descriptors::DescriptionKind;
+use dunlin_process::descriptors::met::Met;
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_proto::control::{Failure, FailureKind, Obstacle};
+use dunlin_proto::ids::{MoveId, Pid, Slot};
+use dunlin_proto::relocation::Reason;
+use dunlin_storage::volumes::VolumeUser;
+use dunlin_sys::mutex::lock;
+use dunlin_tasks::processes::quotas;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// What a user should know of a move that is possible.
+type Notes = BTreeSet<&'static str>;
+
+impl Preflight {
+    /// The obstacles for a move of a process here, or of its tree. With `to`, those of that destination are included.
+    /// Waits until no one else examines or moves the process. If an obstacle may pass, it examines the process again,
+    /// as a move does.
+    ///
+    /// `notes` gets what a user should know about the pipes, the sockets and the machines.
+    pub fn examine_here(
+        self: &Arc<Self>,
+        pid: Pid,
+        to: Option<Slot>,
+        tree: bool,
+        asker: Asker,
+        notes: &mut Notes,
+    ) -> std::io::Result<Result<Vec<Obstacle>, Failure>> {
+        let tree = tree || self.needs_tree(pid);
+        let mut attempts = Attempts::to_examine(tree);
+        loop {
+            let preflight = self.clone();
+            // Use a new thread, because ptrace(2) binds a process to a thread.
+            let thread = std::thread::Builder::new()
+                .name(format!("examine-{pid}"))
+                .spawn(move || {
+                    let mut notes = Notes::new();
+                    (preflight.examine_once(pid, to, tree, asker, &mut notes), notes)
+                })?;
+            let examined = thread.join();
+            let (examined, found) = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
+            *notes = found;
+            let outcome = examined.err().unwrap_or(MoveOutcome::Moved(Vec::new()));
+            match (attempts.next(&outcome), outcome) {
+                (Some(pause), _) => std::thread::sleep(pause),
+                (None, MoveOutcome::Refused(obstacles)) => return Ok(Ok(hints::fit(obstacles, tree))),
+                (None, MoveOutcome::Failed(failure)) => return Ok(Err(failure)),
+                (None, MoveOutcome::Moved(_)) => return Ok(Ok(Vec::new())),
+            }
+        }
+    }
+
+    /// Examines the processes once. Fails unless they could move.
+    fn examine_once(
+        &self,
+        pid: Pid,
+        to: Option<Slot>,
+        tree: bool,
+        asker: Asker,
+        notes: &mut Notes,
+    ) -> Result<(), MoveOutcome> {
+        let mut process_set = self.process_set(pid, tree, asker)?;
+        self.has_room_for(&process_set)?;
+        let may_split = asker.may_split();
+        if may_split {
+            self.memory_to_share(&process_set, tree)?;
+        }
+        let id = MoveId {
+            source: self.here,
+            nonce: EXAMINATION,
+        };
+        self.reserve_party(&process_set, id)?;
+        let reserved = process_set.clone();
+        let examined = self.examine_party(&mut process_set, to, asker, notes);
+        lock(&self.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
+        examined
+    }
+
+    fn examine_party(
+        &self,
+        process_set: &mut Vec<(Pid, i32)>,
+        to: Option<Slot>,
+        asker: Asker,
+        notes: &mut Notes,
+    ) -> Result<(), MoveOutcome> {
+        let root = self.files.root_of(process_set, asker);
+        let known = (&mut Met::default(), root.as_ref());
+        let mut sources = self.prepare_sources(process_set, 0, known, Purpose::Examine(asker))?;
+        let plans = sources.iter().map(|source| &source.plan);
+        for description in plans.flat_map(|plan| &plan.image.files.descriptions) {
+            if let DescriptionKind::Relayed(relayed) = &description.kind {
+                notes.insert(relayed.note());
+            } else if let DescriptionKind::Queue(_) = description.kind {
+                notes.insert(dunlin_process::descriptors::mqueue::NOTE);
+            } else if let DescriptionKind::Fifo(pipe) = &description.kind {
+                notes.extend(pipe.note());
+            } else if let DescriptionKind::Inotify(instance) = &description.kind {
+                notes.extend(instance.note());
+            }
+        }
+        let obstacles = to.map_or(Ok(Vec::new()), |to| {
+            self.examine_there(&mut sources.iter_mut().collect::<Vec<_>>(), to, notes)
+        });
+        sources.into_iter().for_each(Source::abandon);
+        MoveOutcome::refuse(obstacles?)
+    }
+
+    /// Fails with the obstacles that the destination of a move shows. Otherwise the processes are ready for its machine.
+    pub(crate) fn examine_move(&self, mut sources: Vec<&mut Source>, to: Slot) -> Result<(), MoveOutcome> {
+        MoveOutcome::refuse(self.examine_there(&mut sources, to, &mut Notes::new())?)?;
+        // Their keepers may be below the surrogates that the destination has to end.
+        for source in sources.iter().filter(|source| source.plan.image.lineage.needs_new_task) {
+            self.await_pages(
+                source.pid,
+                "a confined program needs all its pages before it moves again",
+                "",
+            )?;
+        }
+        for source in sources.iter().filter(|source| source.is_aimed_at_unlike()) {
+            self.await_pages(
+                source.pid,
+                "before it goes to an unlike machine, it needs all its pages",
+                "",
+            )?;
+            source.adapt().map_err(|error| not_examined(source.pid, error))?;
+        }
+        Ok(())
+    }
+
+    /// Brings the image of a container to the node to which it is about to move.
+    pub(crate) fn send_image(&self, pid: Pid, to: Slot, asker: Asker) {
+        if self.volumes.container_of(pid).is_some() && self.process_set(pid, false, asker).is_ok() {
+            self.volumes.send_image(pid, to);
+        }
+    }
+
+    /// Waits until a process has all pages of its last move. Returns `false` if some are still missing.
+    pub(crate) fn has_pages_within(&self, pid: Pid, patience: Duration) -> bool {
+        let space = self.arrivals.get(pid).and_then(|arrival| arrival.space);
+        space.is_none_or(|space| space.wait_finished(patience).is_some())
+    }
+
+    /// Waits up to a minute for those pages. A failure tells `why` they are needed, and the user's `alternative`.
+    pub(crate) fn await_pages(&self, pid: Pid, why: &str, alternative: &str) -> Result<(), Failure> {
+        if self.has_pages_within(pid, Duration::from_secs(60)) {
+            return Ok(());
+        }
+        let message = format!("process {pid} was not moved: {why}");
+        let hint = format!("wait until they have come (`pages_elsewhere` in `dunlin ps`){alternative}");
+        Err(failure(FailureKind::Other, message, Some(&hint)))
+    }
+
+    /// Compares the processes with the destination's machine, and asks the destination for its obstacles.
+    fn examine_there(
+        &self,
+        sources: &mut [&mut Source],
+        to: Slot,
+        notes: &mut Notes,
+    ) -> Result<Vec<Obstacle>, Failure> {
+        let machine = self.peers.ask(to, &GetMachine).map_err(|error| unreachable(&error))?;
+        let hidden = hidden_features(&self.config);
+        let process_set = sources.iter().map(|source| (source.pid, source.host));
+        let mut all = quotas::obstacles(&self.nest, &self.peers, process_set, to)?;
+        for source in sources.iter_mut() {
+            let aimed = source.aim(&machine, (&hidden, self.nest.init_pid()), notes);
+            all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
+            all.extend(source.sleeps_in_handler());
+        }
+        let users = sources.iter().map(|source| {
+            let mounted = source.plan.mounts.iter().flat_map(|it| it.volumes());
+            VolumeUser {
+                pid: source.pid,
+                file_root: source.plan.file_root,
+                runs: source.streams().into_iter().map(|(run, _)| run).collect(),
+                volumes: mounted.chain(source.plan.image.volumes()).collect(),
+            }
+        });
+        let of_volumes = self.volumes.examine(users, to)?;
+        // Each of their files would be named too.
+        if !of_volumes.is_empty() {
+            return Ok([all, of_volumes].concat());
+        }
+        let plans: Vec<&ProcessPlan> = sources.iter().map(|source| &source.plan).collect();
+        all.extend(
+            self.files
+                .examine_with_files(&plans, to, || self.send_to_examine(&plans, to))?,
+        );
+        Ok(all)
+    }
+
+    /// Each request has a few plans, so that its size and the time for the answer do not grow with the tree.
+    fn send_to_examine(&self, plans: &[&ProcessPlan], to: Slot) -> Result<Vec<Obstacle>, Failure> {
+        const AT_ONCE: usize = 8;
+        /// The destination opens each file, on its disk or on another node. It may first have to start its file service.
+        const WITHIN: Duration = Duration::from_secs(30);
+        let mut named = plans.iter().map(|plan| plan.outline());
+        let mut all = Vec::new();
+        loop {
+            let plans: Vec<ProcessPlan> = named.by_ref().take(AT_ONCE).collect();
+            if plans.is_empty() {
+                return Ok(all);
+            }
+            let examined = self.peers.ask_within(to, &Examine { plans }, WITHIN);
+            all.extend(examined.map_err(|error| unreachable(&error))?);
+        }
+    }
+}
+
+fn not_examined(pid: Pid, error: CaptureError) -> Failure {
+    let message = format!("process {pid} cannot be compared with the destination's machine: {error}");
+    Failure {
+        is_passing: Reason::from(error).is_passing,
+        ..failure(FailureKind::MoveFailed, message, None)
+    }
+}

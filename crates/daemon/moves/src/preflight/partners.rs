@@ -1,0 +1,317 @@
+//! Finds what moves along with a tree: its descendants, the orphans of its sessions, and its *partners*.
+//!
+//! A partner is another tree of this node that is tied to it by its run, a connection, a pipe, a terminal or memory. See docs/moving.md.
+
+use crate::asker::Asker;
+use crate::parts::streams::StreamsPart;
+use crate::{Needs, namespace};
+use dunlin_nest::Nest;
+use dunlin_nest::tasks::{children_of, has_ended, orphans_of, task};
+use dunlin_process::files::identify;
+use dunlin_process::surroundings::OpenFiles;
+use dunlin_process::terminal::numbers::End;
+use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_runs::catalog::Catalog;
+use dunlin_shm::SharedMemory;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::sockdiag::{ESTABLISHED, LISTENING, SockDiag, TIME_WAIT};
+use dunlin_sys::socket::{in_network, unix};
+use dunlin_tasks::Tasks;
+use dunlin_tasks::processes::census;
+use dunlin_tasks::surrogates::registry::HiddenTasks;
+use rustix::fs::fstat;
+use rustix::net::AddressFamily;
+use rustix::net::sockopt::socket_domain;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+
+/// A process, with its PID on the machine.
+type Member = (Pid, i32);
+/// The device and the inode of a pipe or socket.
+type Object = (u64, u64);
+
+/// Who has which pipes and sockets in a nest.
+struct Ties {
+    /// The device of all sockets.
+    sockets: u64,
+    /// The objects of each process, with the numbers of their descriptors.
+    objects: BTreeMap<Member, Vec<(Object, i32)>>,
+    holders: HashMap<Object, Vec<Member>>,
+    /// The other end of each TCP connection over loopback, by inode.
+    loopback: HashMap<u64, u64>,
+    internet: SockDiag,
+    diagnosis: OwnedFd,
+}
+
+impl Ties {
+    /// The other end of a unix connection. The clients of a logger have none.
+    fn unix_peer(&self, inode: u64, (host, number): (i32, i32)) -> Option<u64> {
+        // A connection with an abstract name may have a network namespace of its own.
+        let apart = unix::relations(self.diagnosis.as_fd(), inode).err().and_then(|_| {
+            let socket = take_descriptor(host, number)
+                .ok()
+                .filter(|it| socket_domain(it) == Ok(AddressFamily::UNIX))?;
+            unix::diagnosis_beside(socket.as_fd()).ok()
+        });
+        let peer = |inode| {
+            unix::relations(apart.as_ref().unwrap_or(&self.diagnosis).as_fd(), inode)
+                .ok()?
+                .peer
+        };
+        peer(inode).filter(|other| peer(*other) == Some(inode))
+    }
+}
+
+/// Tells which processes of this node belong together.
+pub struct Partners {
+    nest: Nest,
+    hidden: Arc<HiddenTasks>,
+    catalog: Arc<Catalog>,
+    streams: StreamsPart,
+    segments: Arc<SharedMemory>,
+    open_files: Arc<OpenFiles>,
+}
+
+impl Partners {
+    pub(super) fn new(tasks: &Tasks, needs: &Needs, open_files: Arc<OpenFiles>) -> Partners {
+        Partners {
+            nest: tasks.nest.clone(),
+            hidden: tasks.hidden.clone(),
+            catalog: needs.catalog.clone(),
+            streams: StreamsPart::new(needs),
+            segments: needs.segments.clone(),
+            open_files,
+        }
+    }
+
+    /// Appends the descendants of these processes, and the orphans of their sessions, parents first.
+    pub(crate) fn families(&self, mut process_set: Vec<Member>) -> Vec<Member> {
+        let (mut known, mut next) = (BTreeSet::from_iter(process_set.iter().copied()), 0);
+        while let Some(&(_, host)) = process_set.get(next) {
+            let all = children_of(host)
+                .into_iter()
+                .chain(orphans_of(host, self.nest.init_pid()));
+            // A zombie stays behind. Its parent gets the status at the destination, too.
+            process_set.extend(all.filter(|it| known.insert(*it) && self.is_program(it.0) && !has_ended(it.1)));
+            next += 1;
+        }
+        process_set
+    }
+
+    /// Appends the partners of a tree, and theirs. A drain takes all that it must not separate. A user gets only daemons.
+    pub(super) fn add_to(&self, mut process_set: Vec<Member>, asker: Asker) -> io::Result<Vec<Member>> {
+        let daemons = match asker {
+            Asker::Balancer => return Ok(process_set),
+            Asker::User { .. } => Some(self.daemons_outside(&process_set)),
+            Asker::Drain => None,
+        };
+        if daemons.as_ref().is_some_and(Vec::is_empty) {
+            return Ok(process_set);
+        }
+        let (ties, is_run) = (self.ties()?, self.catalog.bound(process_set[0].0).is_some());
+        let (mut known, mut done) = (BTreeSet::from_iter(process_set.iter().copied()), 0);
+        while done < process_set.len() {
+            let tied = match &daemons {
+                Some(daemons) => {
+                    let mut tied = tied_to_user(&ties, &process_set[done..], is_run);
+                    tied.extend(self.at_terminals_of(&process_set[done..], daemons));
+                    tied.extend(
+                        daemons
+                            .iter()
+                            .filter(|it| done == 0 && self.founder_of(it.1) == Some(process_set[0].0)),
+                    );
+                    tied
+                }
+                None => self.tied_in_drain(&ties, &process_set[done..]),
+            };
+            done = process_set.len();
+            for process in tied {
+                let Some(head) = (!known.contains(&process)).then(|| self.head_of(process)) else {
+                    continue;
+                };
+                let family = self.families(vec![head]);
+                let is_wanted = daemons.as_ref().is_none_or(|all| all.contains(&head));
+                // A part of a tree does not take the whole along.
+                if is_wanted && family.iter().all(|it| !known.contains(it)) {
+                    known.extend(&family);
+                    process_set.extend(family);
+                }
+            }
+        }
+        Ok(process_set)
+    }
+
+    /// A program that others may call by a unix socket or over loopback. Nothing shows which of them do.
+    pub fn local_server(&self) -> io::Result<Option<Pid>> {
+        const TCP: u8 = 6;
+        let mut ties = self.ties()?;
+        let all = ties.internet.list_both(TCP, &[LISTENING, ESTABLISHED, TIME_WAIT])?;
+        let local = all.iter().filter(|it| it.local.ip().to_canonical().is_loopback());
+        let ports = BTreeSet::from_iter(local.flat_map(|it| [it.local.port(), it.remote.port()]));
+        let listeners = all
+            .iter()
+            .filter(|it| it.state == LISTENING && ports.contains(&it.local.port()));
+        let listeners = BTreeSet::from_iter(listeners.map(|it| u64::from(it.inode)));
+        let listens = |inode| {
+            listeners.contains(&inode)
+                || unix::relations(ties.diagnosis.as_fd(), inode).is_ok_and(|it| it.is_listening())
+        };
+        let found = ties
+            .holders
+            .iter()
+            .find(|((device, inode), _)| *device == ties.sockets && listens(*inode));
+        Ok(found.map(|(_, holders)| holders[0].0))
+    }
+
+    fn is_program(&self, pid: Pid) -> bool {
+        pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none()
+    }
+
+    fn find(&self, pid: Pid) -> Option<Member> {
+        self.is_program(pid).then_some((pid, self.nest.host_pid(pid).ok()??))
+    }
+
+    /// A new child of init has the pipes of all runs until its execve(2). That call sets the command line last.
+    fn has_started(&self, host: i32) -> bool {
+        let program = |host| identify(ProcDir::process(host).path("exe"));
+        program(host) != program(self.nest.init_pid())
+            && ProcDir::process(host).bytes("cmdline").is_ok_and(|it| !it.is_empty())
+    }
+
+    /// The processes that have neither a parent nor a run of their own.
+    fn daemons_outside(&self, process_set: &[Member]) -> Vec<Member> {
+        let mut all = children_of(self.nest.init_pid());
+        all.retain(|it| self.is_program(it.0) && self.catalog.bound(it.0).is_none() && !process_set.contains(it));
+        all.retain(|it| self.has_started(it.1));
+        all
+    }
+
+    fn founder_of(&self, host: i32) -> Option<Pid> {
+        self.nest.founder_of(task(host)?.session).ok()?
+    }
+
+    /// The first process here whose family includes this one.
+    fn head_of(&self, process: Member) -> Member {
+        let mut seen = BTreeSet::from([process.0]);
+        let above = |(_, host): &Member| {
+            let task = task(*host)?;
+            let next = if task.parent == Pid(1) {
+                task.session
+            } else {
+                task.parent
+            };
+            let found = self.find(next)?;
+            (seen.insert(next) && !has_ended(found.1)).then_some(found)
+        };
+        std::iter::successors(Some(process), above).last().unwrap_or(process)
+    }
+
+    fn ties(&self) -> io::Result<Ties> {
+        let open = || io::Result::Ok((SockDiag::open()?, unix::diagnosis()?));
+        let (mut internet, diagnosis) = in_network(namespace(&self.nest, "net")?.as_fd(), open)??;
+        let (pipes, sockets) = (fstat(io::pipe()?.0)?.st_dev, fstat(&diagnosis)?.st_dev);
+        let (mut objects, mut holders) = (BTreeMap::new(), HashMap::<_, Vec<_>>::new());
+        let programs = Vec::from_iter(census::all(&self.nest).into_iter().filter(|it| self.is_program(it.1)));
+        self.open_files.each(&programs, &[], |host, pid, files| {
+            let own = Vec::from_iter(
+                files
+                    .iter()
+                    .copied()
+                    .filter(|((device, _), _)| [pipes, sockets].contains(device)),
+            );
+            own.iter()
+                .for_each(|(object, _)| holders.entry(*object).or_default().push((pid, host)));
+            objects.insert((pid, host), own);
+        });
+        let loopback = loopback_pairs(&mut internet)?;
+        Ok(Ties {
+            sockets,
+            objects,
+            holders,
+            loopback,
+            internet,
+            diagnosis,
+        })
+    }
+
+    /// The daemons that use a terminal whose master one of the members has. tmux(1) gets those of its clients.
+    fn at_terminals_of(&self, members: &[Member], daemons: &[Member]) -> Vec<Member> {
+        let ends = |(_, host): &Member| End::all(*host, self.nest.root()).map(|(end, _)| end);
+        let masters = members.iter().flat_map(ends).filter(|end| end.is_master);
+        let numbers = BTreeSet::from_iter(masters.map(|end| end.number));
+        let is_tied = |daemon: &Member| !numbers.is_empty() && ends(daemon).any(|end| numbers.contains(&end.number));
+        daemons.iter().copied().filter(is_tied).collect()
+    }
+
+    fn tied_in_drain(&self, ties: &Ties, members: &[Member]) -> BTreeSet<Member> {
+        let mut tied = holders_of(ties, members, |(device, inode), (host, number)| {
+            if device == ties.sockets {
+                return [
+                    Some(inode),
+                    ties.loopback
+                        .get(&inode)
+                        .copied()
+                        .or_else(|| ties.unix_peer(inode, (host, number))),
+                ];
+            }
+            // Each node can have the streams of a run.
+            let is_stream = take_descriptor(host, number).is_ok_and(|fd| self.streams.identify(fd.as_fd()).is_some());
+            [(!is_stream).then_some(inode), None]
+        });
+        let sharers = self
+            .segments
+            .candidates(members, false)
+            .into_iter()
+            .flat_map(|memory| memory.staying);
+        tied.extend(sharers.filter_map(|pid| self.find(pid)));
+        tied
+    }
+}
+
+/// A shared pipe or socket shows that a daemon stems from the run, but not from which part of it.
+fn tied_to_user(ties: &Ties, members: &[Member], is_run: bool) -> BTreeSet<Member> {
+    holders_of(ties, members, |(device, inode), _| {
+        let other_end = ties.loopback.get(&inode).filter(|_| device == ties.sockets);
+        [is_run.then_some(inode), other_end.copied()]
+    })
+}
+
+/// The holders of the inodes that `ends` names. It gets each object of the members once, with one of its descriptors.
+fn holders_of(
+    ties: &Ties,
+    members: &[Member],
+    ends: impl Fn(Object, (i32, i32)) -> [Option<u64>; 2],
+) -> BTreeSet<Member> {
+    let mut own = HashMap::new();
+    for member in members {
+        let objects = ties.objects.get(member).into_iter().flatten();
+        own.extend(objects.map(|(object, number)| (*object, (member.1, *number))));
+    }
+    let named = own
+        .into_iter()
+        .flat_map(|(object, at)| ends(object, at).map(|inode| Some((object.0, inode?))));
+    named
+        .filter_map(|object| ties.holders.get(&object?))
+        .flatten()
+        .copied()
+        .collect()
+}
+
+fn loopback_pairs(sockets: &mut SockDiag) -> io::Result<HashMap<u64, u64>> {
+    let plain = |address: SocketAddr| (address.ip().to_canonical(), address.port());
+    let all = sockets
+        .connections()?
+        .into_iter()
+        .filter(|it| plain(it.local).0.is_loopback());
+    let by_ends: HashMap<_, u64> = all
+        .map(|it| ((plain(it.local), plain(it.remote)), it.inode.into()))
+        .collect();
+    let pairs = by_ends
+        .iter()
+        .filter_map(|((local, remote), inode)| Some((*inode, *by_ends.get(&(*remote, *local))?)));
+    Ok(pairs.collect())
+}

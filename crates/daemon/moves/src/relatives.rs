@@ -1,0 +1,378 @@
+//! Finds out which surrogates of relatives this node still needs, and ends the others.
+//!
+//! - A process that is here, or is arriving, or has its home here, needs its ancestors and the leaders of its group and
+//!   session.
+//! - A process that came by a move also needs the children that it left behind, so that it can wait for them.
+//! - A process that has ended needs its parent, which waits for it.
+//! - A keeper needs the leaders of its group and session. In an inner PID namespace it needs its ancestors, because it dies with PID 1.
+//! - A surrogate that stays needs its ancestors and leaders. It keeps the leaders' PIDs in use, so they could not be made again.
+//! - Below a subreaper, each task needs its parent. The subreaper would inherit it otherwise, and see its end.
+//!
+//! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
+
+use crate::memory::Arrivals;
+use dunlin_nest::Nest;
+use dunlin_nest::tasks::{children_of, task};
+use dunlin_peers::Peers;
+use dunlin_peers::failure::log;
+use dunlin_proto::control::ExitStatus;
+use dunlin_proto::ids::{Modulus, Pid, Slot};
+use dunlin_proto::peer::Located;
+use dunlin_runs::locator::Locate;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Status;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::home::Home;
+use dunlin_tasks::processes::census;
+use dunlin_tasks::surrogates::event_queues::EventQueues;
+use dunlin_tasks::surrogates::job_control::JobControl;
+use dunlin_tasks::surrogates::registry::{HiddenKind, HiddenTasks};
+use dunlin_tasks::surrogates::tasks::Surrogates;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// How long an ended task stays hidden. By then, all reports of its end have come.
+const FORGET_AFTER: Duration = Duration::from_secs(5);
+
+/// How often to ask whether relatives on other nodes still live.
+const FOLLOW_AFTER: Duration = Duration::from_secs(1);
+/// How many relatives are checked in one call.
+const FOLLOWED_AT_ONCE: usize = 64;
+
+/// What [`Relatives::follow_ends`] knows from one call to the next.
+#[derive(Debug, Default)]
+struct Followed {
+    /// The relative that was checked last.
+    last: Option<Pid>,
+    /// How often each relative was found to have ended.
+    gone: BTreeMap<Pid, u32>,
+}
+
+/// Looks after the surrogates that this node has of relatives.
+pub struct Relatives {
+    here: Slot,
+    modulus: Modulus,
+    nest: Nest,
+    peers: Arc<Peers>,
+    hidden: Arc<HiddenTasks>,
+    surrogates: Arc<Surrogates>,
+    job_control: Arc<JobControl>,
+    event_queues: Arc<EventQueues>,
+    home: Arc<Home>,
+    arrivals: Arc<Arrivals>,
+    /// Set if a surrogate may not be needed any more, or must continue. The next tick looks.
+    is_to_sweep: AtomicBool,
+}
+
+impl Relatives {
+    /// Starts nothing yet.
+    pub fn new(tasks: &Tasks, arrivals: Arc<Arrivals>) -> Arc<Relatives> {
+        Arc::new(Relatives {
+            here: Slot(tasks.config.slot),
+            modulus: Modulus(tasks.config.modulus),
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            hidden: tasks.hidden.clone(),
+            surrogates: tasks.surrogates.clone(),
+            job_control: tasks.job_control.clone(),
+            event_queues: tasks.event_queues.clone(),
+            home: tasks.home.clone(),
+            arrivals,
+            is_to_sweep: AtomicBool::default(),
+        })
+    }
+
+    /// Starts the thread that asks whether relatives still live.
+    pub fn start(self: &Arc<Self>) -> io::Result<()> {
+        let weak = Arc::downgrade(self);
+        let follow = move || {
+            let mut followed = Followed::default();
+            while let Some(relatives) = weak.upgrade() {
+                relatives.follow_ends(&mut followed);
+                drop(relatives);
+                std::thread::sleep(FOLLOW_AFTER);
+            }
+        };
+        dunlin_sys::threads::spawn("relatives", follow).map(drop)
+    }
+
+    /// Makes the next tick look for surrogates that are not needed any more.
+    pub fn sweep_soon(&self) {
+        self.is_to_sweep.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Relatives::sweep_soon`] was called since the last call.
+    pub(crate) fn take_sweep_request(&self) -> bool {
+        self.is_to_sweep.swap(false, Ordering::Relaxed)
+    }
+
+    /// Stops hiding the tasks that have ended a while ago.
+    pub(crate) fn forget_ended(&self) {
+        let gone = |kind, age| {
+            let all = self.hidden.all(kind, age).into_iter();
+            all.filter(|pid| self.nest.host_pid(*pid).is_ok_and(|found| found.is_none()))
+        };
+        // Only a surrogate reports the end of a keeper. Init or a program may have reaped it.
+        gone(HiddenKind::Keeper, Duration::ZERO).for_each(|pid| self.hidden.insert(pid, HiddenKind::Leaving));
+        gone(HiddenKind::Leaving, FORGET_AFTER).for_each(|pid| self.hidden.remove_ended(pid));
+    }
+
+    /// Ends the surrogates of relatives that no process here needs any more. No process may be arriving meanwhile.
+    pub(crate) fn sweep(&self) {
+        self.let_unseen_go_on();
+        self.job_control.remove_all(|pid| {
+            self.hidden.kind(pid).is_some() || self.nest.host_pid(pid).is_ok_and(|found| found.is_none())
+        });
+        let relatives = self.hidden.all(HiddenKind::Relative, Duration::ZERO);
+        if relatives.is_empty() {
+            return;
+        }
+        let asked = BTreeSet::from_iter(relatives.iter().copied());
+        let needed_with = |staying| self.needed_among(|_, pid| asked.contains(&pid), &BTreeSet::new(), staying);
+        let mut unused = Vec::from_iter(asked.difference(&needed_with(Vec::new())).copied());
+        // A subreaper gets surrogates at any time. One may not exist yet, or may have become its child since the census.
+        unused.retain(|pid| self.is_child_of_program(*pid) == Some(false));
+        // A surrogate first has to report the signals that it was sent. It is checked again in the next round.
+        let (mut quiet, staying): (Vec<_>, Vec<_>) = unused
+            .iter()
+            .partition(|pid| !self.arrivals.needs(**pid) && self.is_quiet(**pid));
+        if staying.iter().any(|pid| !self.arrivals.needs(*pid)) {
+            self.sweep_soon();
+        }
+        if !staying.is_empty() && !quiet.is_empty() {
+            let needed = needed_with(staying);
+            quiet.retain(|pid| !needed.contains(pid));
+        }
+        self.surrogates.discard_all(&quiet);
+        if !quiet.is_empty() {
+            // Their parents may be next.
+            self.sweep_soon();
+        }
+    }
+
+    /// Whether a program here sees the stops and the end of a task. `None` if there is no such task.
+    fn is_child_of_program(&self, pid: Pid) -> Option<bool> {
+        let parent = task(self.nest.host_pid(pid).ok()??)?.parent;
+        Some(parent.0 > 1 && self.hidden.kind(parent).is_none())
+    }
+
+    /// Ends the surrogates of relatives that have ended on their nodes. The kernel then gives their children here to
+    /// PID 1, as usual. One call checks some relatives, and the next call goes on with the others.
+    ///
+    /// The end of a child is reported to a parent here at once, with its status (see [`dunlin_runs::signals`]). But a child
+    /// can end unseen: while its parent moved, and the kernel reaped it because the parent ignores SIGCHLD.
+    fn follow_ends(&self, followed: &mut Followed) {
+        let relatives = self.hidden.all(HiddenKind::Relative, Duration::ZERO);
+        followed.gone.retain(|pid, _| relatives.binary_search(pid).is_ok());
+        let next = relatives.partition_point(|pid| Some(*pid) <= followed.last);
+        let (before, after) = relatives.split_at(next);
+        for pid in after.iter().chain(before).take(FOLLOWED_AT_ONCE).copied() {
+            followed.last = Some(pid);
+            let Some(home) = self.modulus.home(pid) else { continue };
+            let keeper = self.home.table(|table| table.keeper_of(home));
+            let status = match self.peers.ask(keeper, &Locate { pid }) {
+                Ok(Located::Ended { status, .. }) => status,
+                // Its heir does not have it, so it died with its home.
+                Ok(Located::Nowhere) if keeper != home => ExitStatus::Signal { signal: 9, core: false },
+                Ok(Located::Nowhere) => ExitStatus::Unknown,
+                // It lives, or its home does not answer.
+                Ok(Located::At(_)) | Err(_) => {
+                    followed.gone.remove(&pid);
+                    continue;
+                }
+            };
+            let Some(is_waited_for) = self.is_child_of_program(pid) else {
+                continue;
+            };
+            let enough = match (is_waited_for, status) {
+                (true, _) => 3,
+                (false, ExitStatus::Unknown) => 2,
+                (false, _) => 1,
+            };
+            let times = followed.gone.entry(pid).or_insert(0);
+            *times += 1;
+            if *times < enough {
+                continue;
+            }
+            tracing::debug!(%pid, "a relative has ended elsewhere");
+            log("ending what stands for a relative", self.surrogates.end(pid, status));
+        }
+    }
+
+    /// Whether a surrogate has reported all signals that it was sent, or is gone.
+    fn is_quiet(&self, pid: Pid) -> bool {
+        let status = self.status(pid);
+        status.is_none_or(|s| s.state == 'S' && s.pending | s.process_pending == 0)
+    }
+
+    fn status(&self, pid: Pid) -> Option<Status> {
+        let host = self.nest.host_pid(pid).ok().flatten()?;
+        ProcDir::process(host).status().ok()
+    }
+
+    /// Waits until everything that was done to these surrogates has reached their processes.
+    pub fn pass_on(&self, surrogates: &[Pid], until: Instant) -> io::Result<()> {
+        let mark = self
+            .event_queues
+            .mark(|mark| self.nest.tell(surrogates.to_vec(), mark))?;
+        match self.event_queues.wait(surrogates, mark, until) {
+            true => Ok(()),
+            false => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("what was done here to one of {surrogates:?} does not reach it where it runs"),
+            )),
+        }
+    }
+
+    /// Waits until everything that stopped processes have done here to their children elsewhere has reached those.
+    /// After the move, their signals take another way and could overtake the earlier ones.
+    pub(crate) fn pass_on_for(&self, parents: impl Iterator<Item = i32>) -> io::Result<()> {
+        const PATIENCE: Duration = Duration::from_secs(1);
+        let surrogates = parents.flat_map(|parent| self.surrogates_under(parent));
+        self.pass_on_pending(surrogates.collect(), PATIENCE)
+    }
+
+    /// Like [`Relatives::pass_on`], but also for the signals that the surrogates have not reported yet.
+    pub fn pass_on_pending(&self, mut surrogates: Vec<Pid>, patience: Duration) -> io::Result<()> {
+        const LOOK: Duration = Duration::from_micros(50);
+        surrogates.retain(|pid| self.stands(*pid));
+        if surrogates.is_empty() {
+            return Ok(());
+        }
+        let until = Instant::now() + patience;
+        // A stopped surrogate reports nothing before it continues.
+        let is_stopped = |pid| self.status(pid).is_some_and(|status| status.state == 'T');
+        let is_busy = |pid: &Pid| !self.is_quiet(*pid) && !is_stopped(*pid);
+        while surrogates.iter().any(is_busy) {
+            if Instant::now() > until {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "a surrogate does not report"));
+            }
+            std::thread::sleep(LOOK);
+        }
+        self.pass_on(&surrogates, until)
+    }
+
+    /// The surrogates of this process's children.
+    fn surrogates_under(&self, parent: i32) -> Vec<Pid> {
+        let children = children_of(parent).into_iter().map(|(pid, _)| pid);
+        children.filter(|pid| self.stands(*pid)).collect()
+    }
+
+    fn stands(&self, pid: Pid) -> bool {
+        matches!(self.hidden.kind(pid), Some(HiddenKind::Departed | HiddenKind::Relative))
+    }
+
+    /// Continues stopped surrogates that have no parent here, because nobody sees the stop.
+    fn let_unseen_go_on(&self) {
+        for pid in self.hidden.stopped() {
+            if self.stands(pid) && self.is_child_of_program(pid) == Some(false) {
+                log("having a surrogate go on", self.surrogates.continue_unseen(pid));
+            }
+        }
+    }
+
+    /// Tells which of these processes, which leave, need a surrogate here although this is not their home.
+    pub(crate) fn needed(&self, leaving: &[(Pid, i32)]) -> BTreeSet<Pid> {
+        if leaving
+            .iter()
+            .all(|(pid, _)| self.modulus.home(*pid) == Some(self.here))
+        {
+            return BTreeSet::new();
+        }
+        let hosts = BTreeSet::from_iter(leaving.iter().map(|(_, host)| *host));
+        self.needed_among(|host, _| hosts.contains(&host), &hosts, Vec::new())
+    }
+
+    /// The relatives that are needed here: ancestors and leaders of all processes that are here or have their home
+    /// here, without those in `leaving`, and the leaders of the keepers that those will have.
+    /// The answer holds only for the processes that `is_asked` picks. `anchors` are surrogates that stay anyway.
+    fn needed_among(
+        &self,
+        is_asked: impl Fn(i32, Pid) -> bool,
+        leaving: &BTreeSet<i32>,
+        mut anchors: Vec<Pid>,
+    ) -> BTreeSet<Pid> {
+        let mut tasks = BTreeMap::new();
+        let mut needed = BTreeSet::new();
+        let mut living = BTreeSet::new();
+        let mut absent = Vec::new();
+        let mut children = BTreeMap::<Pid, Vec<Pid>>::new();
+        for (host, pid, task) in census::kin(&self.nest, is_asked) {
+            let leaves = leaving.contains(&host);
+            let anchor = match self.hidden.kind(pid) {
+                // This includes a zombie, until the surrogate of its parent has reported its end. A process that leaves
+                // its home gets a surrogate here, which needs the same relatives.
+                None => !leaves || self.modulus.home(pid) == Some(self.here),
+                Some(HiddenKind::Departed | HiddenKind::Blank) => !task.ended && !leaves,
+                Some(HiddenKind::Relative | HiddenKind::Keeper | HiddenKind::Leaving) => false,
+            };
+            if anchor {
+                anchors.push(pid);
+            }
+            match self.hidden.kind(pid) {
+                None if !task.ended && !leaves => drop(living.insert(pid)),
+                None | Some(HiddenKind::Relative) => absent.push(pid),
+                Some(HiddenKind::Departed | HiddenKind::Blank | HiddenKind::Keeper | HiddenKind::Leaving) => {}
+            }
+            // A keeper keeps the numbers of its group and session in use. If their leaders ended, they could not be
+            // made again.
+            if leaves || self.hidden.kind(pid) == Some(HiddenKind::Keeper) {
+                for leader in [task.group, task.session] {
+                    if needed.insert(leader) {
+                        anchors.push(leader);
+                    }
+                }
+            }
+            if task.inner.is_some() && self.hidden.kind(pid) == Some(HiddenKind::Keeper) {
+                anchors.push(pid);
+            }
+            if leaves && task.inner == Some(Pid(1)) && needed.insert(pid) {
+                anchors.push(pid);
+            }
+            children.entry(task.parent).or_default().push(pid);
+            if leaves {
+                // It gets a keeper as its child.
+                children.entry(pid).or_default();
+            }
+            tasks.insert(pid, task);
+        }
+        for parent in parents_below(&self.nest.reapers().unwrap_or_default(), children) {
+            if needed.insert(parent) {
+                anchors.push(parent);
+            }
+        }
+        // A process here must be able to wait for its children.
+        for child in absent {
+            if tasks.get(&child).is_some_and(|task| living.contains(&task.parent)) && needed.insert(child) {
+                anchors.push(child);
+            }
+        }
+        while let Some(anchor) = anchors.pop() {
+            // PID 1 has no relatives.
+            let Some(task) = tasks.get(&anchor) else { continue };
+            for relative in [task.parent, task.group, task.session] {
+                // Each of them needs its own relatives.
+                if needed.insert(relative) {
+                    anchors.push(relative);
+                }
+            }
+        }
+        needed
+    }
+}
+
+/// The descendants of `ancestors` that have an entry in `children`.
+fn parents_below(ancestors: &[Pid], mut children: BTreeMap<Pid, Vec<Pid>>) -> Vec<Pid> {
+    let mut queue = Vec::from_iter(ancestors.iter().filter_map(|pid| children.get(pid)).flatten().copied());
+    let mut parents = Vec::new();
+    while let Some(pid) = queue.pop() {
+        if let Some(below) = children.remove(&pid) {
+            parents.push(pid);
+            queue.extend(below);
+        }
+    }
+    parents
+}

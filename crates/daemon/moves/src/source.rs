@@ -1,0 +1,170 @@
+//! The source of a move. One thread handles it from the request until the last page has been fetched.
+//!
+//! Each stage has a module and a type that holds what the stage needs: [`prepared`], [`frozen`] and [`departed`].
+//! [`outgoing`] goes through them, and [`resumed`] continues the move of an earlier daemon. A state machine of
+//! `dunlin_cluster::relocation` asks for every step, and [`driver`] runs it.
+
+mod choice;
+mod departed;
+mod driver;
+mod frozen;
+mod held;
+mod listeners;
+mod outgoing;
+mod prepared;
+mod process_set;
+mod progress;
+mod resumed;
+mod retry;
+mod shared_memory;
+mod working_set;
+
+use crate::Needs;
+use crate::commits::Commits;
+use crate::ends::ExitForwarder;
+use crate::files::SharedFiles;
+use crate::links::speed::Speeds;
+use crate::memory::shared::{SharedPlace, open_served};
+use crate::memory::{Arrivals, Keepers};
+use crate::parts::Parts;
+use crate::parts::streams::StreamsPart;
+use crate::preflight::Preflight;
+use crate::relatives::Relatives;
+use crate::router::Router;
+use crate::upkeep::Upkeep;
+use dunlin_cluster::relocation::source::{Plan, SourceEvent};
+use dunlin_nest::Nest;
+use dunlin_pager::server::{ImageStore, NewImage};
+use dunlin_peers::Peers;
+use dunlin_peers::config::NodeConfig;
+use dunlin_peers::events::Events;
+use dunlin_proto::ids::{ImageId, MoveId, Pid, Slot};
+use dunlin_shm::SharedMemory;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::home::Home;
+use dunlin_tasks::processes::Busy;
+use dunlin_tasks::processes::exits::Exits;
+use dunlin_tasks::surrogates::job_control::JobControl;
+use dunlin_tasks::surrogates::registry::HiddenTasks;
+use dunlin_tasks::surrogates::tasks::Surrogates;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+/// Moves processes away from this node.
+pub struct Mover {
+    here: Slot,
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    events: Arc<Events>,
+    exits: Arc<Exits>,
+    hidden: Arc<HiddenTasks>,
+    surrogates: Arc<Surrogates>,
+    job_control: Arc<JobControl>,
+    home: Arc<Home>,
+    busy: Arc<Busy>,
+    images: ImageStore,
+    streams: StreamsPart,
+    segments: Arc<SharedMemory>,
+    arrivals: Arc<Arrivals>,
+    keepers: Arc<Keepers>,
+    relatives: Arc<Relatives>,
+    ends: Arc<ExitForwarder>,
+    router: Arc<Router>,
+    commits: Arc<Commits>,
+    files: Arc<SharedFiles>,
+    preflight: Arc<Preflight>,
+    upkeep: Arc<Upkeep>,
+    parts: Arc<Parts>,
+    /// How fast the links to other nodes are.
+    speeds: Speeds,
+}
+
+impl Mover {
+    pub(super) fn new(
+        tasks: &Tasks,
+        needs: &Needs,
+        (router, commits): (Arc<Router>, Arc<Commits>),
+        files: Arc<SharedFiles>,
+        preflight: Arc<Preflight>,
+        upkeep: Arc<Upkeep>,
+        parts: Arc<Parts>,
+    ) -> Arc<Mover> {
+        Arc::new(Mover {
+            here: Slot(tasks.config.slot),
+            config: tasks.config.clone(),
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            events: tasks.events.clone(),
+            exits: tasks.exits.clone(),
+            hidden: tasks.hidden.clone(),
+            surrogates: tasks.surrogates.clone(),
+            job_control: tasks.job_control.clone(),
+            home: tasks.home.clone(),
+            busy: tasks.busy.clone(),
+            images: tasks.images.clone(),
+            streams: StreamsPart::new(needs),
+            segments: needs.segments.clone(),
+            arrivals: needs.arrivals.clone(),
+            keepers: needs.keepers.clone(),
+            relatives: needs.relatives.clone(),
+            ends: needs.ends.clone(),
+            router,
+            commits,
+            files,
+            preflight,
+            upkeep,
+            parts,
+            speeds: Speeds::default(),
+        })
+    }
+
+    /// Forgets a move that has ended, and frees its processes for others.
+    fn end(&self, id: MoveId) {
+        self.router.remove_source(id);
+        self.commits.remove(id);
+        lock(&self.busy).retain(|_, by| *by != id);
+    }
+
+    /// Whether the pages of a keeper may be read in the ways that pin them. The kernel then copies each page that is shared
+    /// since a fork. The copies count against a memory limit, and could get a process killed.
+    fn may_pin(&self, keeper: i32) -> bool {
+        let grouping = self.nest.grouping_for_move(keeper);
+        grouping.is_ok_and(|it| it.quota.is_none_or(|quota| quota.limits.memory_bytes.is_none()))
+    }
+
+    /// Serves the image of a process whose move an earlier daemon has begun. `keeper` is a PID on the machine.
+    fn serve_kept(
+        self: &Arc<Self>,
+        plan: &Plan,
+        (pid, id): (Pid, ImageId),
+        keeper: i32,
+        regions: &[(u64, u64)],
+        shared: &[SharedPlace],
+    ) -> io::Result<()> {
+        let open = |name: &str| File::open(ProcDir::process(keeper).path(name));
+        self.images.register(NewImage {
+            id,
+            mem: open("mem")?,
+            pagemap: open("pagemap")?,
+            keeper: self.may_pin(keeper).then_some(keeper),
+            regions: regions.into(),
+            shared: open_served(keeper, shared)?,
+            had_clients: true,
+            on_unused: self.on_unused(plan, pid),
+        });
+        Ok(())
+    }
+
+    /// What is done when all nodes have released the image that a move has left of a process.
+    fn on_unused(self: &Arc<Self>, plan: &Plan, pid: Pid) -> Box<dyn FnOnce(ImageId) + Send> {
+        let (mover, id, destination) = (self.clone(), plan.move_id, plan.destination);
+        Box::new(move |_| {
+            mover.keepers.image_is_unused(id, pid);
+            mover.router.to_source(id, SourceEvent::Drained(destination, pid));
+        })
+    }
+}

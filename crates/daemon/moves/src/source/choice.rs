@@ -1,0 +1,143 @@
+//! Chooses the mode of a move for `--mode auto`.
+//!
+//! Demand paging has the shortest freeze and sends each page once. But after the resume, each page that the program uses
+//! costs a round trip, and waits in the link's queue behind the pages of the drain. If that adds up to a stall, the memory
+//! is sent ahead. So is forked memory, which only then stays shared.
+
+use super::working_set::{self, WATCHED_FOR};
+use crate::asker::Asker;
+use crate::links::speed::Speed;
+use crate::source::Mover;
+use dunlin_cluster::balance::FULL;
+use dunlin_process::memory::forked;
+use dunlin_proto::control::{MoveMode, MoveRequest};
+use dunlin_proto::ids::Modulus;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::processes::capacity::Memory;
+use std::time::Duration;
+
+/// The longest wait for pages that is no stall.
+const TOLERATED: Duration = Duration::from_millis(20);
+/// So little memory follows on demand, and nothing is measured.
+const SMALL_BYTES: u64 = 1 << 20;
+/// What the drain has in the link's queue ahead of a page that a program waits for: one request of 64 pages.
+const QUEUED_BYTES: u64 = 256 << 10;
+/// How long to wait for the last pages of an earlier move. Until they have come, writes cannot be tracked.
+const ARRIVED_WITHIN: Duration = Duration::from_secs(1);
+
+/// A mode, and why it was chosen.
+#[derive(Debug, PartialEq)]
+pub(super) struct Choice {
+    pub(super) mode: MoveMode,
+    pub(super) reason: String,
+    /// Whether that reason is forked memory.
+    pub(super) is_for_forks: bool,
+}
+
+fn demand(reason: impl Into<String>) -> Choice {
+    Choice {
+        mode: MoveMode::Demand,
+        reason: reason.into(),
+        is_for_forks: false,
+    }
+}
+
+impl Mover {
+    /// Measures the link and the processes, as far as the choice depends on them. `None` if the processes or the destination
+    /// cannot be found; the move itself then tells why.
+    pub(super) fn choose_mode(&self, request: &MoveRequest, asker: Asker) -> Option<Choice> {
+        let to = self.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
+        let members = self.preflight.process_set(request.pid, request.tree, asker).ok()?;
+        if !members
+            .iter()
+            .all(|(pid, _)| self.preflight.has_pages_within(*pid, ARRIVED_WITHIN))
+        {
+            return Some(demand("pages of its last move are still coming"));
+        }
+        let processes: Vec<ProcDir> = members.iter().map(|(_, host)| ProcDir::process(*host)).collect();
+        let bytes = working_set::private_bytes(&processes);
+        if bytes <= SMALL_BYTES {
+            return Some(demand("it has little private memory"));
+        }
+        // While its memory is sent ahead, a program would go on growing here.
+        let is_short = |memory: Memory| memory.available < memory.total / 1000 * u64::from(1000 - FULL);
+        if Memory::of(&self.config).is_ok_and(is_short) {
+            return Some(demand(format!("{} is short of memory", self.config.name)));
+        }
+        // At its home, a process takes the place of its surrogate, which no fork has made.
+        let elsewhere = members
+            .iter()
+            .filter(|(pid, _)| Modulus(self.config.modulus).home(*pid) != Some(to));
+        if let Some(saved) = forked::saved_bytes(&Vec::from_iter(elsewhere.map(|(_, host)| ProcDir::process(*host)))) {
+            return Some(Choice {
+                mode: MoveMode::Hybrid,
+                reason: format!(
+                    "its processes save {} MiB by pages that they share since a fork",
+                    saved >> 20
+                ),
+                is_for_forks: true,
+            });
+        }
+        let speed = self.speeds.to(&self.peers, to)?;
+        Some(choose(bytes, speed, || working_set::pages_used(&processes)))
+    }
+}
+
+/// `pages_used` takes time, so it is called only if the memory is large for this link.
+fn choose(bytes: u64, speed: Speed, pages_used: impl FnOnce() -> u64) -> Choice {
+    let link = format!("{:.0} Mbit/s", speed.bytes_per_second * 8.0 / 1e6);
+    let drain = speed.time_for(bytes);
+    if drain <= TOLERATED {
+        return demand(format!(
+            "all its memory follows within {} ms at {link}",
+            drain.as_millis() + 1
+        ));
+    }
+    let pages = pages_used();
+    if pages == 0 {
+        return demand("it is idle");
+    }
+    let wait = speed.time_for(QUEUED_BYTES).mul_f64(pages as f64).min(drain);
+    Choice {
+        is_for_forks: false,
+        mode: match wait > TOLERATED {
+            true => MoveMode::Hybrid,
+            false => MoveMode::Demand,
+        },
+        reason: format!(
+            "it uses about {pages} pages in {} ms, which take about {} ms on demand at {link}",
+            WATCHED_FOR.as_millis(),
+            wait.as_millis()
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_goes_ahead_where_the_program_would_stall() {
+        use MoveMode::{Demand, Hybrid};
+        for (mib, mbit, round_trip_us, pages, mode) in [
+            // A busy server, on a slow link and on a fast one.
+            (512, 1_000, 100, 800, Hybrid),
+            (512, 25_000, 50, 800, Hybrid),
+            // A loop over a few pages: the rate and the distance decide.
+            (512, 1_000, 100, 16, Hybrid),
+            (512, 25_000, 50, 16, Demand),
+            (512, 25_000, 5_000, 16, Hybrid),
+            // An idle program, and a small one.
+            (512, 100, 100, 0, Demand),
+            (2, 1_000, 100, 500, Demand),
+            (2, 100, 100, 500, Hybrid),
+        ] {
+            let speed = Speed {
+                round_trip: Duration::from_micros(round_trip_us),
+                bytes_per_second: f64::from(mbit) * 1e6 / 8.0,
+            };
+            let choice = choose(mib << 20, speed, || pages);
+            assert_eq!(choice.mode, mode, "{mib} MiB, {speed:?}: {choice:?}");
+        }
+    }
+}

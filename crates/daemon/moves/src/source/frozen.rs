@@ -1,0 +1,344 @@
+//! A move in its freeze: the processes run nowhere, and their state is captured.
+//!
+//! Meanwhile the packets of their sockets are held, and address spaces with pages on other nodes are withdrawn from the
+//! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
+
+use crate::parts::{self, Captured, Outlook};
+use crate::payload::{self, Ahead, Frozen as FrozenPayload, FrozenProcess};
+use crate::preflight::Purpose;
+use crate::records::Left;
+use crate::source::held::Held;
+use crate::source::prepared::{Context, PreparedMove, too_large, unsent};
+use crate::source::process_set::ProcessSet;
+use dunlin_checkpoint::caches::{Holding, WriteBack};
+use dunlin_checkpoint::capture::Source;
+use dunlin_checkpoint::capture::demanded;
+use dunlin_checkpoint::capture::freeze::Frozen;
+use dunlin_checkpoint::capture::freeze::tmpfs_changes;
+use dunlin_process::confinement::no_keeper;
+use dunlin_process::error::CaptureError;
+use dunlin_process::files::FileRoot;
+use dunlin_process::steps;
+use dunlin_process::surroundings::{Namespace, Surroundings};
+use dunlin_proto::control::{MoveMode, Obstacle};
+use dunlin_proto::ids::Pid;
+use dunlin_proto::relocation::Member;
+use dunlin_tasks::surrogates::registry::HiddenKind;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A move in its freeze.
+pub(crate) struct FrozenMove {
+    pub(crate) prepared: PreparedMove,
+    pub(crate) held: Held,
+    /// Has the outsiders of the capture. Ending them takes long, so that is done after the freeze.
+    spent: Option<Box<dyn Namespace>>,
+    /// The captured state, until it is sent.
+    captured: Captured,
+}
+
+fn holdings(process_set: &ProcessSet) -> Vec<Holding<'_>> {
+    let each = process_set.examined();
+    each.map(|source| Holding::of(source.host, &source.plan.image))
+        .collect()
+}
+
+impl FrozenMove {
+    /// Takes over a prepared move. This stops nothing.
+    pub(crate) fn new(mut prepared: PreparedMove, context: &Context) -> FrozenMove {
+        let mut held = Held::new(context.mover.clone(), context.plan, std::mem::take(&mut prepared.parts));
+        held.images = std::mem::take(&mut prepared.images);
+        FrozenMove {
+            prepared,
+            held,
+            spent: None,
+            captured: Default::default(),
+        }
+    }
+
+    /// Stops the processes, captures their state and parks them. After an error, the caller must [thaw](Self::thaw)
+    /// them.
+    pub(crate) fn freeze(&mut self, context: &Context) -> Result<(Vec<Member>, Vec<u8>), CaptureError> {
+        // Look up as much as possible before the processes are stopped.
+        let (mover, process_set) = (&context.mover, &self.prepared.process_set);
+        let refused = |obstacle: Box<Obstacle>| CaptureError::Obstacles(vec![*obstacle]);
+        // The destination has made the mounts by their paths.
+        let sandbox = process_set.file_root.as_deref().and_then(FileRoot::sandbox);
+        if sandbox.is_some_and(|it| it.has_lost_path()) {
+            return Err(CaptureError::Changed("a directory above one of its mounts was renamed"));
+        }
+        let write_back = WriteBack::begin(mover.nest.root(), &holdings(process_set)).map_err(refused)?;
+        let outlook = Outlook {
+            examined: process_set.examined().collect(),
+            are_running: !process_set.is_stopped_first,
+            is_complete: &|| process_set.refuse_newcomers().is_ok(),
+        };
+        let wanted: usize = self.held.parts.iter_mut().map(|part| part.prepare(&outlook)).sum();
+        let mut budget = dunlin_sys::open_files::left().saturating_sub(wanted) / 2;
+        for source in &mut self.prepared.process_set.running {
+            source.open_infos(&mut budget);
+        }
+        let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
+        let file_root = self.prepared.process_set.file_root.clone();
+        let around = self.prepared.process_set.between_children(|| {
+            let around = mover.preflight.surroundings(
+                &identify,
+                &self.prepared.process_set.members,
+                file_root.as_deref(),
+                Purpose::Move(self.prepared.process_set.asker),
+            );
+            around.look();
+            around
+        });
+        Source::await_readers(&self.prepared.process_set.running);
+        let mut obstacles = Vec::new();
+        for (pid, _) in &self.prepared.process_set.members {
+            obstacles.extend(around.shared_objects(*pid)?);
+        }
+        if !obstacles.is_empty() {
+            return Err(CaptureError::Obstacles(obstacles));
+        }
+        let process_set = &mut self.prepared.process_set;
+        process_set.met.begin();
+        process_set.hold(&mut self.held.parts)?;
+        process_set.stop()?;
+        self.held
+            .parts
+            .iter_mut()
+            .try_for_each(|part| part.freeze(&process_set.stopped))?;
+        let parents = process_set.stopped.iter().map(|frozen| frozen.source.host);
+        mover
+            .relatives
+            .pass_on_for(parents)
+            .map_err(|error| CaptureError::Kernel {
+                what: "passing on what it did to its children",
+                source: error.into(),
+            })?;
+        // Do this for all processes before any is captured: a child that was forked since the plan shares descriptions
+        // with the others.
+        match process_set.is_tree {
+            true => process_set.refuse_newcomers()?,
+            false => process_set
+                .stopped
+                .iter()
+                .try_for_each(|frozen| frozen.introduce(&around))?,
+        }
+        let (members, mut processes) = self.capture_all(context, &around)?;
+        // A member may have executed a set-user-ID program since it was examined.
+        let essences = processes.iter().map(|process| &process.essence);
+        let users = essences.map(|essence| (essence.lineage.pid, essence.traits.uids));
+        let permitted = self.prepared.process_set.asker.permit_users(users);
+        permitted.map_err(CaptureError::Obstacles)?;
+        if let Some(first) = processes.first_mut() {
+            let images = self.prepared.process_set.plans().map(|plan| &plan.image);
+            first.tmpfs_changes = tmpfs_changes(&around, images, self.prepared.acceptance.takes_tmpfs)?;
+        }
+        if let Some(root) = &file_root {
+            let all = self
+                .prepared
+                .process_set
+                .stopped
+                .iter()
+                .map(|it| (it.source.pid, it.source.host, &it.source.plan.image.files));
+            if let Some(rival) = root.guard_locks(&Vec::from_iter(all), true)? {
+                return Err(CaptureError::Obstacles(vec![rival]));
+            }
+        }
+        steps::mark("image and member");
+        let written = write_back.finish(mover.nest.root(), &holdings(&self.prepared.process_set));
+        written.map_err(refused)?;
+        steps::mark("writing files back");
+        self.place_shared(context, &mut processes)?;
+        steps::mark("shared memory");
+        let stopped = &mut self.prepared.process_set.stopped;
+        stopped.iter_mut().try_for_each(Frozen::park)?;
+        steps::mark("parking");
+        self.captured.processes = processes;
+        for part in &mut self.held.parts {
+            part.parked(stopped, &mut self.captured)?;
+        }
+        let payload = payload::encode(&FrozenPayload {
+            sockets: self.captured.sockets.len() as u32,
+        });
+        self.spent = Some(around.into_namespace());
+        Ok((members, payload))
+    }
+
+    fn capture_all(
+        &mut self,
+        context: &Context,
+        around: &Surroundings<'_>,
+    ) -> Result<(Vec<Member>, Vec<FrozenProcess>), CaptureError> {
+        let mut stopped = std::mem::take(&mut self.prepared.process_set.stopped);
+        let mut along: BTreeMap<Pid, bool> = stopped.iter().map(|f| (f.source.pid, f.is_stopped())).collect();
+        let (mut parts, mut members) = (std::mem::take(&mut self.held.parts), Vec::new());
+        let processes = parts::capture(&mut parts, &mut stopped, &mut |stopped| {
+            let mut processes = Vec::new();
+            // Capture children first. The state of a parent says what it knows of their stops.
+            for frozen in stopped.iter_mut().rev() {
+                let (member, process) = self.capture(context, frozen, around, &along)?;
+                along.insert(frozen.source.pid, frozen.is_stopped());
+                members.push(member);
+                processes.push(process);
+            }
+            members.reverse();
+            processes.reverse();
+            Ok(processes)
+        });
+        (self.held.parts, self.prepared.process_set.stopped) = (parts, stopped);
+        Ok((members, processes?))
+    }
+
+    fn capture(
+        &mut self,
+        context: &Context,
+        frozen: &mut Frozen,
+        around: &Surroundings<'_>,
+        along: &BTreeMap<Pid, bool>,
+    ) -> Result<(Member, FrozenProcess), CaptureError> {
+        let (pid, mover) = (frozen.source.pid, &context.mover);
+        let process_set = &mut self.prepared.process_set;
+        let mut essence = frozen.essence(around, &mut process_set.met, along)?;
+        let image = &frozen.source.plan.image;
+        if !process_set.is_keeperless && essence.lineage.inner.is_init(pid) && process_set.lacks_tasks() {
+            return Err(CaptureError::Changed("it has come near its limit of tasks"));
+        }
+        // A change of its user or its filters is found by the destination.
+        if !process_set.is_keeperless
+            && essence.traits.limits != image.traits.limits
+            && no_keeper(&essence.traits, &essence.seccomp, process_set.members.len()).is_some()
+        {
+            return Err(CaptureError::Changed("it has lowered its limit of processes"));
+        }
+        essence
+            .lineage
+            .children
+            .retain(|child| mover.hidden.kind(child.pid) != Some(HiddenKind::Keeper));
+        let arrival = mover.arrivals.get(pid);
+        let mut map = None;
+        let mut images = Vec::new();
+        if let Some(arrival) = &arrival
+            && let Some(Ok(withdrawn)) = arrival.space.as_ref().map(|space| space.withdraw())
+        {
+            map = Some(withdrawn.map.to_image());
+            images = arrival.images.iter().map(|(image, by)| (*image, *by)).collect();
+            self.held.withdrawn.insert(pid, withdrawn);
+        }
+        let mut ahead = None;
+        if let Some(image) = self.held.images.get(&pid).copied() {
+            let regions = demanded(&frozen.source.plan);
+            self.held.regions.insert(pid, regions.clone());
+            if frozen.source.is_sent_ahead() {
+                ahead = Some(Ahead {
+                    stale: frozen.source.stale(&regions)?,
+                    all_first: context.request.mode == MoveMode::Precopy,
+                });
+            }
+            mover.images.set_regions(image, regions);
+        }
+        let mut ids = frozen.tids();
+        ids.retain(|tid| *tid != pid);
+        ids.extend(
+            [essence.lineage.pgid, essence.lineage.sid]
+                .into_iter()
+                .filter(|id| *id != pid && id.0 > 100),
+        );
+        // A zombie keeps its PID in use.
+        let ended = essence.lineage.children.iter().filter(|child| child.ended.is_some());
+        ids.extend(ended.map(|child| child.pid));
+        ids.sort_unstable();
+        ids.dedup();
+        let left_by = images.iter().map(|(_, by)| *by).collect();
+        let member = mover.home.table(|table| table.member(pid, ids, left_by));
+        let digest = match context.request.verify {
+            true => Some(frozen.digest(&essence)?),
+            false => None,
+        };
+        let inner_init = essence.lineage.inner.is_init(pid).then_some(frozen.source.host);
+        let process = FrozenProcess {
+            pid_settings: inner_init.map(|host| mover.nest.pid_settings(host)).transpose()?,
+            essence,
+            map,
+            digest,
+            images,
+            shared: Vec::new(),
+            tmpfs_changes: Default::default(),
+            last_applied: self.prepared.process_set.take_last_applied(pid),
+            ahead,
+        };
+        Ok((member, process))
+    }
+
+    /// Sends the captured state, which a message has announced. Returns its size in bytes.
+    pub(crate) fn send_captured(&mut self) -> Result<u64, CaptureError> {
+        /// The destination reads everything before it does anything else.
+        const PATIENCE: Duration = Duration::from_secs(10);
+        let Captured { processes, sockets } = std::mem::take(&mut self.captured);
+        let Some(mut state) = self.prepared.state.take() else {
+            return Ok(0);
+        };
+        let mut bytes = 0;
+        state.set_patience(PATIENCE).map_err(unsent)?;
+        for process in processes {
+            let pid = process.essence.lineage.pid;
+            bytes += state.write(&process).map_err(|error| too_large(pid, error))?;
+        }
+        for socket in sockets {
+            bytes += state.write(&socket).map_err(unsent)?;
+        }
+        state.flush().map_err(unsent)?;
+        // Keep the connection, to know later whether everything was received.
+        self.prepared.state = Some(state);
+        steps::mark("sending the essence");
+        Ok(bytes as u64)
+    }
+
+    /// Whether the processes wait at the destination for something that a part does here after the commit.
+    pub(crate) fn is_awaited(&self) -> bool {
+        let stopped = &self.prepared.process_set.stopped;
+        self.held.parts.iter().any(|part| part.is_awaited(stopped))
+    }
+
+    /// The records of the processes for a later daemon.
+    pub(crate) fn parked(&self) -> Vec<Left> {
+        let stopped = self.prepared.process_set.stopped.iter();
+        stopped.map(|frozen| self.parked_as(frozen)).collect()
+    }
+
+    pub(crate) fn parked_as(&self, frozen: &Frozen) -> Left {
+        let pid = frozen.source.pid;
+        Left {
+            pid,
+            host: frozen.source.host,
+            arena: frozen.source.arena().ok(),
+            image: self.held.images.get(&pid).copied(),
+            regions: self.held.regions.get(&pid).cloned().unwrap_or_default(),
+            shared: self.held.shared.get(&pid).cloned().unwrap_or_default(),
+            names: frozen.source.plan.image.files.names(),
+            rights: Some(frozen.source.plan.image.traits.rights()),
+            segments: frozen
+                .source
+                .plan
+                .image
+                .segments_of_nest()
+                .map(|segment| segment.id)
+                .collect(),
+            pending: frozen.pending().to_vec(),
+            locks: Some(dunlin_process::locks::of(&frozen.source.plan.image.files)),
+            adjusted: frozen.adjusted.clone(),
+            streams: Vec::new(),
+            is_keeperless: self.prepared.process_set.is_keeperless,
+        }
+    }
+
+    /// Undoes the freeze, and lets the processes continue here.
+    pub(crate) fn thaw(mut self) {
+        self.prepared
+            .process_set
+            .file_root
+            .iter()
+            .for_each(|root| root.end_guard());
+        self.held.abort(|| self.prepared.process_set.release());
+        self.prepared.process_set.release_signals();
+    }
+}

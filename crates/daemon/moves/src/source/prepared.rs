@@ -1,0 +1,224 @@
+//! A move before its freeze.
+//!
+//! The processes run, or were stopped before they were examined. The source sends their plans, and the memory that goes
+//! ahead of the freeze. If the move is given up, nothing of it remains in the processes.
+
+use crate::outcome::{Report, Reporter};
+use crate::parts::SourceParts;
+use crate::payload::{self, ForkGroup, Prepare, Prepared};
+use crate::precopy::Rounds;
+use crate::source::Mover;
+use crate::source::process_set::ProcessSet;
+use crate::transfer::StateWriter;
+use dunlin_checkpoint::capture::{Source, demanded, forked};
+use dunlin_cluster::relocation::Limits;
+use dunlin_cluster::relocation::source::Plan;
+use dunlin_nest::Nest;
+use dunlin_pager::server::NewImage;
+use dunlin_process::descriptors::nameless::bulk::Bulk;
+use dunlin_process::error::CaptureError;
+use dunlin_proto::control::{MoveMode, MoveRequest};
+use dunlin_proto::ids::{ImageId, Modulus, Pid};
+use dunlin_sys::random;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The parts of a move that never change.
+pub(crate) struct Context {
+    pub(crate) mover: Arc<Mover>,
+    pub(crate) plan: Plan,
+    pub(crate) request: MoveRequest,
+}
+
+impl Context {
+    /// Serves the memory of a process. The process may still run. Only `regions` can be read.
+    fn serve(&self, source: &Source, id: ImageId, regions: Vec<(u64, u64)>) -> Result<(), CaptureError> {
+        let memory = source.memory()?;
+        self.mover.images.register(NewImage {
+            id,
+            mem: memory.memory,
+            pagemap: memory.pagemap,
+            keeper: None,
+            regions,
+            shared: Vec::new(),
+            had_clients: false,
+            on_unused: self.mover.on_unused(&self.plan, source.pid),
+        });
+        Ok(())
+    }
+}
+
+/// A move before its freeze.
+pub(crate) struct PreparedMove {
+    pub(crate) process_set: ProcessSet,
+    pub(crate) parts: SourceParts,
+    /// The images as which the memory of the processes is served.
+    pub(crate) images: BTreeMap<Pid, ImageId>,
+    /// What the destination can take.
+    pub(crate) acceptance: payload::Acceptance,
+    /// The connection for plans and essences.
+    pub(crate) state: Option<StateWriter>,
+    /// The processes whose forked memory travels once.
+    fork_groups: Vec<Vec<Pid>>,
+}
+
+impl PreparedMove {
+    pub(crate) fn new(process_set: ProcessSet, parts: SourceParts) -> PreparedMove {
+        PreparedMove {
+            process_set,
+            parts,
+            images: BTreeMap::new(),
+            acceptance: payload::Acceptance::default(),
+            state: None,
+            fork_groups: Vec::new(),
+        }
+    }
+
+    /// Connects to the destination, and serves the memory that is sent ahead. Returns the payload that announces the
+    /// plans.
+    pub(crate) fn open(&mut self, context: &Context) -> Result<Vec<u8>, CaptureError> {
+        let (mover, plan) = (&context.mover, &context.plan);
+        let writer = StateWriter::open(&mover.peers, plan.destination, plan.move_id);
+        self.state = Some(writer.map_err(unsent)?);
+        let new_image = || ImageId {
+            holder: mover.here,
+            nonce: random(),
+        };
+        self.images = self
+            .process_set
+            .examined()
+            .map(|source| (source.pid, new_image()))
+            .collect();
+        if context.request.mode != MoveMode::Demand {
+            // Track writes before the first page is served.
+            self.process_set.examined_mut().try_for_each(Source::watch_writes)?;
+        }
+        // The destination connects to all images before the freeze.
+        for source in self.process_set.examined() {
+            let regions = source.is_sent_ahead().then(|| demanded(&source.plan));
+            context.serve(source, self.images[&source.pid], regions.unwrap_or_default())?;
+        }
+        // The surrogates of a container are replaced. An earlier attempt may have left them.
+        let is_replaced = |source: &Source| {
+            !source.plan.image.lineage.inner.is_empty()
+                && Modulus(mover.config.modulus).home(source.pid) != Some(plan.destination)
+        };
+        let is_new = |source: &&Source| {
+            self.process_set.stopped.is_empty()
+                && (self.acceptance.newcomers.contains(&source.pid) || is_replaced(source))
+        };
+        self.fork_groups = forked::groups(self.process_set.running.iter().filter(is_new));
+        Ok(payload::encode(&Prepare {
+            processes: self.images.len() as u32,
+            fork_groups: self.fork_groups.len() as u32,
+        }))
+    }
+
+    /// Sends the plans, which a message has announced.
+    pub(crate) fn send_plans(&mut self, nest: &Nest, mode: MoveMode) -> Result<(), CaptureError> {
+        /// The destination makes each process before it reads the next plan.
+        const PATIENCE: Duration = Duration::from_secs(60);
+        let Some(mut state) = self.state.take() else {
+            return Ok(());
+        };
+        state.set_patience(PATIENCE).map_err(unsent)?;
+        for source in self.process_set.examined() {
+            state.write(&source.plan.image.lineage).map_err(unsent)?;
+        }
+        self.send_forked(nest, &mut state).map_err(unsent)?;
+        let ahead = mode != MoveMode::Demand;
+        for source in self.process_set.examined_mut() {
+            let bulk = Bulk::take(&mut source.plan.image.files.nameless);
+            let prepared = Prepared {
+                parts: bulk.count(),
+                plan: &source.plan,
+                image: self.images[&source.pid],
+                clock_offsets_ns: source.clock_offsets(),
+                ahead,
+                grouping: nest.grouping_for_move(source.host)?,
+                inherited: source.inherited().to_vec(),
+            };
+            state.write(&prepared).map_err(|error| too_large(source.pid, error))?;
+            for part in bulk.parts() {
+                state.write(&part).map_err(unsent)?;
+            }
+            bulk.put_back(&mut source.plan.image.files.nameless);
+            // The capture has its own copy.
+            source.plan.file_pages = Vec::new();
+        }
+        state.flush().map_err(unsent)?;
+        self.state = Some(state);
+        Ok(())
+    }
+
+    fn send_forked(&mut self, nest: &Nest, state: &mut StateWriter) -> std::io::Result<()> {
+        let deadline = Instant::now() + Limits::default().prepare / 2;
+        for source in &self.process_set.running {
+            if let Some(pids) = self.fork_groups.iter().find(|pids| pids[0] == source.pid).cloned() {
+                let grouping = nest.grouping_for_move(source.host)?;
+                state.write(&ForkGroup { pids, grouping })?;
+            }
+        }
+        for pids in &self.fork_groups {
+            let mut group = Vec::from_iter(self.process_set.running.iter_mut().filter(|it| pids.contains(&it.pid)));
+            forked::send(&mut group, deadline, |part| state.write(part).map(drop))?;
+        }
+        Ok(())
+    }
+
+    /// Whether the destination may have received the state of the frozen processes.
+    pub(crate) fn is_received(&self) -> bool {
+        self.state.as_ref().is_some_and(StateWriter::is_received)
+    }
+
+    /// Sends memory ahead of the freeze.
+    pub(crate) fn send_ahead(&mut self, context: &Context, reporter: &Reporter) -> Result<(), CaptureError> {
+        let rounds = Rounds {
+            peers: &context.mover.peers,
+            by: context.plan.move_id,
+            to: context.plan.destination,
+            mode: context.request.mode,
+            is_auto: context.request.is_auto,
+        };
+        let running = &mut self.process_set.running;
+        rounds.run(running, |progress| {
+            let _ = reporter.send(Report::Progress(progress));
+        })?;
+        let mut ahead = running.iter_mut().filter(|source| source.is_sent_ahead());
+        ahead.try_for_each(Source::look_again)
+    }
+
+    /// Gives the move up. The processes continue as if nothing had happened.
+    pub(crate) fn abandon(&mut self, context: &Context) {
+        context
+            .mover
+            .keepers
+            .withdraw_images(context.plan.move_id, &self.images);
+        self.parts.iter_mut().for_each(|part| part.abort());
+        let was_stopped = !self.process_set.stopped.is_empty();
+        self.process_set.release();
+        self.parts.iter_mut().rev().for_each(|part| part.thawed());
+        if was_stopped || self.process_set.is_stopped_first {
+            self.process_set.release_signals();
+        }
+    }
+}
+
+/// The error for a state that could not be sent.
+pub(crate) fn unsent(error: std::io::Error) -> CaptureError {
+    CaptureError::Kernel {
+        what: "sending its state",
+        source: error.into(),
+    }
+}
+
+pub(crate) fn too_large(pid: Pid, error: std::io::Error) -> CaptureError {
+    match error.kind() {
+        std::io::ErrorKind::InvalidData => CaptureError::Kernel {
+            what: "sending its state",
+            source: format!("that of process {pid} is too large: {error}").into(),
+        },
+        _ => unsent(error),
+    }
+}

@@ -1,0 +1,328 @@
+//! The processes of one move, while they are examined and stopped.
+//!
+//! None of them is parked yet. So if this daemon dies, all of them continue.
+//!
+//! A busy shell forks and reaps faster than a large tree can be examined: each time, a member has ended or a new child
+//! is there. Such a tree is stopped first ([`ProcessSet::stop_first`]). All known processes are stopped, then the children
+//! that were forked meanwhile, until there are no new ones. The freeze then includes the preparation of the
+//! destination, so [`retry`](crate::source::retry) does this only if the running tree could not be moved.
+
+use crate::asker::Asker;
+use crate::outcome::MoveOutcome;
+use crate::parts::SourceParts;
+use crate::preflight::Purpose;
+use crate::source::{Mover, listeners};
+use dunlin_checkpoint::capture::Source;
+use dunlin_checkpoint::capture::freeze::Frozen;
+use dunlin_nest::tasks::{children_of, has_ended, is_inner_init};
+use dunlin_peers::failure::{failure, nest_failure};
+use dunlin_peers::timers;
+use dunlin_process::confinement::no_keeper;
+use dunlin_process::descriptors::met::Met;
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::surroundings::is_young;
+use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::ids::{MoveId, Pid};
+use dunlin_storage::roots::Root;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::processes::fence;
+use dunlin_tasks::surrogates::job_control::LastApplied;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+/// How often to look for new children while a tree is stopped. A tree that still has new ones is a fork bomb.
+const MAX_ROUNDS: usize = 64;
+/// How long to wait for a moment without young children, and how often to look.
+const CHILDREN_WITHIN: Duration = Duration::from_millis(150);
+const LOOK_EVERY: Duration = Duration::from_millis(1);
+/// How many such moments a freeze waits for.
+const MAX_LOOKS: usize = 4;
+
+/// The processes of one move.
+pub(crate) struct ProcessSet {
+    mover: Arc<Mover>,
+    by: MoveId,
+    root: Pid,
+    pub(crate) is_tree: bool,
+    pub(crate) asker: Asker,
+    /// Whether the processes were stopped before they were examined.
+    pub(crate) is_stopped_first: bool,
+    /// Whether they leave no keepers. Only a move in `precopy` mode may set this.
+    pub(crate) is_keeperless: bool,
+    /// Whether the look and the freeze each wait for a moment without young children.
+    pub(crate) avoids_children: bool,
+    /// Whether members with unix [`listeners`] are stopped last.
+    pub(crate) avoids_callers: bool,
+    /// The PIDs in the nest and on the machine, parents first.
+    pub(crate) members: Vec<(Pid, i32)>,
+    pub(crate) met: Met,
+    /// It keeps the files open that they have lent.
+    pub(crate) file_root: Option<Arc<Root>>,
+    pub(crate) running: Vec<Source>,
+    pub(crate) stopped: Vec<Frozen>,
+    /// The last job signal from each node that each process has applied.
+    last_applied: BTreeMap<Pid, LastApplied>,
+    most_tasks: OnceLock<Option<u32>>,
+}
+
+impl ProcessSet {
+    /// Makes a process set of processes that have not been examined yet.
+    pub(crate) fn new(
+        mover: Arc<Mover>,
+        by: MoveId,
+        members: Vec<(Pid, i32)>,
+        is_tree: bool,
+        asker: Asker,
+    ) -> ProcessSet {
+        ProcessSet {
+            file_root: mover.files.root_of(&members, asker).map(Arc::new),
+            mover,
+            by,
+            root: members.first().map_or(Pid(0), |(pid, _)| *pid),
+            is_tree,
+            asker,
+            is_stopped_first: false,
+            is_keeperless: false,
+            avoids_children: false,
+            avoids_callers: false,
+            members,
+            met: Met::default(),
+            running: Vec::new(),
+            stopped: Vec::new(),
+            last_applied: BTreeMap::new(),
+            most_tasks: OnceLock::new(),
+        }
+    }
+
+    /// Examines all members while they run.
+    pub(crate) fn look(&mut self, purpose: Purpose) -> Result<(), MoveOutcome> {
+        self.fence_relatives()?;
+        self.await_children();
+        self.running = self.mover.preflight.prepare_sources(
+            &mut self.members,
+            0,
+            (&mut self.met, self.file_root.as_deref()),
+            purpose,
+        )?;
+        Ok(())
+    }
+
+    /// A young child that shares a pipe is an obstacle. A process that keeps forking is seldom found without one by chance.
+    /// Returns whether none is in the way.
+    fn await_children(&self) -> bool {
+        timers::wait_until(CHILDREN_WITHIN, LOOK_EVERY, || !self.has_child_to_avoid())
+    }
+
+    fn has_child_to_avoid(&self) -> bool {
+        let mut children = self.members.iter().flat_map(|(_, host)| children_of(*host));
+        self.avoids_children && children.any(|(_, host)| is_young(host) && !has_ended(host))
+    }
+
+    /// Repeats the last `look` before the freeze until it begins and ends without a young child. On a busy machine, it
+    /// can take longer than the gap between two children.
+    pub(crate) fn between_children<T>(&self, look: impl Fn() -> T) -> T {
+        for _ in 1..MAX_LOOKS {
+            if self.await_children() {
+                let found = look();
+                if !self.has_child_to_avoid() {
+                    return found;
+                }
+            }
+        }
+        self.await_children();
+        look()
+    }
+
+    fn fence_relatives(&self) -> Result<(), MoveOutcome> {
+        let fenced = fence::fence_relatives(&self.mover.nest, &self.members);
+        fenced.map_err(|error| MoveOutcome::Failed(nest_failure(error)))
+    }
+
+    /// Stops the whole tree, with all children that are forked meanwhile, and examines it.
+    pub(crate) fn stop_first(&mut self, parts: &mut SourceParts) -> Result<(), MoveOutcome> {
+        self.fence_relatives()?;
+        self.is_stopped_first = true;
+        for _ in 0..MAX_ROUNDS {
+            let stopped = self.hold(parts).and_then(|()| self.stop());
+            stopped.map_err(|error| self.not_stopped(error))?;
+            let more = self.newcomers()?;
+            if more.is_empty() {
+                return Ok(());
+            }
+            self.asker.permit(&more).map_err(MoveOutcome::Refused)?;
+            lock(&self.mover.busy).extend(more.iter().map(|(pid, _)| (*pid, self.by)));
+            let known = self.members.len();
+            self.members.extend(more);
+            self.running = self.mover.preflight.prepare_sources(
+                &mut self.members,
+                known,
+                (&mut self.met, self.file_root.as_deref()),
+                if self.is_keeperless {
+                    Purpose::MoveAhead(self.asker)
+                } else {
+                    Purpose::Move(self.asker)
+                },
+            )?;
+        }
+        Err(self.not_stopped(CaptureError::Forked))
+    }
+
+    /// When the first process was stopped.
+    pub(crate) fn stopped_at(&self) -> Option<Instant> {
+        self.stopped.iter().map(|frozen| frozen.since).min()
+    }
+
+    /// Stops all running members. If the whole tree is stopped first, children that have ended are removed from the
+    /// process set.
+    pub(crate) fn stop(&mut self) -> Result<(), CaptureError> {
+        if !self.avoids_callers {
+            return self.stop_running();
+        }
+        let places: BTreeMap<Pid, usize> = self.examined().map(|source| source.pid).zip(0..).collect();
+        let (servers, others) = listeners::servers_and_others(std::mem::take(&mut self.running));
+        self.running = others;
+        let stopped = self.stop_running();
+        self.running.extend(servers);
+        stopped?;
+        listeners::await_accepts(&self.running);
+        self.stop_running()?;
+        // The essences travel in the order of the plans.
+        self.stopped.sort_by_cached_key(|frozen| places[&frozen.source.pid]);
+        Ok(())
+    }
+
+    fn stop_running(&mut self) -> Result<(), CaptureError> {
+        let mut running = std::mem::take(&mut self.running).into_iter();
+        while let Some(source) = running.next() {
+            match source.freeze() {
+                Ok(frozen) => self.stopped.push(frozen),
+                Err((source, CaptureError::Gone))
+                    if self.is_stopped_first && source.pid != self.root && has_ended(source.host) =>
+                {
+                    self.mover.job_control.release(source.pid);
+                    self.last_applied.remove(&source.pid);
+                    self.members.retain(|(pid, _)| *pid != source.pid);
+                }
+                Err((source, error)) => {
+                    self.running = std::iter::once(*source).chain(running).collect();
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Holds back the job signals that other nodes send to the running members, and what the parts would bring them.
+    /// Otherwise some of it would stay behind on this node.
+    pub(crate) fn hold(&mut self, parts: &mut SourceParts) -> Result<(), CaptureError> {
+        for source in &self.running {
+            self.last_applied
+                .insert(source.pid, self.mover.job_control.hold(source.pid));
+        }
+        parts.iter_mut().try_for_each(|part| part.hold(&self.running))
+    }
+
+    /// The last job signal from each node that a process has applied.
+    pub(crate) fn take_last_applied(&mut self, pid: Pid) -> LastApplied {
+        self.last_applied.remove(&pid).unwrap_or_default()
+    }
+
+    /// Fails if the tree has forked since it was examined, because a tree moves as a whole. The next attempt includes
+    /// the new processes.
+    pub(crate) fn refuse_newcomers(&self) -> Result<(), CaptureError> {
+        match self.newcomers() {
+            Ok(more) if more.is_empty() => Ok(()),
+            Ok(_) => Err(CaptureError::Forked),
+            // The root itself has ended.
+            Err(_) => Err(CaptureError::Gone),
+        }
+    }
+
+    /// The members that have been examined, stopped or running.
+    pub(crate) fn examined(&self) -> impl Iterator<Item = &Source> {
+        let stopped = self.stopped.iter().map(|frozen| &frozen.source);
+        stopped.chain(&self.running)
+    }
+
+    pub(crate) fn examined_mut(&mut self) -> impl Iterator<Item = &mut Source> {
+        let stopped = self.stopped.iter_mut().map(|frozen| &mut frozen.source);
+        stopped.chain(&mut self.running)
+    }
+
+    /// The plans from which the destination prepares the processes.
+    pub(crate) fn plans(&self) -> impl Iterator<Item = &ProcessPlan> {
+        self.examined().map(|source| &source.plan)
+    }
+
+    /// Why a member cannot make a keeper, if one cannot.
+    pub(crate) fn no_keeper(&self) -> Option<String> {
+        self.examined()
+            .find_map(|source| {
+                let image = &source.plan.image;
+                let why = no_keeper(&image.traits, &image.seccomp, self.members.len())?;
+                Some(format!("process {} cannot leave memory behind: {why}", source.pid))
+            })
+            .or_else(|| {
+                self.lacks_tasks()
+                    .then(|| "it cannot leave memory behind: it is near its limit of tasks (pids.max)".into())
+            })
+    }
+
+    /// Whether the limit of a container has no room for a keeper beside each process.
+    pub(crate) fn lacks_tasks(&self) -> bool {
+        let limit = *self.most_tasks.get_or_init(|| {
+            let inits = self.members.iter().filter(|(_, host)| is_inner_init(*host));
+            inits
+                .filter_map(|(_, host)| self.mover.nest.grouping_for_move(*host).ok()?.quota?.limits.tasks)
+                .min()
+        });
+        // A child that has ended counts too.
+        let tasks = |(_, host): &(Pid, i32)| {
+            let dir = ProcDir::process(*host);
+            1 + dir.threads().map_or(0, |it| it.len()) + dir.children().map_or(0, |it| it.len())
+        };
+        limit.is_some_and(|limit| self.members.iter().map(tasks).sum::<usize>() > limit as usize)
+    }
+
+    /// Lets all members continue.
+    pub(crate) fn release(&mut self) {
+        for (pid, _) in &self.members {
+            self.mover.ends.forget(*pid);
+        }
+        for frozen in self.stopped.drain(..) {
+            let pid = frozen.source.pid;
+            if let Err(error) = frozen.thaw() {
+                tracing::error!(%pid, %error, "a process could not be let run on");
+            }
+        }
+        self.running.drain(..).for_each(Source::abandon);
+    }
+
+    /// Lets the job signals go to the processes that [`hold`](ProcessSet::hold) has held back.
+    pub(crate) fn release_signals(&self) {
+        for (pid, _) in &self.members {
+            self.mover.job_control.release(*pid);
+        }
+    }
+
+    /// The processes of the tree that are not in the process set yet.
+    fn newcomers(&self) -> Result<Vec<(Pid, i32)>, Failure> {
+        let preflight = &self.mover.preflight;
+        preflight.find(self.root)?;
+        Ok(preflight
+            .partners
+            .families(self.members.clone())
+            .split_off(self.members.len()))
+    }
+
+    fn not_stopped(&self, error: CaptureError) -> MoveOutcome {
+        let message = format!(
+            "process {} was not moved: its tree cannot be stopped: {error}; it runs on here",
+            self.root
+        );
+        MoveOutcome::because(error, failure(FailureKind::MoveFailed, message, None))
+    }
+}

@@ -1,0 +1,225 @@
+//! Measures a move at its source, and reports it to the one who asked for the move.
+
+use crate::memory::arrivals::GetDrain;
+use crate::outcome::{MoveOutcome, Report, Reporter};
+use crate::requests::GetClocks;
+use crate::source::prepared::Context;
+use dunlin_cluster::relocation::source::WhyNot;
+use dunlin_peers::LOOK_WITHIN;
+use dunlin_peers::events::{Program, What};
+use dunlin_peers::failure::failure;
+use dunlin_proto::control::{Failure, FailureKind, MovePhase, MoveProgress, MoveReport, Quantiles, Step};
+use dunlin_proto::ids::Pid;
+use std::time::{Duration, Instant};
+
+/// How long a destination may be silent after the commit until the one who asked for the move gets an answer.
+const LONGEST_SILENCE: Duration = Duration::from_secs(10);
+
+/// What the attempts at one move have in common.
+pub(crate) struct MoveHistory {
+    asked: Instant,
+    /// Why the mode was chosen, unless the user asked for it.
+    pub(super) mode_reason: Option<String>,
+    /// How many attempts have begun to send memory ahead.
+    pub(super) sent_ahead: u32,
+    /// Whether an attempt has found that no keeper can be made. `mode_reason` then says why.
+    pub(super) is_keeperless: bool,
+    /// Whether `--mode auto` sends memory ahead so that forked memory stays shared.
+    pub(crate) is_for_forks: bool,
+    /// Whether an attempt has met an obstacle that passes.
+    pub(crate) was_hindered: bool,
+    /// Whether the move is aborted in place of its commit.
+    pub(super) is_trial: bool,
+    /// The process, as events name it.
+    program: Program,
+}
+
+impl MoveHistory {
+    pub(super) fn new(program: Program, is_trial: bool) -> MoveHistory {
+        MoveHistory {
+            is_trial,
+            program,
+            asked: Instant::now(),
+            mode_reason: None,
+            sent_ahead: 0,
+            is_keeperless: false,
+            is_for_forks: false,
+            was_hindered: false,
+        }
+    }
+}
+
+/// The times of one attempt, and what has been reported of it.
+pub(super) struct Progress<'a> {
+    pub(super) history: &'a mut MoveHistory,
+    pub(super) reporter: &'a Reporter,
+    /// When the freeze began.
+    pub(super) frozen: Option<Instant>,
+    /// When the processes ran on the destination.
+    pub(super) resumed: Option<Instant>,
+    /// When the last page had been fetched.
+    pub(super) drained: Option<Instant>,
+    /// How many bytes were sent during the freeze.
+    pub(super) essence_bytes: u64,
+    /// The steps of the freeze on this node.
+    pub(super) steps: Vec<Step>,
+    /// The outcome has been reported.
+    pub(super) is_reported: bool,
+    progress_at: Instant,
+    /// When the destination last answered, after the commit.
+    pub(super) answered_at: Instant,
+}
+
+impl<'a> Progress<'a> {
+    pub(super) fn new(history: &'a mut MoveHistory, reporter: &'a Reporter) -> Progress<'a> {
+        Progress {
+            history,
+            reporter,
+            frozen: None,
+            resumed: None,
+            drained: None,
+            essence_bytes: 0,
+            steps: Vec::new(),
+            is_reported: false,
+            progress_at: Instant::now(),
+            answered_at: Instant::now(),
+        }
+    }
+
+    /// Asks the destination how many pages have come, and reports that. If the destination has been silent for
+    /// [`LONGEST_SILENCE`], this reports a failure instead, and the move goes on unobserved.
+    pub(super) fn follow(&mut self, context: &Context) {
+        const EVERY: Duration = Duration::from_millis(100);
+        /// Usually the processes run before that. A question would only delay them.
+        const UNTIL_RESUMED: Duration = Duration::from_secs(1);
+        let has_resumed = self.resumed.is_some();
+        let is_early = !has_resumed && self.answered_at.elapsed() < UNTIL_RESUMED;
+        if is_early || self.progress_at.elapsed() < EVERY {
+            return;
+        }
+        self.progress_at = Instant::now();
+        let (pid, to) = (context.request.pid, context.plan.destination);
+        match context.mover.peers.ask(to, &GetDrain { pid }) {
+            Ok(drain) => {
+                self.answered_at = Instant::now();
+                let Some(drain) = drain.filter(|_| has_resumed) else {
+                    return;
+                };
+                let _ = self.reporter.send(Report::Progress(MoveProgress {
+                    pid,
+                    phase: MovePhase::Drain,
+                    pages_left: drain.pages_left,
+                    pages_total: drain.pages_total,
+                    bytes_per_second: drain.bytes_per_second,
+                }));
+            }
+            Err(error) if self.answered_at.elapsed() >= LONGEST_SILENCE => {
+                self.is_reported = true;
+                let to = context.mover.peers.name(to);
+                let message = format!("process {pid} belongs to {to} now, but {to} does not answer: {error}");
+                let hint =
+                    format!("the process continues when the daemon of {to} runs again; `dunlin ps` shows it then");
+                let failure = failure(FailureKind::Unreachable, message, Some(&hint));
+                let _ = self.reporter.send(Report::Outcome(MoveOutcome::Failed(failure)));
+            }
+            Err(_) => {}
+        }
+    }
+
+    /// Reports that the processes have moved, once.
+    pub(super) fn report_moved(&mut self, context: &Context, members: &[Pid]) {
+        if !std::mem::replace(&mut self.is_reported, true) {
+            let reports = Vec::from_iter(members.iter().map(|pid| self.report(context, *pid)));
+            if let [first, others @ ..] = &reports[..] {
+                let (program, freeze) = (
+                    self.history.program.clone(),
+                    Duration::from_secs_f64(first.freeze_ms / 1e3),
+                );
+                context
+                    .mover
+                    .events
+                    .record(&What::Moved(program, first.to.clone(), others.len(), freeze));
+            }
+            let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));
+        }
+    }
+
+    /// Makes the report of one process that has moved, with the destination's figures if it answers.
+    fn report(&self, context: &Context, pid: Pid) -> MoveReport {
+        let (mover, to) = (&context.mover, context.plan.destination);
+        let drain = mover.peers.ask(to, &GetDrain { pid }).ok().flatten();
+        let drain = drain.as_ref();
+        let millis = |from: Option<Instant>, to: Option<Instant>| match (from, to) {
+            (Some(from), Some(to)) => to.saturating_duration_since(from).as_nanos() as f64 / 1e6,
+            _ => 0.0,
+        };
+        let (faulted, pushed) = drain.map_or((0, 0), |d| (d.pages_faulted, d.pages_pushed));
+        let all = faulted + pushed;
+        let told_after_ms = drain.map_or(0.0, |d| d.told_after_us / 1e3);
+        let mut steps = self.steps.clone();
+        steps.extend(drain.into_iter().flat_map(|d| d.steps.iter().cloned()));
+        MoveReport {
+            pid,
+            from: mover.config.name.clone(),
+            to: mover.peers.name(to),
+            mode: context.request.mode,
+            mode_reason: self.history.mode_reason.clone(),
+            freeze_ms: (millis(self.frozen, self.resumed) - told_after_ms).max(0.0),
+            essence_bytes: self.essence_bytes,
+            prepare_ms: millis(Some(self.history.asked), self.frozen),
+            resumed_ms: (millis(Some(self.history.asked), self.resumed) - told_after_ms).max(0.0),
+            drained_ms: self.drained.map(|at| millis(Some(self.history.asked), Some(at))),
+            pages_faulted: faulted,
+            pages_pushed: pushed,
+            faults_avoided_ratio: if all == 0 {
+                1.0
+            } else {
+                1.0 - faulted as f64 / all as f64
+            },
+            fault_us: drain.map_or(Quantiles::default(), |d| d.fault_us),
+            verified_pages: drain.and_then(|d| d.verified_pages),
+            steps,
+        }
+    }
+
+    /// Reports that a phase has begun in which no pages are sent.
+    pub(super) fn tell_phase(&self, context: &Context, phase: MovePhase) {
+        let _ = self.reporter.send(Report::Progress(MoveProgress {
+            pid: context.request.pid,
+            phase,
+            pages_left: 0,
+            pages_total: 0,
+            bytes_per_second: 0,
+        }));
+    }
+}
+
+/// The outcome of a move that has failed.
+pub(super) fn failed(context: &Context, why: WhyNot) -> MoveOutcome {
+    let message = format!(
+        "process {} was not moved: {why}; it runs on {}",
+        context.request.pid, context.mover.config.name
+    );
+    let is_passing = match &why {
+        // Only a connection may have broken, or one of the nodes was cut off and is back.
+        WhyNot::HomeSilent(node) | WhyNot::DestinationLost(node) => {
+            let peers = &context.mover.peers;
+            peers.ask_within(*node, &GetClocks, LOOK_WITHIN).is_ok()
+        }
+        _ => false,
+    };
+    let kind = match why {
+        WhyNot::Refused(obstacles) => return MoveOutcome::Refused(obstacles),
+        WhyNot::DestinationFailed(reason) if reason.ends_trial => return MoveOutcome::Moved(Vec::new()),
+        WhyNot::DestinationFailed(reason) | WhyNot::SourceFailed(reason) => {
+            return MoveOutcome::because(reason, failure(FailureKind::MoveFailed, message, None));
+        }
+        WhyNot::HomeSilent(_) | WhyNot::DestinationLost(_) => FailureKind::Unreachable,
+        WhyNot::SourceRestarted | WhyNot::Cancelled => FailureKind::Other,
+        WhyNot::NotLeased(_) | WhyNot::EndedByHome => FailureKind::MoveFailed,
+    };
+    MoveOutcome::Failed(Failure {
+        is_passing,
+        ..failure(kind, message, None)
+    })
+}

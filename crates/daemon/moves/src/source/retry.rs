@@ -1,0 +1,148 @@
+//! Repeats a move that has failed for a reason that may pass.
+//!
+//! A program continues while it is examined: it closes the file that was just being looked for on the other node, or a
+//! process of a tree ends or forks. So a failed move is attempted again, as often as [`Attempts`] allows.
+//!
+//! - If `--mode auto` cannot send memory ahead, the move is made on demand.
+//! - If a process cannot make a keeper, the move is made in `precopy` mode, whatever was asked for.
+
+use crate::asker::Asker;
+use crate::attempts::Attempts;
+use crate::hints;
+use crate::outcome::{MoveOutcome, Report};
+use crate::source::Mover;
+use crate::source::outgoing::Outgoing;
+use crate::source::progress::MoveHistory;
+use dunlin_peers::failure::failure;
+use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
+use dunlin_tasks::processes::program;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+
+/// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it.
+const AHEAD: u32 = 2;
+
+impl Mover {
+    /// Starts to move a process that is here. The receiver gets reports of the progress, and the outcome as the last
+    /// one.
+    pub fn move_out(self: &Arc<Self>, request: MoveRequest, asker: Asker) -> std::io::Result<Receiver<Report>> {
+        self.begin_attempts(request, asker, false)
+    }
+
+    /// The same for a move that is aborted in place of its commit. If it comes that far, it counts as a move of no process.
+    pub fn try_move(self: &Arc<Self>, request: MoveRequest, asker: Asker) -> std::io::Result<Receiver<Report>> {
+        self.begin_attempts(request, asker, true)
+    }
+
+    fn begin_attempts(
+        self: &Arc<Self>,
+        mut request: MoveRequest,
+        asker: Asker,
+        is_trial: bool,
+    ) -> std::io::Result<Receiver<Report>> {
+        let (sender, receiver) = channel();
+        let mover = self.clone();
+        let name = format!("moves-{}", request.pid);
+        std::thread::Builder::new().name(name).spawn(move || {
+            request.tree |= mover.preflight.needs_tree(request.pid);
+            if let Some(to) = mover.peers.slot_of(&request.to).filter(|_| !is_trial) {
+                mover.preflight.send_image(request.pid, to, asker);
+            }
+            let mut history = MoveHistory::new(program(&mover.nest, request.pid), is_trial);
+            if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
+                (request.mode, history.mode_reason) = (choice.mode, Some(choice.reason));
+                history.is_for_forks = choice.is_for_forks;
+            }
+            let mut attempts = Attempts::new(request.tree);
+            loop {
+                let (sent_before, was_keeperless) = (history.sent_ahead, history.is_keeperless);
+                // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
+                let attempt = std::thread::scope(|scope| {
+                    let (mover, request) = (mover.clone(), request.clone());
+                    let name = format!("move-{}", request.pid);
+                    let thread = std::thread::Builder::new().name(name);
+                    let (still, sender) = (attempts.hold_still(&request), &sender);
+                    let history = &mut history;
+                    let run = move || Outgoing::run(mover, request, history, still, asker, sender);
+                    let attempt = thread.spawn_scoped(scope, run);
+                    attempt.map(|attempt| attempt.join())
+                });
+                let outcome = match attempt {
+                    Ok(Ok(Ok(()))) => return,
+                    Ok(Ok(Err(outcome))) => outcome,
+                    Ok(Err(_)) | Err(_) => {
+                        let message = format!(
+                            "the move of process {} did not end well: see the daemon's log",
+                            request.pid
+                        );
+                        MoveOutcome::Failed(failure(FailureKind::Other, message, None))
+                    }
+                };
+                if history.is_keeperless && !was_keeperless {
+                    tracing::info!(pid = %request.pid, why = ?history.mode_reason, "all memory goes before the commit");
+                    (request.mode, request.is_auto) = (MoveMode::Precopy, false);
+                    attempts = Attempts::new(request.tree);
+                    continue;
+                }
+                history.was_hindered |=
+                    matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.is_passing));
+                let next = attempts.next(&outcome);
+                let has_sent = history.sent_ahead > sent_before;
+                if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
+                    if !has_sent || history.sent_ahead >= AHEAD {
+                        tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
+                        request.mode = MoveMode::Demand;
+                        history.mode_reason = Some("its memory could not be sent ahead".into());
+                    }
+                    // The time for sending does not count.
+                    attempts = Attempts::new(request.tree);
+                    continue;
+                }
+                let is_restless =
+                    next.is_none() && is_restless(&request, &outcome, has_sent || attempts.found_no_gap());
+                if is_restless && !attempts.hold_still(&request) {
+                    tracing::info!(pid = %request.pid, "a tree that changes all the time is held still");
+                    if !history.is_keeperless {
+                        request.mode = MoveMode::Demand;
+                        history.mode_reason = Some("its tree changes all the time".into());
+                    }
+                    attempts = Attempts::held(&request);
+                    continue;
+                }
+                let Some(pause) = next else {
+                    let outcome = match outcome {
+                        MoveOutcome::Refused(obstacles) => MoveOutcome::Refused(hints::fit(obstacles, request.tree)),
+                        MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => outcome,
+                    };
+                    let _ = sender.send(Report::Outcome(outcome));
+                    return;
+                };
+                tracing::debug!(pid = %request.pid, ?outcome, "a move is attempted again");
+                std::thread::sleep(pause);
+            }
+        })?;
+        Ok(receiver)
+    }
+}
+
+/// Whether `--mode auto` chose to send memory ahead, and that may be why the attempt has failed: writes could not be
+/// tracked, or the program has changed meanwhile.
+fn may_succeed_on_demand(request: &MoveRequest, outcome: &MoveOutcome, has_sent: bool) -> bool {
+    let may_differ = match outcome {
+        MoveOutcome::Moved(_) => false,
+        MoveOutcome::Refused(_) => has_sent,
+        MoveOutcome::Failed(failure) => failure.is_passing || failure.kind == FailureKind::MoveFailed,
+    };
+    request.is_auto && request.mode != MoveMode::Demand && may_differ
+}
+
+/// Whether the memory of a tree could not be sent ahead because its processes change all the time. To send memory
+/// ahead, the tree must run.
+fn is_restless(request: &MoveRequest, outcome: &MoveOutcome, is_obstacle_new: bool) -> bool {
+    let has_changed = match outcome {
+        MoveOutcome::Moved(_) => false,
+        MoveOutcome::Refused(_) => is_obstacle_new,
+        MoveOutcome::Failed(failure) => failure.kind == FailureKind::MoveFailed,
+    };
+    request.tree && request.mode != MoveMode::Demand && has_changed
+}

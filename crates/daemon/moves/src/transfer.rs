@@ -1,0 +1,208 @@
+//! Carries the state of a move's processes, on one connection for each move, apart from the messages of the protocol.
+//!
+//! Plans and essences grow with the process tree, so they are sent one process after the other, in frames of at most
+//! [`MAX_PROCESS_BYTES`]. A peer that sends too much, too slowly or nothing at all makes its own move fail, and holds
+//! up no other.
+
+use dunlin_proto::frame;
+use dunlin_proto::ids::{MoveId, Slot};
+use dunlin_proto::peer::Purpose;
+use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::socket::tcp;
+use dunlin_transport::Channel;
+use rustix::net::sockopt;
+use serde::{Serialize, de::DeserializeOwned};
+use std::collections::BTreeMap;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::fd::AsFd;
+use std::sync::{Condvar, Mutex};
+use std::time::{Duration, Instant};
+
+/// The size limit for the plan or essence of one process.
+const MAX_PROCESS_BYTES: usize = 1 << 30;
+/// The size of the buffers that join small frames.
+const BUFFER_BYTES: usize = 256 << 10;
+/// How long the destination waits for the source's connection.
+const ENTER_WITHIN: Duration = Duration::from_secs(3);
+
+/// The source's end of the connection.
+pub(crate) struct StateWriter(BufWriter<Channel>);
+
+impl StateWriter {
+    /// Opens the connection of a move that the destination has accepted.
+    pub(crate) fn open(peers: &dunlin_peers::Peers, to: Slot, id: MoveId) -> io::Result<StateWriter> {
+        let stream = peers.open(to, Purpose::State(id)).map_err(io::Error::other)?;
+        // The destination reads a plan only after it has made the process before. So a full buffer does not mean that
+        // the peer is dead.
+        sockopt::set_tcp_user_timeout(stream.socket(), 0)?;
+        Ok(StateWriter(BufWriter::with_capacity(BUFFER_BYTES, stream)))
+    }
+
+    /// Makes writes fail if the destination reads nothing for this time.
+    pub(crate) fn set_patience(&self, patience: Duration) -> io::Result<()> {
+        self.0.get_ref().set_write_timeout(Some(patience))
+    }
+
+    /// Writes one frame. Returns its length in bytes.
+    pub(crate) fn write<T: Serialize>(&mut self, part: &T) -> io::Result<usize> {
+        let bytes = frame::encode_within(part, MAX_PROCESS_BYTES)?;
+        self.0.write_all(&bytes)?;
+        Ok(bytes.len())
+    }
+
+    /// Whether the destination's kernel has received everything that was written.
+    pub(crate) fn is_received(&self) -> bool {
+        let unacknowledged = tcp::unacknowledged(self.0.get_ref().socket().as_fd());
+        // If the kernel does not tell, everything may have been received.
+        unacknowledged.unwrap_or(0) == 0
+    }
+
+    /// Sends what is still in the buffer.
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// The destination's end of the connection.
+pub(crate) struct StateReader(BufReader<Bounded>);
+
+/// Reads from a connection until a deadline, and at most a number of bytes.
+struct Bounded {
+    stream: Channel,
+    until: Instant,
+    bytes_left: u64,
+}
+
+impl Read for Bounded {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let left = self.until.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        if self.bytes_left == 0 {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "it is more than this node has memory for",
+            ));
+        }
+        self.stream.set_read_timeout(Some(left))?;
+        let most = buffer.len().min(usize::try_from(self.bytes_left).unwrap_or(usize::MAX));
+        let read = self.stream.read(&mut buffer[..most])?;
+        self.bytes_left -= read as u64;
+        Ok(read)
+    }
+}
+
+impl StateReader {
+    fn new(stream: Channel, most: u64) -> StateReader {
+        let bounded = Bounded {
+            stream,
+            until: Instant::now(),
+            bytes_left: most,
+        };
+        StateReader(BufReader::with_capacity(BUFFER_BYTES, bounded))
+    }
+
+    /// Sets the time within which everything that is read from now on has to come.
+    pub(crate) fn set_patience(&mut self, patience: Duration) {
+        self.0.get_mut().until = Instant::now() + patience;
+    }
+
+    /// Reads one frame.
+    pub(crate) fn read<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        frame::read_within(&mut self.0, MAX_PROCESS_BYTES).map_err(|error| {
+            let why = match error.kind() {
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it did not come in time".to_owned(),
+                io::ErrorKind::UnexpectedEof => "the source has closed the connection".to_owned(),
+                _ => error.to_string(),
+            };
+            io::Error::new(error.kind(), format!("reading the state of its processes: {why}"))
+        })
+    }
+}
+
+/// Connections that were opened by sources, and that their moves have not taken yet.
+#[derive(Default)]
+pub(crate) struct Transfers {
+    waiting: Mutex<BTreeMap<MoveId, Channel>>,
+    came: Condvar,
+}
+
+impl Transfers {
+    /// Enters the connection of a move to this node.
+    pub(crate) fn enter(&self, id: MoveId, stream: Channel) {
+        lock(&self.waiting).insert(id, stream);
+        self.came.notify_all();
+    }
+
+    /// Takes the connection of a move, and waits for it if necessary. At most `most` bytes are read from it.
+    pub(crate) fn take(&self, id: MoveId, most: u64) -> io::Result<StateReader> {
+        let waiting = lock(&self.waiting);
+        let (mut waiting, _) = self
+            .came
+            .wait_timeout_while(waiting, ENTER_WITHIN, |waiting| !waiting.contains_key(&id))
+            .ignore_poison();
+        let stream = waiting
+            .remove(&id)
+            .ok_or_else(|| io::Error::other("the source has opened no connection for its processes"))?;
+        Ok(StateReader::new(stream, most))
+    }
+
+    /// Closes the connection of a move that has ended, if it was not taken.
+    pub(crate) fn forget(&self, id: MoveId) {
+        lock(&self.waiting).remove(&id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dunlin_process::image::Pages;
+    use std::net::{TcpListener, TcpStream};
+
+    fn pair(most: u64) -> (StateWriter, StateReader) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let here = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let there = listener.accept().unwrap().0;
+        let mut reader = StateReader::new(Channel::unencrypted(there), most);
+        reader.set_patience(Duration::from_secs(60));
+        (StateWriter(BufWriter::new(Channel::unencrypted(here))), reader)
+    }
+
+    #[test]
+    fn a_state_larger_than_a_message_arrives_whole() {
+        let (mut writer, mut reader) = pair(u64::MAX);
+        let large = Pages {
+            address: 4096,
+            bytes: vec![7; frame::MAX_FRAME_BYTES + 1],
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                writer.write(&large).unwrap();
+                writer.write(&"next").unwrap();
+                writer.flush().unwrap();
+            });
+            assert!(reader.read::<Pages>().unwrap() == large);
+            assert_eq!(reader.read::<String>().unwrap(), "next");
+        });
+    }
+
+    #[test]
+    fn a_peer_that_sends_without_end_meets_a_limit() {
+        let (mut writer, mut reader) = pair(10_000);
+        writer.write(&vec![1u8; 20_000]).unwrap();
+        writer.flush().unwrap();
+        let refused = reader.read::<Vec<u8>>().unwrap_err().to_string();
+        assert!(refused.contains("memory"), "{refused}");
+    }
+
+    #[test]
+    fn a_peer_that_never_ends_its_frame_meets_a_deadline() {
+        let (mut writer, mut reader) = pair(u64::MAX);
+        writer.0.write_all(&[200, 0, 0, 0, 1]).unwrap();
+        writer.flush().unwrap();
+        reader.set_patience(Duration::from_millis(20));
+        let refused = reader.read::<Vec<u8>>().unwrap_err().to_string();
+        assert!(refused.contains("in time"), "{refused}");
+    }
+}

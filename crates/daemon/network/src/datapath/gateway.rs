@@ -1,0 +1,199 @@
+//! Gives the outside address to the present gateway.
+//!
+//! The new gateway first asks all nodes for their connections with the world, because what the old one had learned is gone.
+//! Only then it takes the address, and tells the neighbours on the link. Until then the world's packets reach nobody, and TCP
+//! sends them again.
+//!
+//! A gateway that is cut off from the other nodes gives the address up when it loses its lease, which is before another one
+//! takes it. One that is relieved while it lives keeps the address until the next has it. Both steer packets meanwhile.
+
+use crate::datapath::{Datapath, Inner, devices, name, outside, paths};
+use dunlin_nest::Nest;
+use dunlin_peers::config::NodeConfig;
+use dunlin_peers::events::{Events, What};
+use dunlin_peers::failure::nest_failure;
+use dunlin_peers::timers;
+use dunlin_peers::{LOOK_WITHIN, Peers, RequestHandlers, request};
+use dunlin_proto::endpoint::{Endpoint, Proto};
+use dunlin_sys::links::{self, Device};
+use dunlin_sys::mutex::lock;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+/// How often to look whether this node is the gateway.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// How often the neighbours are told, and the pause in between. One frame may be lost.
+const ANNOUNCEMENTS: u32 = 3;
+const ANNOUNCE_EVERY: Duration = Duration::from_millis(100);
+/// How long a living gateway waits for the next one. It is less than the time between the end of a lease and a death.
+const RELIEVED_WITHIN: Duration = Duration::from_millis(1500);
+/// The epoch of what a new gateway is told of connections. All other news is later.
+const OLDEST: u64 = 1;
+
+/// Asks a node for its connections with the world.
+#[derive(Debug, Serialize, Deserialize)]
+struct ListFlows;
+
+request!(ListFlows, "flows", Vec<Endpoint>);
+
+/// Asks a node whether it has the outside address.
+#[derive(Debug, Serialize, Deserialize)]
+struct HasAddress;
+
+request!(HasAddress, "has outside address", bool);
+
+/// Registers the requests about the gateway and the paths between the nests.
+pub fn serve_peers(datapath: &Datapath, handlers: &mut RequestHandlers) {
+    if let Some(inner) = &datapath.0 {
+        outside::serve_peers(inner, handlers);
+        paths::serve_peers(inner, handlers);
+        handlers.add(inner, |inner, _, HasAddress| {
+            Ok(Datapath(Some(inner.clone())).has_outside_address())
+        });
+        handlers.add(inner, |inner, _, ListFlows| {
+            flows(&Datapath(Some(inner.clone()))).map_err(nest_failure)
+        });
+    }
+}
+
+/// The TCP connections of this nest with the world.
+pub fn flows(datapath: &Datapath) -> io::Result<Vec<Endpoint>> {
+    let inside = datapath.inside();
+    let is_inside = |ip: IpAddr| inside.is_some_and(|inside| ip == inside.v4 || ip == inside.v6);
+    let connections = datapath.connections().map_err(io::Error::other)?.into_iter();
+    let outside = connections.filter(|socket| {
+        let (local, remote) = (socket.local.ip().to_canonical(), socket.remote.ip().to_canonical());
+        is_inside(local) && !is_inside(remote) && !remote.is_loopback()
+    });
+    let flow = |socket: dunlin_sys::sockdiag::InetSocket| {
+        let mut remote = socket.remote;
+        remote.set_ip(remote.ip().to_canonical());
+        Endpoint::flow(Proto::Tcp, socket.local.port(), remote)
+    };
+    Ok(outside.map(flow).collect())
+}
+
+/// Starts the thread that takes and gives up the outside address, and the one that probes the paths to the other nests.
+pub fn start(
+    config: &NodeConfig,
+    datapath: &Datapath,
+    nest: &Nest,
+    peers: &Arc<Peers>,
+    events: &Arc<Events>,
+) -> io::Result<()> {
+    let Some(inner) = &datapath.0 else { return Ok(()) };
+    paths::start(inner, peers)?;
+    let (name, inner, nest, events) = (config.name.clone(), inner.clone(), nest.clone(), events.clone());
+    timers::every("gateway", peers, LOOK_EVERY, move |peers| {
+        if let Err(error) = inner.follow_gateway(&name, &nest, peers, &events) {
+            tracing::warn!(%error, "the outside address is not where it should be");
+        }
+    })
+}
+
+impl Inner {
+    /// Takes the outside address if this node, which has this name, is the gateway. Otherwise gives it up.
+    fn follow_gateway(self: &Arc<Self>, name: &str, nest: &Nest, peers: &Peers, events: &Events) -> io::Result<()> {
+        let outside = lock(&self.outside).clone();
+        let members = peers.members.table();
+        let gateways = outside.gateways(&members);
+        if !outside.is_managed(&self.network) || !gateways.contain(name) {
+            return Ok(());
+        }
+        let all = links::devices()?;
+        // The daemon has said so when the device went.
+        let Some(device) = self.outside_device(&outside, &all) else {
+            return Ok(());
+        };
+        let can_have = |address: &&IpAddr| address.is_ipv4() || links::has_ipv6(&device.name);
+        let addresses = outside.wanted.addresses.iter().filter(can_have);
+        let (has, lacks): (Vec<IpAddr>, Vec<IpAddr>) = addresses.partition(|a| device.addresses.contains(a));
+        let is_relieved = gateways.are_several() && nest.is_fenced()?;
+        if gateways.present(&members) != Some(peers.own()) || is_relieved {
+            let is_in_order = !has.is_empty() && !is_relieved && members.is_living(peers.own());
+            if let Some(next) = gateways.present(&members).filter(|_| is_in_order) {
+                let has_it = || !matches!(peers.ask_within(next, &HasAddress, LOOK_EVERY), Ok(false));
+                timers::wait_until(RELIEVED_WITHIN, ANNOUNCE_EVERY, has_it);
+            }
+            for address in has {
+                devices::give_up(&device.name, address)?;
+                events.record(&What::NoGateway);
+            }
+        } else if !lacks.is_empty() {
+            self.learn_flows(peers);
+            let present = lock(&self.outside);
+            // Whoever has changed the setting meanwhile has taken its addresses back already.
+            if *present != outside {
+                return Ok(());
+            }
+            lacks
+                .iter()
+                .try_for_each(|address| devices::take(&device.name, *address))?;
+            drop(present);
+            events.record(&What::Gateway);
+            announce(device, &lacks)?;
+        }
+        Ok(())
+    }
+
+    /// Learns where the connections are that the number of their port does not tell.
+    fn learn_flows(self: &Arc<Self>, peers: &Peers) {
+        let datapath = Datapath(Some(self.clone()));
+        for (node, answer) in peers.ask_others(&ListFlows, LOOK_WITHIN) {
+            let flows = match answer {
+                Ok(flows) => flows,
+                Err(error) => {
+                    tracing::warn!(%error, "connections of this node may break");
+                    continue;
+                }
+            };
+            for flow in flows.into_iter().filter_map(Endpoint::checked) {
+                if let Err(error) = datapath.assign(flow, node, OLDEST) {
+                    return tracing::warn!(%error, "connections may break");
+                }
+            }
+        }
+    }
+}
+
+/// Tells the neighbours on a link that this device has addresses that another one had.
+fn announce(device: &Device, addresses: &[IpAddr]) -> io::Result<()> {
+    for turn in 0..ANNOUNCEMENTS {
+        if turn > 0 {
+            thread::sleep(ANNOUNCE_EVERY);
+        }
+        addresses
+            .iter()
+            .try_for_each(|address| links::announce(device, *address))?;
+    }
+    Ok(())
+}
+
+impl Datapath {
+    /// Whether a device of this machine has an outside address that dunlin can take away.
+    pub fn has_outside_address(&self) -> bool {
+        let Some(inner) = &self.0 else { return false };
+        let outside = lock(&inner.outside).clone();
+        let own = links::devices()
+            .unwrap_or_default()
+            .into_iter()
+            .flat_map(|device| device.addresses);
+        outside.is_managed(&inner.network) && own.into_iter().any(|it| outside.wanted.addresses.contains(&it))
+    }
+
+    /// Removes what is known of the sockets of dead nodes. A node that returns tells of its sockets again.
+    pub(crate) fn forget_dead(&self) -> Result<(), super::EdgeError> {
+        let Some(inner) = &self.0 else { return Ok(()) };
+        let members = inner.members.table();
+        let is_dead = |entry: &super::Entry| !members.is_living(entry.node) && entry.node != inner.own && !entry.held;
+        for entry in self.entries()?.into_iter().filter(is_dead) {
+            tracing::debug!(name = ?name(&entry.endpoint), node = %entry.node, "a socket has gone with its node");
+            self.forget(entry.endpoint, entry.node)?;
+        }
+        inner.forget_dead_portals(&members)
+    }
+}

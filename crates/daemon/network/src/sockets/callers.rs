@@ -1,0 +1,360 @@
+//! Moves *callers*: connections that wait in the queue of a listening socket, and that no program has accepted yet.
+//!
+//! Init accepts them and keeps them, so that none is lost if a daemon is killed. Captured callers are in repair, so
+//! closing them sends nothing. If the move is aborted, they are put back in the same way in which they would get into a
+//! queue on another node.
+//!
+//! The caller of this module must ensure that no new connections come in, and must hold the packets of the endpoints
+//! that [`Callers::take`] returns.
+
+use crate::datapath::{Datapath, Entrance};
+use crate::sockets::connection::{from_image, to_image, to_reset};
+use crate::sockets::endpoints;
+use dunlin_nest::{Entry, Record};
+use dunlin_process::descriptors::internet::is_loopback;
+use dunlin_process::descriptors::socket as image;
+use dunlin_proto::endpoint::Endpoint;
+use dunlin_proto::ids::MoveId;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::namespace::in_network;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::sockdiag::{self, SockDiag};
+use dunlin_sys::socket::tcp::{self, State};
+use dunlin_sys::socket::{self, callers};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+/// The record of a batch of callers. Init keeps it with their descriptors. It says whose socket they are from, and has
+/// the state of those without a descriptor.
+#[derive(Debug, Serialize, Deserialize)]
+struct Kept {
+    host: i32,
+    number: i32,
+    callers: Vec<image::Caller>,
+}
+
+impl Record for Kept {
+    const KIND: &'static str = "callers";
+    const VERSION: u16 = 1;
+}
+
+/// What is needed to inspect the listening sockets of a network, and to put callers into them. The kernel takes tens of
+/// milliseconds to close these descriptors, so that must not happen while packets are held ([`Callers::close`]).
+#[derive(Debug)]
+struct Access {
+    diag: SockDiag,
+    entrance: Option<Entrance>,
+}
+
+/// The callers that were taken out for one move.
+#[derive(Debug, Default)]
+pub struct Callers {
+    access: Option<Access>,
+    queues: Vec<Queue>,
+}
+
+/// The callers of one listening socket.
+#[derive(Debug)]
+struct Queue {
+    /// The key of its open file description.
+    key: u64,
+    /// The process's PID on the machine, and the number of the descriptor.
+    at: (i32, i32),
+    listening: OwnedFd,
+    keys: Vec<String>,
+    accepted: Vec<Accepted>,
+    /// Callers that an earlier daemon has recorded, and that have no descriptor any more.
+    known: Vec<image::Caller>,
+}
+
+#[derive(Debug)]
+struct Accepted {
+    fd: OwnedFd,
+    from: SocketAddr,
+    to: SocketAddr,
+    segments: u32,
+    captured: Option<image::Caller>,
+}
+
+impl Callers {
+    /// Takes over the callers that an earlier daemon had taken out for this move.
+    pub fn take_up(datapath: &Datapath, by: MoveId) -> Callers {
+        let mut found = Callers::default();
+        let Some(shelf) = datapath.shelf::<Kept>() else {
+            return found;
+        };
+        let prefix = format!("{by}/");
+        let keys = shelf.keys().unwrap_or_default();
+        for key in keys.into_iter().filter(|key| key.starts_with(&prefix)) {
+            let restored = shelf
+                .get(&key)
+                .and_then(|entry| entry.map_or(Ok(()), |entry| found.restore(entry)));
+            if let Err(error) = restored {
+                tracing::error!(key, %error, "connections that nobody has accepted are lost");
+            }
+        }
+        found
+    }
+
+    fn restore(&mut self, entry: Entry<Kept>) -> io::Result<()> {
+        let kept = &entry.record;
+        let at = (kept.host, kept.number);
+        let listening = || take_descriptor(kept.host, kept.number);
+        let queue = self.queue(|queue| queue.at == at, (0, at), listening)?;
+        queue.keys.push(entry.key.clone());
+        queue.add(entry)
+    }
+
+    /// Opens what [`Callers::take`] needs. Call it before the freeze.
+    pub fn open(&mut self, datapath: &Datapath, host: i32) -> io::Result<()> {
+        if self.access.is_none() {
+            let network = File::open(ProcDir::process(host).path("ns/net"))?;
+            self.access = Some(Access {
+                diag: in_network(network.as_fd(), SockDiag::open)?,
+                entrance: datapath.entrance(network.as_fd())?,
+            });
+        }
+        Ok(())
+    }
+
+    /// Whether callers can be taken out and put into a queue again. Not every kernel allows that.
+    pub fn can_be_taken(&self) -> bool {
+        self.access.as_ref().is_some_and(|access| access.entrance.is_some())
+    }
+
+    /// A port and peer of a connection whose handshake is under way at one of these ports, if there is one.
+    pub fn half_way(&mut self, ports: &BTreeSet<u16>) -> io::Result<Option<(u16, SocketAddr)>> {
+        let found = self.list(&[sockdiag::SYN_RECEIVED, sockdiag::NEW_SYN_RECEIVED])?;
+        let found = found.iter().find(|socket| ports.contains(&socket.local.port()));
+        Ok(found.map(|socket| (socket.local.port(), socket.remote)))
+    }
+
+    /// Whether a connection over loopback waits at the port.
+    pub fn over_loopback(&mut self, port: u16) -> io::Result<bool> {
+        let waits = |socket: &sockdiag::InetSocket| {
+            socket.inode == 0 && socket.local.port() == port && is_loopback(socket.local.ip())
+        };
+        let connections = self.list(&[sockdiag::ESTABLISHED, sockdiag::CLOSE_WAIT])?;
+        Ok(connections.iter().any(waits))
+    }
+
+    fn list(&mut self, states: &[u8]) -> io::Result<Vec<sockdiag::InetSocket>> {
+        let access = self.access.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        access.diag.list_both(socket::TCP as u8, states)
+    }
+
+    /// Takes the callers out of the listening socket `key`, which is the descriptor `at` of a stopped process. Returns
+    /// their endpoints, whose packets must be held before [`Callers::capture`].
+    pub fn take(
+        &mut self,
+        datapath: &Datapath,
+        by: MoveId,
+        (key, at): (u64, (i32, i32)),
+        listening: BorrowedFd<'_>,
+    ) -> io::Result<Vec<Endpoint>> {
+        let queue = self.queue(|queue| queue.key == key, (key, at), || listening.try_clone_to_owned())?;
+        queue.take(datapath, by)
+    }
+
+    /// Finds a queue, or adds it.
+    fn queue(
+        &mut self,
+        is_it: impl Fn(&Queue) -> bool,
+        (key, at): (u64, (i32, i32)),
+        listening: impl FnOnce() -> io::Result<OwnedFd>,
+    ) -> io::Result<&mut Queue> {
+        let index = self.queues.iter().position(is_it).unwrap_or(self.queues.len());
+        if index == self.queues.len() {
+            self.queues.push(Queue {
+                key,
+                at,
+                listening: listening()?,
+                keys: Vec::new(),
+                accepted: Vec::new(),
+                known: Vec::new(),
+            });
+        }
+        Ok(&mut self.queues[index])
+    }
+
+    /// Captures the callers that were taken out, and again those that have got packets since. Returns whether there
+    /// were any.
+    pub fn capture(&mut self) -> io::Result<bool> {
+        let mut any = false;
+        for accepted in self.queues.iter_mut().flat_map(|queue| &mut queue.accepted) {
+            any |= accepted.capture()?;
+        }
+        Ok(any)
+    }
+
+    /// The captured callers of a socket.
+    pub fn of(&self, key: u64) -> Vec<image::Caller> {
+        let queues = self.queues.iter().filter(|queue| queue.key == key);
+        let all = queues.flat_map(|queue| queue.accepted.iter().filter_map(|accepted| accepted.captured.clone()));
+        all.collect()
+    }
+
+    /// Puts all callers back into their queues. After this, the processes may run.
+    pub fn put_back(&mut self, datapath: &Datapath) {
+        for mut queue in std::mem::take(&mut self.queues) {
+            let opened = self.open(datapath, queue.at.0);
+            let entrance = self.access.as_ref().and_then(|access| access.entrance.as_ref());
+            let put_back = opened.and_then(|()| queue.put_back(datapath, entrance.ok_or(io::ErrorKind::Unsupported)?));
+            if let Err(error) = put_back {
+                let (host, number) = queue.at;
+                tracing::error!(host, number, %error, "connections that nobody had accepted could not be put back");
+            }
+        }
+    }
+
+    /// Closes what [`Callers::open`] has opened. Call it when no packets are held any more.
+    pub fn close(&mut self) {
+        self.access = None;
+    }
+
+    /// Closes the callers here without telling their peers, because they are on another node now.
+    pub fn leave(&mut self, datapath: &Datapath) {
+        for queue in std::mem::take(&mut self.queues) {
+            for accepted in &queue.accepted {
+                if let Err(error) = tcp::enter_repair(accepted.fd.as_fd()) {
+                    tracing::error!(from = %accepted.from, %error, "a connection that has left may be ended here");
+                }
+            }
+            queue.forget(datapath);
+        }
+    }
+}
+
+impl Queue {
+    fn take(&mut self, datapath: &Datapath, by: MoveId) -> io::Result<Vec<Endpoint>> {
+        let shelf = datapath.shelf::<Kept>().ok_or(io::ErrorKind::Unsupported)?;
+        let mut flows = Vec::new();
+        // Each message to init brings a limited number, so repeat until none is left.
+        loop {
+            let key = format!("{by}/{}/{:04}", self.key, self.keys.len());
+            let Some(entry) = shelf.accept(key, &self.kept(Vec::new()), self.listening.as_fd())? else {
+                return Ok(flows);
+            };
+            self.keys.push(entry.key.clone());
+            let before = self.accepted.len();
+            self.add(entry)?;
+            let news = self.accepted[before..].iter().map(|one| (one.from, one.to));
+            flows.extend(endpoints::of_callers(news));
+        }
+    }
+
+    /// Adds the callers of a record that init keeps.
+    fn add(&mut self, entry: Entry<Kept>) -> io::Result<()> {
+        self.known.extend(entry.record.callers);
+        for (fd, from) in entry.fds.into_iter().zip(entry.callers) {
+            let to = SocketAddr::try_from(rustix::net::getsockname(&fd)?)?;
+            self.accepted.push(Accepted {
+                fd,
+                from,
+                to,
+                segments: 0,
+                captured: None,
+            });
+        }
+        Ok(())
+    }
+
+    fn kept(&self, callers: Vec<image::Caller>) -> Kept {
+        let (host, number) = self.at;
+        Kept { host, number, callers }
+    }
+
+    fn put_back(&mut self, datapath: &Datapath, entrance: &Entrance) -> io::Result<()> {
+        let mut all = std::mem::take(&mut self.known);
+        let mut urgent = BTreeMap::new();
+        for mut accepted in std::mem::take(&mut self.accepted) {
+            // A caller that cannot be captured is lost, and that is logged.
+            match accepted.capture().map(|_| None).or_else(|_| accepted.capture_urgent()) {
+                Ok(position) => urgent.extend(position.map(|at| ((accepted.from, accepted.to), at))),
+                Err(error) => {
+                    tracing::error!(from = %accepted.from, %error, "a connection that nobody had accepted is lost")
+                }
+            }
+            all.extend(accepted.captured.take());
+        }
+        let mut seen = BTreeSet::new();
+        all.retain(|caller| seen.insert((caller.from, caller.to)));
+        // Their addresses must be free before they can be used again. So init stores the state of all as bytes, and
+        // closes its copies of the sockets.
+        if let (Some((first, others)), Some(shelf)) = (self.keys.split_first(), datapath.shelf::<Kept>()) {
+            shelf.keep(first, &self.kept(all.clone()), &[])?;
+            others.iter().try_for_each(|key| shelf.forget(key))?;
+        }
+        let mut callers = all.iter().map(portable).collect::<io::Result<Vec<_>>>()?;
+        for caller in &mut callers {
+            caller.urgent = urgent.remove(&(caller.from, caller.to));
+        }
+        entrance.go_on(self.listening.as_fd(), &callers)?;
+        self.forget(datapath);
+        Ok(())
+    }
+
+    fn forget(&self, datapath: &Datapath) {
+        for key in &self.keys {
+            if let Some(Err(error)) = datapath.shelf::<Kept>().map(|shelf| shelf.forget_soon(key)) {
+                tracing::error!(key, %error, "init keeps connections that are elsewhere");
+            }
+        }
+    }
+}
+
+impl Accepted {
+    /// Captures a connection that an urgent byte keeps from moving. Returns the position of that byte.
+    fn capture_urgent(&mut self) -> io::Result<Option<usize>> {
+        let (connection, position) = tcp::capture_urgent(self.fd.as_fd())?;
+        self.captured = Some(image::Caller {
+            from: self.from,
+            to: self.to,
+            connection: to_image(connection),
+            reset: false,
+        });
+        Ok(position)
+    }
+
+    /// Captures the connection, if it has changed. Returns whether it has.
+    fn capture(&mut self) -> io::Result<bool> {
+        let fd = self.fd.as_fd();
+        if self.captured.is_none() {
+            tcp::enter_repair(fd)?;
+        }
+        let info = tcp::info(fd)?;
+        let (is_over, segments) = (info.state == State::Closed, info.segments_in);
+        let before = self.captured.as_ref();
+        if before.is_some_and(|before| before.reset == is_over && segments == self.segments) {
+            return Ok(false);
+        }
+        let connection = match before.filter(|before| !before.reset) {
+            _ if is_over => to_image(to_reset(tcp::unread(fd)?, 1 << 15, 1460)),
+            Some(before) => to_image(tcp::capture_again(fd, &from_image(&before.connection)?)?),
+            None => to_image(tcp::capture(fd)?),
+        };
+        self.segments = segments;
+        self.captured = Some(image::Caller {
+            from: self.from,
+            to: self.to,
+            connection,
+            reset: is_over,
+        });
+        Ok(true)
+    }
+}
+
+/// Converts a caller from the form that is sent.
+pub fn portable(caller: &image::Caller) -> io::Result<callers::Caller> {
+    Ok(callers::Caller {
+        from: caller.from,
+        to: caller.to,
+        connection: from_image(&caller.connection)?,
+        reset: caller.reset,
+        urgent: None,
+    })
+}

@@ -1,0 +1,107 @@
+//! Finishes or puts back sockets that a killed daemon has left in repair.
+//!
+//! They are found by asking the kernel about each socket. What else must be known about rebuilt sockets is stored as
+//! [`SocketRecord`]s. When a process runs again, none of its sockets is in repair.
+
+use crate::datapath::Datapath;
+use crate::sockets::arriving::Arriving;
+use crate::sockets::{callers, endpoints, finish, late};
+use dunlin_process::descriptors::Files;
+use dunlin_process::descriptors::socket::{Caller, FrozenSocket, SocketOption, SocketState};
+use dunlin_proto::endpoint::Endpoint;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::procfs::{ProcDir, socket_inode};
+use dunlin_sys::socket::{self, FAMILY_V4, FAMILY_V6, STREAM, tcp};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+/// What is needed to finish a rebuilt socket whose process does not run yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SocketRecord {
+    number: i32,
+    buffers: [u32; 3],
+    options: Vec<SocketOption>,
+    /// Where its packets are addressed.
+    pub endpoints: Vec<Endpoint>,
+    /// The connections that wait in it.
+    callers: Vec<Caller>,
+}
+
+/// The records of a process's sockets, for storage.
+pub fn kept(arriving: &Arriving, frozen: &[FrozenSocket], files: &Files) -> Vec<SocketRecord> {
+    let news: BTreeMap<u64, &FrozenSocket> = frozen.iter().map(|new| (new.key, new)).collect();
+    let mut all = Vec::new();
+    for (description, number) in files.descriptions.iter().zip(files.numbers()) {
+        let made = arriving.socket(description.key);
+        if let (Some(number), Some(new), Some(socket)) = (number, news.get(&description.key), made) {
+            let callers = match &new.state {
+                SocketState::Listening { callers, .. } => callers.clone(),
+                _ => Vec::new(),
+            };
+            let mut endpoints = endpoints::of(socket);
+            endpoints.extend(endpoints::of_callers(callers.iter().map(|c| (c.from, c.to))));
+            all.push(SocketRecord {
+                number,
+                buffers: new.buffers,
+                options: late(&socket.options).cloned().collect(),
+                endpoints,
+                callers,
+            });
+        }
+    }
+    all
+}
+
+/// Finishes the sockets of a rebuilt process that may run now, as
+/// [`Arriving::speak`](crate::sockets::arriving::Arriving::speak) would have done.
+pub fn speak(datapath: &Datapath, host: i32, kept: &[SocketRecord]) -> io::Result<()> {
+    let endpoints: Vec<Endpoint> = kept
+        .iter()
+        .flat_map(|socket| socket.endpoints.iter().copied())
+        .collect();
+    if !endpoints.is_empty() {
+        datapath.arrive(&endpoints).map_err(io::Error::other)?;
+    }
+    for socket in kept {
+        let fd = take_descriptor(host, socket.number)?;
+        if is_in_repair(&fd) {
+            tcp::finish(fd.as_fd(), &finish(socket.buffers, &socket.options))?;
+        }
+        if !socket.callers.is_empty() {
+            let network = File::open(ProcDir::process(host).path("ns/net"))?;
+            let entrance = datapath.entrance(network.as_fd())?.ok_or(io::ErrorKind::Unsupported)?;
+            let callers = socket.callers.iter().map(callers::portable);
+            entrance.go_on(fd.as_fd(), &callers.collect::<io::Result<Vec<_>>>()?)?;
+        }
+    }
+    Ok(())
+}
+
+/// Takes the sockets of a process out of repair, because it continues on its old node. Returns how many were in repair.
+pub fn put_back(host: i32) -> io::Result<u32> {
+    let dir = ProcDir::process(host);
+    let mut count = 0;
+    for number in dir.numbers("fd")? {
+        let link = dir.link(&format!("fd/{number}"));
+        if !link.is_ok_and(|link| socket_inode(link.as_os_str().as_encoded_bytes()).is_some()) {
+            continue;
+        }
+        let fd = take_descriptor(host, number)?;
+        if is_in_repair(&fd) {
+            // Repair changes SO_REUSEADDR, and the old value was lost with the daemon. It matters only for the next
+            // socket that binds the port.
+            tcp::leave_repair(fd.as_fd(), true, None)?;
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
+fn is_in_repair(fd: &OwnedFd) -> bool {
+    let tcp =
+        socket::what(fd.as_fd()).is_ok_and(|what| matches!(what.family, FAMILY_V4 | FAMILY_V6) && what.kind == STREAM);
+    tcp && tcp::in_repair(fd.as_fd()).unwrap_or(false)
+}

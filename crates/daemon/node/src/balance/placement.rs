@@ -1,0 +1,56 @@
+//! Chooses the node on which a new program starts.
+//!
+//! A good start is worth more than all later moves: a program that is started on the least loaded node need not move at
+//! all (docs/design/balancer.md).
+
+use super::Balance;
+use super::loads::decisive;
+use dunlin_peers::failure::{failure, named_node, nest_failure};
+use dunlin_proto::control::{Failure, FailureKind, Placement, RunSpec};
+use dunlin_proto::ids::Slot;
+use dunlin_proto::load::Balancing;
+
+impl Balance {
+    /// The node on which this program starts.
+    ///
+    /// # Errors
+    ///
+    /// If none of the nodes that the user has named can take it.
+    pub fn place(&self, spec: &RunSpec) -> Result<Slot, Failure> {
+        let here = Slot(self.config.slot);
+        let named: &[String] = match &spec.placement {
+            Placement::Here => return Ok(here),
+            Placement::Automatic if self.mode() != Balancing::On => return Ok(here),
+            // Its results would be on a node that its user has not chosen.
+            Placement::Automatic if !spec.takes_files && !self.roots.shares_all() => return Ok(here),
+            Placement::Automatic => &[],
+            Placement::Best(nodes) => nodes,
+        };
+        for name in named {
+            named_node(&self.peers, name)?;
+        }
+        let (mut rows, silent) = self.rows().map_err(nest_failure)?;
+        rows.retain(|row| !row.is_drained && (named.is_empty() || named.contains(&row.name)));
+        if let Some(group) = &spec.labels.apart {
+            let taken = self.locator.nodes_of_group(group).map_err(nest_failure)?;
+            rows.retain(|row| !taken.contains(&row.name));
+        }
+        let best = rows.iter().min_by_key(|row| {
+            let load = decisive(row);
+            // Among nodes where nobody waits, the one with the most free CPUs. Another program wants one of them.
+            let after = load.with(1000, 0);
+            (after.pressure().max(load.fullness()), row.name != self.config.name)
+        });
+        best.and_then(|row| self.peers.slot_of(&row.name)).ok_or_else(|| {
+            let silent = match &silent[..] {
+                [] => String::new(),
+                silent => format!("; no answer from {}", silent.join(", ")),
+            };
+            failure(
+                FailureKind::Unreachable,
+                format!("no node can take the program{silent}"),
+                Some("`dunlin nodes` shows which are drained; --apart excludes those that have one of the group"),
+            )
+        })
+    }
+}

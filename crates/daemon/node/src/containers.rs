@@ -1,0 +1,204 @@
+//! Makes, starts and removes the containers of `dunlin run --image`. See docs/design/containers.md.
+//!
+//! A container's files are a volume. Once it runs, it is a tree of processes like any other.
+
+mod runtime;
+
+use dunlin_images::bundle::{self, Bundle};
+use dunlin_images::confinement::SeccompFilter;
+use dunlin_images::store::{STORE, Store, remove_all};
+use dunlin_nest::Nest;
+use dunlin_peers::config::NodeConfig;
+use dunlin_peers::failure::{failure, invalid, log, unreachable};
+use dunlin_peers::timers;
+use dunlin_peers::{Peers, RequestHandlers, request};
+use dunlin_proto::containers::{CONTAINERS, Container, ContainerId};
+use dunlin_proto::control::{Failure, FailureKind, RunSpec};
+use dunlin_proto::ids::Pid;
+use dunlin_proto::peer::Starter;
+use dunlin_runs::catalog::Catalog;
+use dunlin_storage::roots::FileRoots;
+use dunlin_storage::volumes::Volumes;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::processes::Busy;
+use dunlin_tasks::processes::exits::Exits;
+use dunlin_tasks::surrogates::tasks::Surrogates;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// How long the files of a container may stay open after its end.
+const CLOSED_WITHIN: Duration = Duration::from_secs(5);
+const REMOVED_WITHIN: Duration = Duration::from_secs(120);
+
+/// Has a node remove the directory of a container that is no volume, or of all such.
+#[derive(Debug, Serialize, Deserialize)]
+struct ClearContainers(Option<ContainerId>);
+
+request!(ClearContainers, "clear-containers", ());
+
+/// The containers, as far as this node has a part in them.
+pub struct Containers {
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    exits: Arc<Exits>,
+    busy: Arc<Busy>,
+    surrogates: Arc<Surrogates>,
+    catalog: Arc<Catalog>,
+    roots: Arc<FileRoots>,
+    volumes: Arc<Volumes>,
+    /// Held while a directory is no volume yet.
+    making: Mutex<()>,
+    filter: Mutex<SeccompFilter>,
+}
+
+/// A container that a program is about to start in, with its first process if it has one.
+pub type Entrance = (Bundle, Option<Pid>);
+
+/// Root in a container is root of the machine.
+pub fn permit(user: &Starter) -> Result<(), Failure> {
+    match user.uid {
+        0 => Ok(()),
+        _ => Err(failure(
+            FailureKind::Forbidden,
+            "only root may use images and containers",
+            Some("use sudo"),
+        )),
+    }
+}
+
+fn failed(error: io::Error) -> Failure {
+    let text = error.to_string();
+    let (why, hint) = text
+        .split_once("\nhint: ")
+        .unwrap_or((&text, "see whether that node's disk has room"));
+    failure(FailureKind::Other, format!("the container's files: {why}"), Some(hint))
+}
+
+impl Containers {
+    /// Registers the requests of other nodes.
+    pub fn new(
+        tasks: &Tasks,
+        (catalog, roots): (Arc<Catalog>, Arc<FileRoots>),
+        volumes: Arc<Volumes>,
+        handlers: &mut RequestHandlers,
+    ) -> Arc<Containers> {
+        let this = Arc::new(Containers {
+            config: tasks.config.clone(),
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            exits: tasks.exits.clone(),
+            busy: tasks.busy.clone(),
+            surrogates: tasks.surrogates.clone(),
+            catalog,
+            roots,
+            volumes,
+            making: Mutex::default(),
+            filter: Mutex::default(),
+        });
+        handlers.add(&this, |this, _, ClearContainers(only)| this.clear(only).map_err(failed));
+        this
+    }
+
+    /// Where this node keeps images.
+    pub fn store(&self) -> PathBuf {
+        self.config.disk_dir.join(STORE)
+    }
+
+    fn nests_root(&self) -> PathBuf {
+        ProcDir::process(self.nest.init_pid()).path("root")
+    }
+
+    /// Makes the new container of a run, if it has one. The run gets its volume and its command.
+    pub fn make(&self, spec: &mut RunSpec, user: &Starter) -> Result<(), Failure> {
+        let Some(Container::New { id, image, points }) = &spec.container else {
+            return Ok(());
+        };
+        if self.roots.shares_all() {
+            return invalid(
+                "a container needs a volume, and these nodes share all their files",
+                "make the lab by `dunlin lab up --own-files`",
+            );
+        }
+        let (_making, nest) = (lock(&self.making), self.nests_root());
+        if bundle::directory(&nest, *id).exists() {
+            return invalid(format!("{} exists already", id.directory()), "try again");
+        }
+        let make = || {
+            let store = Store::open(self.store())?;
+            let image = store
+                .find(image)?
+                .ok_or_else(|| io::Error::other("its image was just removed\nhint: try again"))?;
+            Bundle::make(&nest, *id, (&store, &image), spec, points)
+        };
+        let bundle = make().map_err(failed).inspect_err(|_| {
+            log(
+                "removing a half-made container",
+                remove_all(&bundle::directory(&nest, *id)),
+            )
+        })?;
+        spec.volumes.extend(self.volumes.define(&[id.directory()], user)?);
+        (spec.argv, spec.takes_files) = (bundle.argv(), false);
+        Ok(())
+    }
+
+    /// Reads the container of a run that starts on this node.
+    pub fn entrance(&self, spec: &RunSpec) -> Result<Option<Entrance>, Failure> {
+        let open = |id| Bundle::open(&self.nests_root(), id).map_err(failed);
+        let first = match spec.container {
+            None => return Ok(None),
+            Some(Container::New { id, .. }) => return Ok(Some((open(id)?, None))),
+            Some(Container::Of(first)) => first,
+        };
+        let Some((id, _)) = self.volumes.container_of(first) else {
+            return invalid(
+                format!("process {first} is not the first of a container"),
+                "name one that `dunlin run --image` has started",
+            );
+        };
+        let mut bundle = open(id)?;
+        bundle.change(spec, &[]).map_err(failed)?;
+        Ok(Some((bundle, Some(first))))
+    }
+
+    /// Removes the files of a container that has ended, or of all such but the volumes in `kept`. Returns their paths.
+    pub fn remove(&self, only: Option<ContainerId>, kept: &[String], user: &Starter) -> Result<Vec<String>, Failure> {
+        let mut rows = self.volumes.list(user.uid).0;
+        rows.retain(|row| {
+            ContainerId::at(&row.path).is_some_and(|id| only.map_or(row.programs.is_empty(), |only| only == id))
+                && !kept.contains(&row.path)
+        });
+        let release = |path| {
+            timers::retry(
+                CLOSED_WITHIN,
+                CLOSED_WITHIN / 100,
+                || self.volumes.release(path, user),
+                Result::is_err,
+            )
+        };
+        let released = Vec::from_iter(rows.iter().map(|row| Ok(release(&row.path)?.path)));
+        self.clear(only).map_err(failed)?;
+        for (_, answer) in self.peers.ask_others(&ClearContainers(only), REMOVED_WITHIN) {
+            answer.map_err(|error| unreachable(&error))?;
+        }
+        released.into_iter().collect()
+    }
+
+    fn clear(&self, only: Option<ContainerId>) -> io::Result<()> {
+        let (_making, nest) = (lock(&self.making), self.nests_root());
+        for entry in std::fs::read_dir(nest.join(&CONTAINERS[1..])).into_iter().flatten() {
+            let path = format!("{CONTAINERS}/{}", entry?.file_name().to_string_lossy());
+            let id = ContainerId::at(&path).filter(|id| only.is_none_or(|only| only == *id));
+            if let Some(id) = id.filter(|_| !self.peers.members.table().register.volumes.contains_key(&path)) {
+                self.volumes.mount_all();
+                remove_all(&bundle::directory(&nest, id))?;
+            }
+        }
+        Ok(())
+    }
+}

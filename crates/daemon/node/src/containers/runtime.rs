@@ -1,0 +1,176 @@
+//! Has crun start a program in a container. crun then ends, and the program is a child of init.
+
+use super::{Containers, Entrance};
+use dunlin_images::apparmor;
+use dunlin_moves::machine::hidden_features;
+use dunlin_nest::{SpawnError, SpawnSpec};
+use dunlin_peers::timers;
+use dunlin_process::files::sandbox::Sandbox;
+use dunlin_process::files::{FileRoot, proc_fd};
+use dunlin_process::labels::container_profile;
+use dunlin_proto::containers::PROFILE;
+use dunlin_proto::control::ExitStatus;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::namespace::{attach_mount, detached_mount, in_copy_of_mounts, in_mounts};
+use dunlin_sys::procfs::ProcDir;
+use rustix::mount::{MountFlags, mount_bind, mount_remount};
+use rustix::process::{Signal, pidfd_send_signal};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+/// Where crun has a tmpfs for its configuration and its state. That ends with it.
+const DESK: &str = "/dev/shm";
+/// crun refuses a machine that has both versions of control groups, also if it is to use neither.
+const HYBRID: [&str; 2] = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
+const LOOK_EVERY: Duration = Duration::from_millis(1);
+const DONE_WITHIN: Duration = Duration::from_secs(60);
+
+impl Containers {
+    /// `spec` has the streams, the limits and the control groups of the program. After an error, no process is left.
+    pub fn start(&self, (bundle, first): &Entrance, spec: SpawnSpec) -> Result<Pid, SpawnError> {
+        let (desk, nests) = (
+            detached_mount("tmpfs")?,
+            File::open(ProcDir::process(self.nest.init_pid()).path("ns/mnt"))?,
+        );
+        let (mounts, ()) = in_copy_of_mounts(nests.as_fd(), || {
+            if Path::new(HYBRID[0]).exists() {
+                mount_bind(HYBRID[0], HYBRID[1])?;
+            }
+            attach_mount(&desk, File::open(DESK)?)
+        })?;
+        let desk = proc_fd(&desk);
+        fs::set_permissions(&desk, PermissionsExt::from_mode(0o700))?;
+        self.await_rest(*first)?;
+        let profile = match first {
+            Some(first) => container_profile(&ProcDir::process(self.host_of(*first)?))?,
+            None => apparmor::load()?.then(|| PROFILE.into()),
+        };
+        let filter = lock(&self.filter).current()?;
+        fs::write(
+            desk.join("config.json"),
+            bundle.configuration(*first, profile.as_deref(), &filter, |env| {
+                hidden_features(&self.config).add_to(env)
+            })?,
+        )?;
+        let crun = |words| self.crun(words, &spec, &mounts, &desk);
+        crun("create --pid-file pid")?;
+        *lock(&self.filter) = filter.compiled(&desk.join("state/container"));
+        let pid = Pid(fs::read_to_string(desk.join("pid"))?
+            .trim()
+            .parse()
+            .map_err(io::Error::other)?);
+        let finish = || {
+            // A later move sees the new member, and is refused.
+            self.await_rest(*first)?;
+            let host = self.host_of(pid)?;
+            // crun clears this flag, and no control group denies the devices that an image brings.
+            let own = File::open(ProcDir::process(host).path("ns/mnt"))?;
+            in_mounts(own.as_fd(), || {
+                Ok(mount_remount("/", MountFlags::BIND | MountFlags::NODEV, "")?)
+            })?;
+            if let Some(root) = self.roots.sandbox_of(&[host], |_| false)
+                && let Some(table) = root.sandbox().and_then(Sandbox::table)
+            {
+                root.keep_mount_points(&table)?;
+            }
+            spec.controlling_tty
+                .then(|| self.surrogates.control_by_input(host))
+                .transpose()?;
+            crun("start")
+        };
+        finish().map(|()| pid).inspect_err(|_| self.kill(pid))
+    }
+
+    fn host_of(&self, pid: Pid) -> Result<i32, SpawnError> {
+        Ok(self.nest.host_pid(pid)?.ok_or(io::Error::from(ErrorKind::NotFound))?)
+    }
+
+    /// Waits until nobody moves or examines the container with this first process. Fails unless it is here then.
+    fn await_rest(&self, first: Option<Pid>) -> io::Result<()> {
+        let Some(first) = first else { return Ok(()) };
+        let look = || {
+            (
+                lock(&self.busy).contains_key(&first),
+                self.catalog.bound(first).is_some(),
+            )
+        };
+        match timers::retry(DONE_WITHIN, LOOK_EVERY, look, |(is_busy, is_here)| *is_busy && *is_here) {
+            (false, true) => Ok(()),
+            _ => Err(io::Error::other("its container is moving, or has ended; try again")),
+        }
+    }
+
+    fn crun(&self, words: &str, spec: &SpawnSpec, mounts: &OwnedFd, desk: &Path) -> Result<(), SpawnError> {
+        let line = format!(
+            "crun --cgroup-manager=disabled --root {DESK}/state --log {DESK}/log --log-format json {words} container"
+        );
+        let ([input, output, errors], before) = (spec.stdio.each_ref().map(OwnedFd::try_clone), self.exits.latest());
+        let started = self.nest.spawn(SpawnSpec {
+            argv: line.split(' ').map(Vec::from).collect(),
+            env: Vec::new(),
+            cwd: DESK.into(),
+            umask: 0o022,
+            uid: 0,
+            gid: 0,
+            groups: Vec::new(),
+            stdio: [input?, output?, errors?],
+            controlling_tty: false,
+            bounds: spec.bounds.clone(),
+            mounts: Some(mounts.try_clone()?),
+            control_groups: spec
+                .control_groups
+                .iter()
+                .map(OwnedFd::try_clone)
+                .collect::<io::Result<_>>()?,
+        })?;
+        match timers::retry(
+            DONE_WITHIN,
+            LOOK_EVERY,
+            || self.exits.reaped_after(started, before),
+            Option::is_none,
+        ) {
+            Some(ExitStatus::Code(0)) => Ok(()),
+            Some(status) => Err(complaint(desk, spec, status)),
+            None => {
+                self.kill(started);
+                Err(io::Error::other("crun does not end").into())
+            }
+        }
+    }
+
+    fn kill(&self, pid: Pid) {
+        if let Ok(Some(process)) = self.nest.pidfd(pid) {
+            // It may just have ended.
+            let _ = pidfd_send_signal(process, Signal::KILL);
+        }
+    }
+}
+
+fn complaint(desk: &Path, spec: &SpawnSpec, status: ExitStatus) -> SpawnError {
+    let log = fs::read_to_string(desk.join("log")).unwrap_or_default();
+    let last = log
+        .lines()
+        .last()
+        .and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok())
+        .unwrap_or_default();
+    let program = String::from_utf8_lossy(spec.argv.first().map_or(&[], Vec::as_slice))
+        .escape_debug()
+        .to_string();
+    match last["msg"].as_str() {
+        Some(why) if why.contains("executable") && why.contains("not found") => SpawnError::Exec {
+            program,
+            source: ErrorKind::NotFound.into(),
+        },
+        Some(why) if why.contains("executable") => SpawnError::Exec {
+            program,
+            source: ErrorKind::PermissionDenied.into(),
+        },
+        Some(why) => io::Error::other(format!("crun: {}", why.escape_debug())).into(),
+        None => io::Error::other(format!("crun has ended with {status:?}")).into(),
+    }
+}

@@ -1,0 +1,220 @@
+//! `dunlin status`: whether all is well, and what to do if not.
+
+use crate::node::Node;
+use dunlin_cluster::services::{Fate, place};
+use dunlin_cluster::views::voters;
+use dunlin_network::datapath::paths;
+use dunlin_proto::control::{Absence, AbsentRow, HealthRow};
+use dunlin_proto::peer::Caller;
+
+fn row(topic: &str, text: impl Into<String>, hint: Option<&str>) -> HealthRow {
+    HealthRow {
+        topic: topic.into(),
+        text: text.into(),
+        hint: hint.map(Into::into),
+    }
+}
+
+/// The members that have no load to tell, ordered by name. `silent` names the nodes that did not answer for theirs.
+pub fn absent(node: &Node, silent: &[String]) -> Vec<AbsentRow> {
+    let table = node.peers.members.table();
+    let answering = (!table.witnesses.is_empty()).then(|| node.consensus.answering());
+    let rows = table
+        .all()
+        .filter(|member| member.slot != node.slot())
+        .filter_map(|member| {
+            let state = match (member.is_away, member.slot.is_witness()) {
+                (true, _) if table.register.off.contains(&member.slot) => Absence::Off,
+                (true, _) => Absence::Dead,
+                (false, true) if answering.as_ref()?.contains(&member.slot) => Absence::Witness,
+                (false, is_witness) => (is_witness || silent.contains(&member.name)).then_some(Absence::Silent)?,
+            };
+            Some(AbsentRow {
+                name: member.name.clone(),
+                state,
+                is_drained: table.register.drained.contains(&member.slot),
+            })
+        });
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    rows
+}
+
+/// At least one row for each topic that applies.
+pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
+    let (statuses, silent) = node.statuses();
+    let absent = absent(node, &silent);
+    let mut rows = members(node, &absent);
+    rows.extend(disks(node, &absent));
+    rows.push(deaths(node, &absent));
+    rows.extend(gateway(node, &absent));
+    for path in paths::all(&node.datapath, &node.peers) {
+        rows.extend(
+            path.failure
+                .map(|it| row("paths", it.message, Some(&it.hint.unwrap_or_default()))),
+        );
+    }
+    rows.extend(services(node, caller));
+    rows.extend(volumes(node, caller));
+    let waiting = statuses.iter().filter(|status| !status.awaits_reboot.is_empty());
+    let mut settings = Vec::from_iter(waiting.map(|status| {
+        let (name, keys) = (&status.name, status.awaits_reboot.join(", "));
+        let hint = format!("give `dunlin drain {name}`, then reboot that machine");
+        row(
+            "settings",
+            format!("on {name}, these wait for a reboot: {keys}"),
+            Some(&hint),
+        )
+    }));
+    if settings.is_empty() {
+        settings.push(row("settings", "none waits for a reboot", None));
+    }
+    [rows, settings].concat()
+}
+
+fn members(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
+    let table = node.peers.members.table();
+    let missing = Vec::from_iter(absent.iter().filter(|it| it.state != Absence::Witness));
+    let drained = Vec::from_iter(table.register.drained.iter().map(|slot| node.peers.name(*slot)));
+    let all = table.all().count();
+    let mut text = format!("{} of {all} answer", all - missing.len());
+    if !drained.is_empty() {
+        text += &format!("; drained: {}", drained.join(", "));
+    }
+    let each = missing.iter().map(|it| {
+        let hint = match it.state {
+            Absence::Silent => "start its daemon, or mend the network".into(),
+            _ => format!("start it; if it will not come back: dunlin cluster remove {}", it.name),
+        };
+        row("members", format!("{} is {}", it.name, it.state.word()), Some(&hint))
+    });
+    let own = node.consensus.is_away().then(|| {
+        let text = format!("the others do not count on {}", node.config.name);
+        row(
+            "members",
+            text,
+            Some("it returns when a majority of the voters answers"),
+        )
+    });
+    [row("members", text, None)]
+        .into_iter()
+        .chain(each)
+        .chain(own)
+        .collect()
+}
+
+fn deaths(node: &Node, absent: &[AbsentRow]) -> HealthRow {
+    let table = node.peers.members.table();
+    let voters = Vec::from_iter(voters(&table).into_iter().map(|slot| node.peers.name(slot)));
+    let silent = absent
+        .iter()
+        .filter(|it| it.state == Absence::Silent && voters.contains(&it.name));
+    let (answering, unwatched) = (voters.len() - silent.count(), node.consensus.unwatched());
+    if table.all().count() == 1 {
+        row("deaths", "there is no other node", None)
+    } else if voters.len() == 1 {
+        let hint = "three living members make a majority; any machine can be a witness (`dunlin witness --help`)";
+        row("deaths", "nobody would notice the death of a node", Some(hint))
+    } else if (answering.saturating_sub(1)) * 2 <= voters.len() {
+        let text = "too few daemons answer to notice the death of a voter";
+        row("deaths", text, Some("start the daemons of the silent nodes"))
+    } else if !unwatched.is_empty() {
+        let hint = "let the UDP port after that of `listen` (7118) pass between the nodes";
+        row(
+            "deaths",
+            format!("no beats have come from {}", unwatched.join(", ")),
+            Some(hint),
+        )
+    } else {
+        row(
+            "deaths",
+            format!("a death would be noticed by {}", voters.join(", ")),
+            None,
+        )
+    }
+}
+
+fn gateway(node: &Node, absent: &[AbsentRow]) -> Option<HealthRow> {
+    let addresses = Vec::from_iter(node.datapath.outside_addresses().iter().map(ToString::to_string));
+    let Some(name) = node.datapath.gateway().map(|slot| node.peers.name(slot)) else {
+        return Some(row("gateway", "the cluster has no outside address", None));
+    };
+    Some(match absent.iter().find(|it| it.name == name) {
+        None => row("gateway", format!("{name} has {}", addresses.join(", ")), None),
+        Some(it) => {
+            let hint = "start it; `dunlin gateway set ADDRESS` lets any node take the outside address";
+            row("gateway", format!("{name} is {}", it.state.word()), Some(hint))
+        }
+    })
+}
+
+fn disks(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
+    let table = node.peers.members.table();
+    let is_missing = |name: &str| absent.iter().any(|it| it.name == name && it.state != Absence::Witness);
+    let asked = Vec::from_iter(table.all().filter(|it| !is_missing(&it.name)).map(|it| it.slot));
+    let faults = node.consensus.disk_faults(&asked);
+    let hint = "make room there, or mend that disk; `dunlin drain` takes programs and volumes off a node";
+    faults
+        .into_iter()
+        .map(|text| row("members", text, Some(hint)))
+        .collect()
+}
+
+fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
+    node.volumes.list(caller.uid).0.into_iter().map(|volume| {
+        let (path, owner, hint) = (&volume.path, &volume.node, Some("`dunlin volumes` tells more"));
+        match volume.faults.first() {
+            Some((at, why)) => row("volumes", format!("{path} on {at}: {why}"), hint),
+            None if volume.is_served => row("volumes", format!("{path} is on {owner}"), None),
+            None => row(
+                "volumes",
+                format!("{path} is on {owner}, which does not serve it"),
+                Some("start that node"),
+            ),
+        }
+    })
+}
+
+fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
+    let table = node.peers.members.table();
+    let own = table
+        .register
+        .services
+        .iter()
+        .filter(|(_, it)| caller.privileged || it.uid == caller.uid);
+    let instances = Vec::from_iter(own.clone().map(|(_, it)| it.instance));
+    let fates = node.supervisor.inquire(&instances, &table);
+    let each = own.enumerate().map(|(at, (name, service))| {
+        let fate = fates.as_ref().map(|all| all[at].as_ref());
+        let (text, hint) = match (fate, crate::supervisor::Supervisor::awaited_owner(service, &table)) {
+            (Ok(Some(Fate::Runs(run))), _) => {
+                return row("services", format!("{name} runs as process {}", run.pid), None);
+            }
+            (Err(why), _) => (
+                format!("of {name}, nothing is known: {}", why.message),
+                "ask again".into(),
+            ),
+            (Ok(_), _) if place(service, &table).is_none() => {
+                let files = node.peers.name(service.files);
+                let hint = format!("start {files}, or give `dunlin drain {files} --undo`");
+                (format!("{name} waits for {files}, which has its files"), hint)
+            }
+            (Ok(_), Some(owner)) => {
+                let owner = node.peers.name(owner);
+                (
+                    format!("{name} waits for {owner}, which has its volume"),
+                    format!("start {owner}"),
+                )
+            }
+            (Ok(_), None) => (
+                format!(
+                    "{name} is about to start again; early ends in a row: {}",
+                    service.failures
+                ),
+                format!("see `dunlin logs {name}` and `dunlin events`; `dunlin stop {name}` ends it"),
+            ),
+        };
+        row("services", text, Some(&hint))
+    });
+    each.collect()
+}

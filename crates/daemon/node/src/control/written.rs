@@ -1,0 +1,190 @@
+//! Finds the files of this node that a program has written by name. A drain would separate it from them.
+//!
+//! Linux does not record who has changed a file. So this searches the places that the process names, for files of its user
+//! that have changed since its start. See docs/design/services.md.
+
+use crate::node::Node;
+use dunlin_process::files::{KERNEL_TREES, proc_fd};
+use dunlin_process::obstacle::obstacle;
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Ids;
+use rustix::fs::{Mode, OFlags, ResolveFlags};
+use std::collections::{BTreeSet, VecDeque};
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io::Read;
+use std::os::fd::BorrowedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// How many names are looked at for one process.
+const MOST_NAMES: usize = 5000;
+/// How many files an obstacle names.
+const MOST_NAMED: usize = 3;
+/// How far the first process of a run is searched.
+const MOST_ANCESTORS: usize = 100;
+/// The size limit of a script or configuration that is searched for paths, and the number of those.
+const TEXT_BYTES: u64 = 256 << 10;
+const MOST_TEXTS: usize = 8;
+/// The kernel rounds the start of a process down to this. A script that was written just before must not count.
+const TICK: Duration = Duration::from_millis(10);
+/// What a program does not expect to find after a reboot, or makes again.
+const TRANSIENT: [&str; 2] = ["/run", "/var/cache"];
+const TRANSIENT_ENDINGS: [&str; 3] = ["pid", "lock", "pyc"];
+/// The types of ext4, XFS and Btrfs. A write to those counts in `write_bytes` of `/proc/PID/io`.
+const COUNTED: [i64; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
+
+/// The obstacle that a process would leave such files.
+pub fn files_left(node: &Node, pid: Pid) -> Option<Obstacle> {
+    (!node.roots.shares_all() && node.roots.has_own_files(pid)).then_some(())?;
+    let dir = ProcDir::process(node.nest.host_pid(pid).ok()??);
+    // The counters include the children that have ended. They begin anew in a move.
+    let counters = dir.text("io").unwrap_or_default();
+    let has = |counter: &str| node.locator.has_arrived(pid) || !counters.contains(&format!("\n{counter}: 0\n"));
+    (has("wchar") || has("write_bytes")).then_some(())?;
+    let status = dir.status().ok()?;
+    // Any user has all capabilities in a user namespace of its own.
+    let is_in_namespace = dir.link("ns/user").ok()? == ProcDir::own().link("ns/user").ok()?;
+    let (rights, table) = (
+        status.rights(Ids::FileSystem, is_in_namespace),
+        node.peers.members.table(),
+    );
+    let born = SystemTime::now() - node.proc.life(pid).ok()??.age + TICK;
+    let started = node
+        .catalog
+        .bound(pid)
+        .map(|row| UNIX_EPOCH + Duration::from_millis(row.started_ms));
+    let elsewhere = node
+        .files
+        .shared_paths()
+        .all()
+        .into_iter()
+        .chain(table.register.volumes.keys().cloned());
+    let search = Search {
+        root: node.nest.root(),
+        exempt: elsewhere
+            .map(PathBuf::from)
+            .chain(KERNEL_TREES.iter().chain(&TRANSIENT).map(PathBuf::from))
+            .chain([node.config.state_dir.clone(), node.config.disk_dir.clone()])
+            .collect(),
+        user: rights.user,
+        since: started.map_or(born, |at| at.min(born)),
+        has_used_disk: has("write_bytes"),
+    };
+    let (cwd, arguments) = (dir.link("cwd").ok()?, dir.bytes("cmdline").ok()?);
+    let found = rights.lend(|| search.run(&cwd, &arguments)).ok()?;
+    // Root may paste the hint into a shell, and a user has chosen the name.
+    let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
+    let directory = found.first()?.parent()?.to_str().filter(is_plain).unwrap_or("DIR");
+    let mut lineage =
+        std::iter::successors(Some(pid), |it| Some(node.proc.life(*it).ok()??.parent)).take(MOST_ANCESTORS);
+    let first = lineage.find(|it| node.catalog.bound(*it).is_some()).unwrap_or(pid);
+    let names = Vec::from_iter(found.iter().map(|path| path.to_string_lossy())).join(", ");
+    let name = &node.config.name;
+    Some(obstacle(
+        pid,
+        "file",
+        names,
+        format!("it seems to have written there, and would find other files away from {name}"),
+        format!(
+            "`dunlin volumes add {first} {directory}` takes them along; `dunlin drain {name} --leave-files` leaves them here"
+        ),
+    ))
+}
+
+struct Search<'a> {
+    root: BorrowedFd<'a>,
+    exempt: Vec<PathBuf>,
+    user: u32,
+    since: SystemTime,
+    has_used_disk: bool,
+}
+
+impl Search<'_> {
+    /// Goes by breadth, so that a large directory does not hide the named files.
+    fn run(&self, cwd: &Path, arguments: &[u8]) -> Vec<PathBuf> {
+        // The first argument is the program.
+        let arguments = arguments.splitn(2, |byte| *byte == 0).nth(1).unwrap_or_default();
+        let whole = arguments
+            .split(|byte| *byte == 0)
+            .map(|it| Path::new(OsStr::from_bytes(it)));
+        let named = BTreeSet::from_iter(whole.chain(words(arguments)).take(MOST_NAMES).map(|it| cwd.join(it)));
+        let texts = Vec::from_iter(named.iter().filter_map(|path| self.text(path)).take(MOST_TEXTS));
+        let quoted = BTreeSet::from_iter(texts.iter().flat_map(|text| words(text)).filter(|it| it.is_absolute()));
+        let places = named.iter().map(PathBuf::as_path).chain([cwd]).chain(quoted);
+        let mut queue = VecDeque::from_iter(places.take(MOST_NAMES).map(PathBuf::from));
+        let (mut room, mut seen, mut found) = (MOST_NAMES - queue.len(), BTreeSet::new(), Vec::new());
+        while let Some(next) = queue.pop_front().filter(|_| found.len() < MOST_NAMED) {
+            let Some((file, path, meta)) = self.open(&next).filter(|it| seen.insert(it.1.clone())) else {
+                continue;
+            };
+            if !self.has_used_disk && rustix::fs::fstatfs(&file).is_ok_and(|it| COUNTED.contains(&it.f_type)) {
+                continue;
+            }
+            // The root directory and those like /tmp have the files of everybody.
+            if meta.is_dir() && path.parent().is_some() && meta.mode() & Mode::SVTX.bits() == 0 {
+                for entry in fs::read_dir(proc_fd(&file)).into_iter().flatten().take(room).flatten() {
+                    room -= 1;
+                    let is_plain = entry.file_type().is_ok_and(|it| it.is_file() || it.is_dir());
+                    if is_plain && !entry.file_name().as_bytes().starts_with(b".") {
+                        queue.push_back(path.join(entry.file_name()));
+                    }
+                }
+            } else if self.is_written(&path, &meta) {
+                found.push(path);
+            }
+        }
+        found
+    }
+
+    fn is_written(&self, path: &Path, meta: &Metadata) -> bool {
+        let is_transient = path
+            .extension()
+            .is_some_and(|it| TRANSIENT_ENDINGS.iter().any(|ending| it == *ending));
+        let is_new = meta
+            .modified()
+            .is_ok_and(|at| (self.since..=SystemTime::now()).contains(&at));
+        meta.is_file() && meta.len() > 0 && meta.uid() == self.user && is_new && !is_transient
+    }
+
+    /// Also returns the path without links.
+    fn open(&self, path: &Path) -> Option<(File, PathBuf, Metadata)> {
+        let counts = |path: &Path| !self.exempt.iter().any(|top| path.starts_with(top));
+        counts(path).then_some(())?;
+        let (how, within) = (
+            OFlags::PATH | OFlags::CLOEXEC,
+            ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
+        );
+        let file = File::from(rustix::fs::openat2(self.root, path, how, Mode::empty(), within).ok()?);
+        let path = fs::read_link(proc_fd(&file)).ok().filter(|path| counts(path))?;
+        let meta = file.metadata().ok()?;
+        Some((file, path, meta))
+    }
+
+    fn text(&self, path: &Path) -> Option<Vec<u8>> {
+        let (file, ..) = self
+            .open(path)
+            .filter(|(.., meta)| meta.is_file() && meta.len() <= TEXT_BYTES)?;
+        let opened = File::options()
+            .read(true)
+            .custom_flags(OFlags::NONBLOCK.bits() as i32)
+            .open(proc_fd(&file));
+        let mut text = Vec::new();
+        opened.ok()?.take(TEXT_BYTES).read_to_end(&mut text).ok()?;
+        (!text.contains(&0)).then_some(text)
+    }
+}
+
+/// What may be paths in a command line, a script or a configuration. Comments are left out.
+fn words(text: &[u8]) -> impl Iterator<Item = &Path> {
+    let lines = text
+        .split(|byte| b"\0\n".contains(byte))
+        .filter(|line| !line.trim_ascii().starts_with(b"#"));
+    let all = lines.flat_map(|line| line.split(|byte| b" \t\r\"'`=:;,<>|&()[]{}$%*".contains(byte)));
+    all.filter(|word| !word.is_empty())
+        .map(|word| Path::new(OsStr::from_bytes(word)))
+}

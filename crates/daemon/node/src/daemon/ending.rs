@@ -1,0 +1,47 @@
+//! What a daemon finishes after SIGTERM. See docs/design/daemon-deaths.md.
+//!
+//! Each wait has a deadline. The next daemon recovers what is left then, as after a kill.
+
+use crate::node::Node;
+use dunlin_peers::timers;
+use dunlin_sys::critical;
+use std::time::{Duration, Instant};
+
+const MOVES_WITHIN: Duration = Duration::from_secs(8);
+/// How long the callers of runs may take to read the output that is queued for them.
+const OUTPUT_WITHIN: Duration = Duration::from_secs(1);
+const SECTIONS_WITHIN: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// The first and the longest time for which init holds its events back.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+
+/// The process must exit afterwards. Other threads may be stopped for good, with their locks.
+pub(super) fn finish_all(node: &Node) {
+    critical::announce_end();
+    if !timers::wait_until(MOVES_WITHIN, LOOK_EVERY, || node.router.is_idle()) {
+        tracing::warn!("a move is left unfinished after {MOVES_WITHIN:?}");
+    }
+    finish_output(node);
+    if !finish_sections(node) {
+        tracing::warn!("a critical section is left unfinished");
+    }
+}
+
+pub(super) fn finish_output(node: &Node) {
+    node.runs.finish(OUTPUT_WITHIN);
+}
+
+/// Init's events begin new sections, and some are lost if they stay unread. But a section may wait for one. So they come in
+/// batches, until all is done after one of them.
+fn finish_sections(node: &Node) -> bool {
+    let deadline = Instant::now() + SECTIONS_WITHIN;
+    for pause in timers::backoff(PAUSES.0, PAUSES.1).take_while(|_| Instant::now() < deadline) {
+        let Ok(mark) = node.event_queues.mark(|mark| node.nest.tell_and_pause(mark)) else {
+            return false;
+        };
+        if node.event_queues.wait(&[], mark, deadline) && critical::close(deadline.min(Instant::now() + pause)) {
+            return true;
+        }
+    }
+    false
+}

@@ -1,0 +1,265 @@
+//! Handles the events of the nest.
+//!
+//! One thread receives all events and never blocks. Worker threads handle those that may have to wait for another node:
+//! in order for one process, and at the same time for different ones. Other news may overtake two kinds: news of a child
+//! whose parent is being moved, and the end of a process whose signals or output are still on their way.
+
+use crate::node::Node;
+use dunlin_nest::NestEvent;
+use dunlin_peers::events::What;
+use dunlin_peers::timers;
+use dunlin_process::tracee::freezer;
+use dunlin_proto::control::ExitStatus;
+use dunlin_proto::ids::Pid;
+use dunlin_runs::signals::orphans;
+use dunlin_runs::signals::reports::{self, Acted};
+use dunlin_sys::critical::Section;
+use dunlin_sys::mutex::lock;
+use dunlin_tasks::calls::escorts;
+use dunlin_tasks::surrogates::event_queues::{EventQueues, ProcessEvent};
+use dunlin_tasks::surrogates::registry::HiddenKind;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, channel};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+
+/// How many workers there are. For so many processes the daemon can wait for other nodes at the same time.
+const WORKERS: usize = 16;
+/// How long a report is retried while a move goes on, and the pause between two attempts. A move that compares all
+/// memory takes that long.
+const AGAIN_AT_MOST: Duration = Duration::from_secs(60);
+const AGAIN_AFTER: Duration = Duration::from_millis(10);
+/// How long the end of a process waits for its signals, and for the report that has its status.
+const SIGNALS_WITHIN: Duration = Duration::from_secs(3);
+
+/// Hands the events of processes to the worker threads.
+#[derive(Clone)]
+pub struct Workers {
+    queues: Arc<EventQueues>,
+    /// Processes that have events, and no worker yet.
+    ready: Sender<Pid>,
+}
+
+impl Workers {
+    /// Starts the workers. They end when the node is dropped.
+    pub fn start(node: &Arc<Node>, watched_ends: Receiver<(Pid, ExitStatus)>) -> std::io::Result<Workers> {
+        let (ready, processes) = channel();
+        let (put_off, reports) = channel();
+        let processes = Arc::new(Mutex::new(processes));
+        for _ in 0..WORKERS {
+            let (node, processes, put_off) = (Arc::downgrade(node), processes.clone(), put_off.clone());
+            dunlin_sys::threads::spawn("nest events", move || work(&node, &processes, &put_off))?;
+        }
+        let weak = Arc::downgrade(node);
+        dunlin_sys::threads::spawn("events put off", move || try_again(&weak, &reports))?;
+        let queues = node.event_queues.clone();
+        let workers = Workers { queues, ready };
+        let given = workers.clone();
+        timers::spawn("watched ends", move || {
+            for (pid, status) in watched_ends {
+                given.give(pid, ProcessEvent::Ended(status));
+            }
+        })?;
+        Ok(workers)
+    }
+
+    fn give(&self, pid: Pid, event: ProcessEvent) {
+        if self.queues.add(pid, event) {
+            // Sending fails only after the workers have ended, with the node.
+            let _ = self.ready.send(pid);
+        }
+    }
+}
+
+/// Handles events until the nest's init or the node is gone. Returns `true` if it was init.
+pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = NestEvent>) -> bool {
+    for event in events {
+        let Some(node) = node.upgrade() else { return false };
+        match event {
+            NestEvent::InitGone => return true,
+            NestEvent::Reaped { pid, status } => {
+                reaped(&node, pid, status);
+                // This fails only if init is gone, which is the next event.
+                let _ = node.nest.confirm_end_soon(pid);
+            }
+            NestEvent::Notification { id, pid, nr, args } => {
+                if !node.destination.notified(id, pid, nr, &args) {
+                    node.calls.take(id, pid, nr, args);
+                }
+            }
+            NestEvent::Told(mark) => node.event_queues.reached(mark),
+            NestEvent::Lease { is_held: true, at_ms } => node.events.record_at(at_ms, &What::Resumed),
+            NestEvent::Lease { is_held: false, at_ms } => {
+                hide_freeze(&node);
+                node.events.record_at(at_ms, &What::Stopped);
+            }
+            NestEvent::Exposed(tid) => escorts::order(&node.nest, tid),
+            NestEvent::GiveWay(tid) => escorts::give_way(&node.nest, tid),
+            NestEvent::SurrogateChild { parent, ref siginfo } => {
+                if let Some((child, status)) = reports::ended_child(siginfo)
+                    && node.hidden.kind(child).is_none()
+                {
+                    node.signals.child_ends.keep(parent, siginfo);
+                    node.residents.change(child, |resident| resident.reaped = Some(status));
+                }
+                workers.give(parent, ProcessEvent::Event(event));
+            }
+            NestEvent::SurrogateSignal { pid, .. }
+            | NestEvent::SurrogateStopped { pid }
+            | NestEvent::SurrogateContinued { pid }
+            | NestEvent::SurrogateGone { pid } => workers.give(pid, ProcessEvent::Event(event)),
+        }
+    }
+    true
+}
+
+/// Lets the calls go on that the closing of the fence has ended.
+fn hide_freeze(node: &Node) {
+    let nest = node.nest.clone();
+    let hide = move || {
+        let is_frozen = || nest.is_fenced().unwrap_or(false);
+        if let (true, Ok(fenced)) = (is_frozen(), nest.fenced()) {
+            freezer::hide(&fenced.into_iter().map(|(host, _)| host).collect::<Vec<_>>(), is_frozen);
+        }
+    };
+    if let Err(error) = dunlin_sys::threads::spawn("fence", hide) {
+        tracing::warn!(%error, "blocked calls of the programs behind the fence may end");
+    }
+}
+
+fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
+    // If it was only a surrogate that a move has replaced, its process lives on.
+    if node.surrogates.was_replaced(pid) {
+        return;
+    }
+    let status = dunlin_nest::status::decode(status);
+    node.residents.change(pid, |resident| resident.reaped = Some(status));
+    // The order matters. A run that is just being started is registered first, and then looks for its end here.
+    node.exits.reaped(pid, status);
+    if let Some(run) = node.runs.of(pid) {
+        node.launcher.ended(&run, pid, status);
+    }
+}
+
+fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<NestEvent>) {
+    loop {
+        let next = lock(processes).recv();
+        let (Ok(pid), Some(node)) = (next, node.upgrade()) else {
+            return;
+        };
+        while let Some(next) = node.event_queues.next(pid) {
+            match precursors(&node, pid, &next) {
+                Some(wait) => handle_after(&node, wait, (pid, next), put_off),
+                None => handle(&node, pid, next, put_off),
+            }
+        }
+    }
+}
+
+fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &Sender<NestEvent>) {
+    match event {
+        ProcessEvent::Ended(status) => node.ends.ended(pid, status, &*node.router),
+        ProcessEvent::Event(event) => match reports::act(&node.signals, &event) {
+            Acted::NotYet => drop(put_off.send(event)),
+            // If no parent here sees the stop, the surrogate has to continue, so that it passes signals on.
+            Acted::Done if matches!(event, NestEvent::SurrogateStopped { .. }) => node.relatives.sweep_soon(),
+            Acted::Done => {}
+        },
+    }
+}
+
+/// A wait for what must reach other nodes before this event. On one machine, a parent has its child's last signal,
+/// output and orphans before wait(2) returns. `None` if the event is no such end, or nothing is on its way.
+fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce(&Node) + Send + use<>> {
+    let (ended, status) = match event {
+        ProcessEvent::Ended(status) => (pid, *status),
+        ProcessEvent::Event(NestEvent::SurrogateChild { siginfo, .. }) => reports::ended_child(siginfo)?,
+        ProcessEvent::Event(_) => return None,
+    };
+    let is_news = node.residents.get(ended).is_some() || node.signals.child_ends.has(ended);
+    let output = is_news.then(|| {
+        node.terminals.drain();
+        node.relays.flush_output()
+    });
+    let (output, mut surrogates) = (output.flatten(), node.signals.senders.signalled_by(ended));
+    // The filter does not show signals to a parent that has left this node, its home.
+    let has_absent_parent = is_news && pid != ended && node.hidden.acts_as(pid) == Some(HiddenKind::Departed);
+    surrogates.extend(has_absent_parent.then_some(pid));
+    let lacks_status = is_news && status == ExitStatus::Unknown;
+    let reapers = if is_news {
+        orphans::absent_reapers(&node.signals)
+    } else {
+        Vec::new()
+    };
+    (output.is_some() || !surrogates.is_empty() || lacks_status || !reapers.is_empty()).then_some(move |node: &Node| {
+        // If it has ended while there was no daemon, init has the report of its reaper.
+        if lacks_status && let Err(error) = node.relatives.pass_on(&[], Instant::now() + SIGNALS_WITHIN) {
+            tracing::warn!(%ended, %error, "the exit status of a process may be lost");
+        }
+        if let Err(error) = node.relatives.pass_on_pending(surrogates, SIGNALS_WITHIN) {
+            tracing::debug!(%ended, %error, "the end of a process may overtake its signals");
+        }
+        node.signals.senders.forget(ended);
+        reapers
+            .into_iter()
+            .for_each(|reaper| orphans::announce(&node.signals, reaper));
+        if output.is_some_and(|has_arrived| !has_arrived()) {
+            tracing::warn!(%ended, "the end of a process may overtake its output");
+        }
+    })
+}
+
+/// Handles an end after `wait`. That gets a thread of its own, because the workers pass on what it waits for.
+fn handle_after(
+    node: &Arc<Node>,
+    wait: impl FnOnce(&Node) + Send + 'static,
+    (pid, end): (Pid, ProcessEvent),
+    put_off: &Sender<NestEvent>,
+) {
+    let (give, take) = channel();
+    let (there, put_off_there) = (node.clone(), put_off.clone());
+    let incarnation = move |node: &Node| node.residents.get(pid).map(|resident| resident.incarnation);
+    let before = matches!(end, ProcessEvent::Ended(_)).then(|| incarnation(node));
+    let section = Section::begin();
+    // If no thread could be started, the end comes back.
+    let _ = timers::spawn("waiting end", move || {
+        let _section = section;
+        wait(&there);
+        // A process that had only left under an earlier daemon may be back by now.
+        if let Ok(end) = take.recv()
+            && before.is_none_or(|before| before == incarnation(&there))
+        {
+            handle(&there, pid, end, &put_off_there);
+        }
+    });
+    if let Err(SendError(end)) = give.send(end) {
+        handle(node, pid, end, put_off);
+    }
+}
+
+/// Retries reports that had to wait for the end of a move. Later news must not wait for them, because that move may
+/// need the later news.
+fn try_again(node: &Weak<Node>, reports: &Receiver<NestEvent>) {
+    let mut waiting: Vec<(Instant, NestEvent)> = Vec::new();
+    loop {
+        let next = match waiting.is_empty() {
+            true => reports.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            false => reports.recv_timeout(AGAIN_AFTER),
+        };
+        match next {
+            Ok(event) => {
+                waiting.push((Instant::now(), event));
+                continue;
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+        let Some(node) = node.upgrade() else { return };
+        waiting.retain(|(since, event)| {
+            let is_late = since.elapsed() > AGAIN_AT_MOST;
+            if is_late && let NestEvent::SurrogateChild { siginfo, .. } = event {
+                reports::give_up(&node.signals, siginfo, "it could not be reached");
+            }
+            !is_late && reports::act(&node.signals, event) == Acted::NotYet
+        });
+    }
+}

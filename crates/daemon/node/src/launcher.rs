@@ -1,0 +1,227 @@
+//! Starts programs in the nest, for `dunlin run` and for services, and notes the ends of their runs.
+
+use crate::containers::Containers;
+use dunlin_moves::Destination;
+use dunlin_moves::machine::hidden_features;
+use dunlin_nest::{Bounds, Grouping, Nest, SpawnError, SpawnSpec};
+use dunlin_peers::config::NodeConfig;
+use dunlin_peers::failure::failure;
+use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec};
+use dunlin_proto::ids::{Pid, RunId};
+use dunlin_proto::peer::Starter;
+use dunlin_proto::register::Instance;
+use dunlin_runs::catalog::Catalog;
+use dunlin_runs::outbox::Drain;
+use dunlin_runs::{Owner, Run, Runs, Wiring};
+use dunlin_storage::volumes::Volumes;
+use dunlin_sys::critical::Section;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::processes::exits::Exits;
+use dunlin_tasks::processes::quotas::Quotas;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+
+/// How many runs a user may have on a node. Each one costs the daemon two threads and some descriptors.
+const MAX_RUNS: usize = 1000;
+/// podman's default, which it also leaves out if the kernel lacks the controller.
+const CONTAINER_TASKS: u32 = 2048;
+
+/// A program, and for whom it is started. The register keeps this for each service.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Launch {
+    /// Its user.
+    pub starter: Starter,
+    /// The limits and priorities of its caller.
+    pub bounds: Bounds,
+    /// What is started.
+    pub spec: RunSpec,
+}
+
+impl dunlin_nest::Record for Launch {
+    const KIND: &'static str = "launch";
+    const VERSION: u16 = 1;
+}
+
+/// What a program gets on the node where it starts.
+#[derive(Default)]
+pub struct Setting {
+    /// The id of its run, if that was needed before the start.
+    pub run: Option<RunId>,
+    /// Its mount namespace, unless that is the nest's.
+    pub mounts: Option<OwnedFd>,
+    /// The start of a service that it is.
+    pub service: Option<Instance>,
+    /// `None` for a detached run.
+    pub caller: Option<Listener>,
+}
+
+/// What takes the output of a run, and what is called if that fails.
+pub type Listener = (Box<dyn Drain>, Box<dyn FnOnce() + Send>);
+
+/// Starts the runs of this node.
+pub struct Launcher {
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    exits: Arc<Exits>,
+    quotas: Arc<Quotas>,
+    runs: Arc<Runs>,
+    catalog: Arc<Catalog>,
+    volumes: Arc<Volumes>,
+    containers: Arc<Containers>,
+    destination: Arc<Destination>,
+}
+
+impl Launcher {
+    /// Starts nothing yet.
+    pub fn new(
+        tasks: &Tasks,
+        runs: Arc<Runs>,
+        catalog: Arc<Catalog>,
+        volumes: Arc<Volumes>,
+        containers: Arc<Containers>,
+        destination: Arc<Destination>,
+    ) -> Arc<Launcher> {
+        Arc::new(Launcher {
+            config: tasks.config.clone(),
+            nest: tasks.nest.clone(),
+            exits: tasks.exits.clone(),
+            quotas: tasks.quotas.clone(),
+            runs,
+            catalog,
+            volumes,
+            containers,
+            destination,
+        })
+    }
+
+    /// Fails if this node is drained.
+    pub fn check_open(&self) -> Result<(), Failure> {
+        if !self.destination.is_closed() {
+            return Ok(());
+        }
+        let message = format!("node {} is drained, and starts no programs", self.config.name);
+        let hint = format!("name another --node, or: dunlin drain {} --undo", self.config.name);
+        Err(failure(FailureKind::Other, message, Some(&hint)))
+    }
+
+    /// After an error, nothing of the program is left.
+    pub fn start(&self, Launch { starter, bounds, spec }: Launch, setting: Setting) -> Result<Arc<Run>, Failure> {
+        let Starter { uid, gid, groups } = starter;
+        if uid != 0 && self.runs.count_of(uid) >= MAX_RUNS {
+            let message = format!("user {uid} has {MAX_RUNS} runs on this node, and gets no more");
+            let hint = "a run may start as many programs as it likes: run a script that starts them";
+            return Err(failure(FailureKind::Other, message, Some(hint)));
+        }
+        self.check_open()?;
+        let volumes = self
+            .volumes
+            .for_start(&spec.volumes, uid, setting.mounts.as_ref().map(AsFd::as_fd))?;
+        let container = self.containers.entrance(&spec)?;
+        let wiring = match (spec.detach, spec.tty) {
+            (true, size) => Wiring::Detached(size),
+            (false, Some(size)) => Wiring::Terminal(size),
+            (false, None) => Wiring::Pipes,
+        };
+        let ((drain, lost), instance) = (setting.caller.unzip(), setting.service);
+        let with = |tasks| Quota {
+            id: dunlin_sys::random(),
+            limits: Limits { tasks, ..spec.limits },
+        };
+        let confined = container
+            .as_ref()
+            .map(|_| with(Some(CONTAINER_TASKS)))
+            .filter(|it| self.nest.limited_group(*it).is_ok());
+        let quota = confined.or_else(|| spec.limits.is_set().then(|| with(None)));
+        let grouping = Grouping {
+            quota,
+            service: instance,
+        };
+        let grouping = match container {
+            Some((_, Some(first))) => self
+                .nest
+                .host_pid(first)
+                .and_then(|host| self.nest.grouping_of(host.ok_or(io::ErrorKind::NotFound)?))
+                .map_err(|error| start_failure(&error))?,
+            _ => grouping,
+        };
+        let (before, mut env) = (self.exits.latest(), spec.env);
+        hidden_features(&self.config).add_to(&mut env);
+        let lost = move || lost.into_iter().for_each(|lost| lost());
+        let id = setting.run.unwrap_or_else(|| self.runs.new_id());
+        let _section = Section::begin();
+        let run = self.runs.start(id, Owner { uid, gid }, wiring, drain, lost, |stdio| {
+            let spec = |control_groups| SpawnSpec {
+                argv: spec.argv.clone(),
+                env,
+                cwd: spec.cwd,
+                umask: spec.umask,
+                uid,
+                gid,
+                groups,
+                stdio,
+                controlling_tty: spec.tty.is_some(),
+                bounds: Some(bounds),
+                mounts: setting.mounts,
+                control_groups,
+            };
+            self.quotas.start_in(grouping, |groups| match &container {
+                Some(entrance) => self.containers.start(entrance, spec(groups)),
+                None => self.nest.spawn(spec(groups)),
+            })?
+        });
+        let run = run.map_err(|error| not_started(&error, container.is_some()))?;
+        if let Some(pid) = run.pid() {
+            let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
+            self.catalog.add(
+                &RunRow {
+                    instance,
+                    quota,
+                    volumes,
+                    ..row
+                },
+                true,
+            );
+            // The program may have ended before it was registered. Then its end has been reported already.
+            if let Some(status) = self.exits.reaped_after(pid, before) {
+                self.ended(&run, pid, status);
+            }
+        }
+        Ok(run)
+    }
+
+    /// Records that the first process of a run has ended. A second call for the same process does no harm.
+    pub fn ended(&self, run: &Run, pid: Pid, status: ExitStatus) {
+        self.catalog.ended(pid, status);
+        self.exits.record(pid, status, run.owner().uid);
+        self.runs.ended(pid, status);
+    }
+}
+
+fn not_started(error: &SpawnError, is_of_image: bool) -> Failure {
+    match error {
+        SpawnError::Exec { program, source } if source.kind() == io::ErrorKind::NotFound => failure(
+            FailureKind::NotFound,
+            format!("{program}: not found"),
+            Some(if is_of_image && program != "crun" {
+                "does the image have it?"
+            } else {
+                "is it installed on that node?"
+            }),
+        ),
+        SpawnError::Exec { program, source } => {
+            failure(FailureKind::NotExecutable, format!("{program}: {source}"), None)
+        }
+        SpawnError::Other(error) => start_failure(error),
+    }
+}
+
+/// The failure of a start that the program is not to blame for.
+pub fn start_failure(error: &io::Error) -> Failure {
+    failure(
+        FailureKind::Other,
+        format!("the program was not started: {error}"),
+        None,
+    )
+}

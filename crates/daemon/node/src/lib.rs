@@ -1,0 +1,11 @@
+//! The daemon of one machine, `dunlin node`. It puts the other crates of this directory together, answers the command
+//! line, and decides where programs run: it starts them, restarts services, balances the load and drains a node.
+
+mod balance;
+mod containers;
+mod control;
+pub mod daemon;
+mod launcher;
+mod node;
+pub mod removal;
+mod supervisor;

@@ -1,0 +1,239 @@
+//! Starts services, and starts them again. See docs/design/services.md.
+//!
+//! `dunlin_cluster::services` decides. This room asks the nodes, has the voters agree, and starts what is due here.
+
+mod inquiry;
+mod watch;
+
+use crate::launcher::{Launch, Launcher, Setting, start_failure};
+use dunlin_cluster::register::Amendment;
+use dunlin_cluster::services::Fate;
+use dunlin_moves::SharedFiles;
+use dunlin_nest::{Nest, Record};
+use dunlin_peers::consensus::Consensus;
+use dunlin_peers::events::Events;
+use dunlin_peers::failure::{failure, invalid};
+use dunlin_peers::{LOOK_WITHIN, Peers};
+use dunlin_process::files::FileRoot;
+use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::form;
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::members::Members;
+use dunlin_proto::peer::Caller;
+use dunlin_proto::register::{Instance, Restart, Service};
+use dunlin_runs::catalog::Catalog;
+use dunlin_runs::locator::Locator;
+use dunlin_storage::roots::FileRoots;
+use dunlin_sys::mutex::lock;
+use dunlin_tasks::Tasks;
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// The size limit of a service's arguments and environment.
+const MAX_LAUNCH_BYTES: usize = 64 << 10;
+/// The pause after each new service of a user other than root. Each vote delays the one on a dead node.
+const USERS_PAUSE: Duration = Duration::from_millis(200);
+
+/// Looks after the services of the cluster, as far as this node has a part in them.
+pub struct Supervisor {
+    nest: Nest,
+    peers: Arc<Peers>,
+    events: Arc<Events>,
+    consensus: Arc<Consensus>,
+    catalog: Arc<Catalog>,
+    locator: Arc<Locator>,
+    launcher: Arc<Launcher>,
+    roots: Arc<FileRoots>,
+    files: Arc<SharedFiles>,
+    /// The instances that are being started here, and have no row yet.
+    starting: Mutex<Vec<Instance>>,
+    /// Held while a user other than root adds a service.
+    adding: Mutex<()>,
+}
+
+/// An entry of [`Supervisor::starting`].
+struct Starting<'a>(&'a Supervisor, Instance);
+
+impl Drop for Starting<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.starting).retain(|other| *other != self.1);
+    }
+}
+
+impl Supervisor {
+    /// Decides nothing before [`Supervisor::begin`].
+    pub fn new(
+        tasks: &Tasks,
+        consensus: Arc<Consensus>,
+        (catalog, locator): (Arc<Catalog>, Arc<Locator>),
+        launcher: Arc<Launcher>,
+        (roots, files): (Arc<FileRoots>, Arc<SharedFiles>),
+    ) -> Arc<Supervisor> {
+        Arc::new(Supervisor {
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            events: tasks.events.clone(),
+            consensus,
+            catalog,
+            locator,
+            launcher,
+            roots,
+            files,
+            starting: Mutex::default(),
+            adding: Mutex::default(),
+        })
+    }
+
+    /// Registers a service, and starts its first instance here. `files` is the node of its file root.
+    pub fn add(&self, mut launch: Launch, restart: Restart, files: Slot) -> Result<Pid, Failure> {
+        if !launch.spec.detach {
+            return invalid("a service has no caller to talk to", "add -d");
+        }
+        self.launcher.check_open()?;
+        let name = launch
+            .spec
+            .labels
+            .name
+            .clone()
+            .unwrap_or_else(|| self.free_name(&launch));
+        launch.spec.labels.name = Some(name.clone());
+        let cwd = Path::new(OsStr::from_bytes(&launch.spec.cwd));
+        let service = Service {
+            instance: Instance {
+                service: dunlin_sys::random() >> 1,
+                number: 0,
+            },
+            node: self.peers.own(),
+            files,
+            is_portable: launch.spec.container.is_some() || self.files.shared_paths().contains(cwd),
+            restart,
+            failures: 0,
+            uid: launch.starter.uid,
+            launch: encode(&launch)?,
+        };
+        let _turn = (service.uid != 0).then(|| (lock(&self.adding), std::thread::sleep(USERS_PAUSE)));
+        let starting = self.announce(service.instance);
+        self.consensus.amend(Amendment::Add(name, service.clone()))?;
+        self.start(&service, &starting).inspect_err(|_| {
+            if let Err(error) = self.consensus.amend(Amendment::Remove(service.instance.service)) {
+                tracing::warn!(error = error.message, "a service that did not start is tried again");
+            }
+        })
+    }
+
+    /// Ends a service for good. Returns the process of its last instance, if that still runs.
+    pub fn remove(&self, name: &str, caller: Caller) -> Result<Option<Pid>, Failure> {
+        let table = self.peers.members.table();
+        let Some(service) = table.register.services.get(name) else {
+            return Ok(None);
+        };
+        if !caller.privileged && caller.uid != service.uid {
+            return Err(failure(
+                FailureKind::Forbidden,
+                format!("{name} is another user's"),
+                Some("ask root"),
+            ));
+        }
+        self.consensus.amend(Amendment::Remove(service.instance.service))?;
+        // A node that has not begun a start by now makes none.
+        let ask = || {
+            let fates = self.inquire(&[service.instance], &self.peers.members.table());
+            fates.map(|mut all| all.pop().flatten())
+        };
+        let is_early = |fate: &Result<_, Failure>| !matches!(fate, Ok(Some(_)));
+        match dunlin_peers::timers::retry(LOOK_WITHIN, LOOK_WITHIN / 20, ask, is_early)? {
+            Some(Fate::Runs(run)) => Ok(Some(run.pid)),
+            Some(Fate::Unstarted | Fate::Unstartable | Fate::Over(_)) => Ok(None),
+            None => Err(failure(
+                FailureKind::Unreachable,
+                format!("{name} starts no more, but its last start may still run"),
+                Some("give the command again"),
+            )),
+        }
+    }
+
+    /// The paths of the volumes that services start with.
+    pub fn volumes(&self) -> io::Result<Vec<String>> {
+        let table = self.peers.members.table();
+        let all = table
+            .register
+            .services
+            .values()
+            .map(|it| Ok(decode(&it.launch)?.spec.volumes));
+        Ok(all.collect::<io::Result<Vec<_>>>()?.concat())
+    }
+
+    /// The dead owner of a volume without which a service cannot start.
+    pub fn awaited_owner(service: &Service, table: &Members) -> Option<Slot> {
+        let volumes = table.register.volumes.iter();
+        let mut lost = volumes.filter(|(_, it)| !table.is_living(it.owner)).peekable();
+        lost.peek()?;
+        let needed = decode(&service.launch).ok()?.spec.volumes;
+        lost.find(|(path, _)| needed.contains(path)).map(|(_, it)| it.owner)
+    }
+
+    fn announce(&self, instance: Instance) -> Starting<'_> {
+        lock(&self.starting).push(instance);
+        Starting(self, instance)
+    }
+
+    /// Starts an instance behind the fence, after ending what earlier ones have left here.
+    fn start(&self, service: &Service, _: &Starting<'_>) -> Result<Pid, Failure> {
+        let table = self.peers.members.table();
+        let is_it = |other: &Service| other.instance == service.instance;
+        if !table.register.services.values().any(is_it) {
+            return invalid("the service was stopped just now", "start it again");
+        }
+        let launch = decode(&service.launch).map_err(|error| start_failure(&error))?;
+        let setting = || -> io::Result<Setting> {
+            let root = (service.files != self.peers.own() && launch.spec.container.is_none())
+                .then(|| self.roots.open_anew(Some(service.files)));
+            let mounts = root.map(|root| root?.namespace().try_clone_to_owned()).transpose()?;
+            self.nest.end_instances(service.instance)?;
+            Ok(Setting {
+                run: None,
+                mounts,
+                service: Some(service.instance),
+                caller: None,
+            })
+        };
+        let setting = setting().map_err(|error| start_failure(&error))?;
+        let run = self.launcher.start(launch, setting)?;
+        run.pid().ok_or_else(|| start_failure(&io::ErrorKind::NotFound.into()))
+    }
+
+    /// A name from that of the program.
+    fn free_name(&self, launch: &Launch) -> String {
+        let path = String::from_utf8_lossy(launch.spec.argv.first().map_or(&[][..], Vec::as_slice));
+        let plain = path
+            .rsplit('/')
+            .next()
+            .unwrap_or_default()
+            .chars()
+            .filter(char::is_ascii_alphanumeric);
+        let stem = String::from_iter(plain.skip_while(char::is_ascii_digit).take(32));
+        let stem = if stem.is_empty() { "service".into() } else { stem };
+        let taken = self.locator.names();
+        let mut names = std::iter::once(stem.clone()).chain((2u32..).map(|number| format!("{stem}-{number}")));
+        names.find(|name| !taken.contains(name)).unwrap_or(stem.clone())
+    }
+}
+
+fn encode(launch: &Launch) -> Result<String, Failure> {
+    let bytes = form::encode(&(Launch::VERSION, launch)).map_err(|error| start_failure(&error))?;
+    if bytes.len() > MAX_LAUNCH_BYTES {
+        let message = format!("the arguments and environment of a service have at most {MAX_LAUNCH_BYTES} bytes");
+        return invalid(message, "start it by `env -i dunlin run`, or by a script");
+    }
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+fn decode(digits: &str) -> io::Result<Launch> {
+    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
+    form::decode(&bytes.ok_or(io::ErrorKind::InvalidData)?).map(|(_, launch): (u16, Launch)| launch)
+}

@@ -1,0 +1,79 @@
+//! Asks all living nodes what has become of instances.
+
+use super::Supervisor;
+use dunlin_cluster::services::{Fate, Testimony, fate};
+use dunlin_peers::failure::{not_yet, unreachable};
+use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request};
+use dunlin_proto::control::Failure;
+use dunlin_proto::ids::Slot;
+use dunlin_proto::members::Members;
+use dunlin_proto::register::Instance;
+use dunlin_sys::mutex::lock;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// How many instances one request names.
+const MOST_IN_REQUEST: usize = 128;
+
+/// Asks a node what it knows of these instances. It cannot tell yet of one whose service it is starting.
+#[derive(Debug, Serialize, Deserialize)]
+struct TestifyAll(Vec<Instance>);
+
+request!(TestifyAll, "testify all", Vec<Option<Testimony>>);
+
+/// The same for one instance. Release 0.2.0 knows only this.
+#[derive(Debug, Serialize, Deserialize)]
+struct Testify(Instance);
+
+request!(Testify, "testify", Testimony);
+
+impl Supervisor {
+    /// Registers the requests of other nodes.
+    pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |this, _, TestifyAll(all)| {
+            Ok(Vec::from_iter(all.into_iter().map(|it| this.testify(it))))
+        });
+        handlers.add(self, |this, _, Testify(instance)| {
+            this.testify(instance).ok_or_else(|| not_yet("it is being started"))
+        });
+    }
+
+    /// The fate of each instance. It is `None` while a node is starting its service, or has another table.
+    pub fn inquire(&self, instances: &[Instance], table: &Members) -> Result<Vec<Option<Fate>>, Failure> {
+        let living = Vec::from_iter(table.nodes.iter().filter(|it| !it.is_away).map(|it| it.slot));
+        let mut fates = Vec::new();
+        for some in instances.chunks(MOST_IN_REQUEST) {
+            let mut answers: Vec<Vec<Option<Testimony>>> = Vec::new();
+            for (node, answer) in self.peers.ask_each(&living, &TestifyAll(some.to_vec()), LOOK_WITHIN) {
+                let answer = match answer {
+                    Err(PeerError::NotUnderstood { .. }) => some.iter().map(|it| self.ask_singly(node, *it)).collect(),
+                    answer => answer,
+                };
+                answers.push(answer.map_err(|error| unreachable(&error))?);
+            }
+            fates.extend((0..some.len()).map(|at| {
+                let all: Option<Vec<Testimony>> = answers.iter_mut().map(|it| it.get_mut(at)?.take()).collect();
+                fate(table, &all?)
+            }));
+        }
+        Ok(fates)
+    }
+
+    fn ask_singly(&self, node: Slot, instance: Instance) -> Result<Option<Testimony>, PeerError> {
+        match self.peers.ask_within(node, &Testify(instance), LOOK_WITHIN) {
+            Err(PeerError::Failed(_)) => Ok(None),
+            answer => answer.map(Some),
+        }
+    }
+
+    fn testify(&self, instance: Instance) -> Option<Testimony> {
+        // In this order: a start ends after it has made its row.
+        let table = self.peers.members.table().number;
+        if lock(&self.starting).iter().any(|it| it.service == instance.service) {
+            return None;
+        }
+        let (run, has_it) = self.catalog.instance(instance).unzip();
+        let has_it = has_it == Some(true);
+        Some(Testimony { table, run, has_it })
+    }
+}

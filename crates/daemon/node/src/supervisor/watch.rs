@@ -1,0 +1,203 @@
+//! The thread that follows the services of the register.
+
+use super::Supervisor;
+use dunlin_cluster::register::Amendment;
+use dunlin_cluster::services::{Fate, Verdict, place, verdicts, warden};
+use dunlin_peers::events::{Program, What};
+use dunlin_peers::timers;
+use dunlin_proto::control::Failure;
+use dunlin_proto::ids::Pid;
+use dunlin_proto::members::Members;
+use dunlin_proto::register::{Instance, Service};
+use dunlin_runs::locator::Place;
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long no node must have had an instance before it counts as lost. Its end may be noted a moment after it.
+const LOST_AFTER: Duration = Duration::from_secs(1);
+/// How long one look begins starts. The next look then sees what has ended meanwhile.
+const STARTS_FOR: Duration = Duration::from_millis(500);
+
+/// What the warden remembers of an instance, so that it need not ask all nodes each time.
+struct Seen {
+    since: Instant,
+    pid: Option<Pid>,
+    missed_since: Option<Instant>,
+    /// The end of its pause.
+    due: Option<Instant>,
+    /// Whether this node has failed to start it.
+    has_failed: bool,
+}
+
+impl Seen {
+    fn new() -> Seen {
+        Seen {
+            since: Instant::now(),
+            pid: None,
+            missed_since: None,
+            due: None,
+            has_failed: false,
+        }
+    }
+}
+
+/// A service of this warden that may not run.
+struct Missed<'a> {
+    name: &'a str,
+    service: &'a Service,
+    seen: &'a mut Seen,
+}
+
+impl Supervisor {
+    /// Starts to decide. The runs of an earlier daemon must have been restored.
+    pub fn begin(self: &Arc<Self>) -> io::Result<()> {
+        let (mut seen, mut tidied_for) = (BTreeMap::new(), None);
+        timers::repeat("services", self, Duration::ZERO, move |this| {
+            this.tidy(&mut tidied_for);
+            let looked = this.follow_all_files().and(this.look(&mut seen));
+            let looked = looked.inspect_err(|error| tracing::debug!(error = error.message, "services wait"));
+            Some(looked.unwrap_or(LOOK_EVERY))
+        })
+    }
+
+    /// Ends what earlier instances have left on this node, once for each table.
+    fn tidy(&self, tidied_for: &mut Option<u64>) {
+        let table = self.peers.members.table();
+        if tidied_for.replace(table.number) != Some(table.number) {
+            let present = Vec::from_iter(table.register.services.values().map(|it| it.instance));
+            dunlin_peers::failure::log(
+                "ending what a service has left",
+                self.nest.tidy_service_groups(&present),
+            );
+        }
+    }
+
+    fn follow_all_files(&self) -> Result<(), Failure> {
+        let table = self.peers.members.table();
+        let is_living = table.is_living(self.peers.own());
+        let mut all = table.register.services.values().filter(|_| is_living);
+        all.try_for_each(|service| self.follow_files(service))
+    }
+
+    /// A drain gives a program the files of its new node. The next instance must have those.
+    fn follow_files(&self, service: &Service) -> Result<(), Failure> {
+        let Some((run, true)) = self.catalog.instance(service.instance) else {
+            return Ok(());
+        };
+        let files = self.roots.node_of(run.pid).unwrap_or(self.peers.own());
+        // A process that has just ended or left shows no file root.
+        let is_here = || self.roots.has_own_files(run.pid) == (files == self.peers.own()) && self.runs_here(run.pid);
+        match files != service.files && !self.roots.shares_all() && is_here() {
+            true => self.consensus.amend(Amendment::Files(service.instance, files)),
+            false => Ok(()),
+        }
+    }
+
+    fn runs_here(&self, pid: Pid) -> bool {
+        self.locator.here(pid).is_ok_and(|found| found.is_some())
+    }
+
+    /// Decides about all services of this warden, with one inquiry and one vote. Returns the time until the next look.
+    fn look(&self, seen: &mut BTreeMap<Instance, Seen>) -> Result<Duration, Failure> {
+        let table = self.peers.members.table();
+        let mut missed = self.missed(&table, seen);
+        let instances = Vec::from_iter(missed.iter().map(|it| it.service.instance));
+        let fates = self
+            .inquire(&instances, &table)
+            .inspect_err(|_| missed.iter_mut().for_each(|it| it.seen.missed_since = None))?;
+        let each = missed.into_iter().zip(fates);
+        let known = Vec::from_iter(each.filter_map(|(mut it, fate)| Some((self.settle(&mut it, fate?, &table)?, it))));
+        let decided = verdicts(&table, known.iter().map(|(fate, it)| (it.service, fate)));
+        let (mut successors, mut due) = (Vec::new(), Vec::new());
+        for ((_, it), verdict) in known.into_iter().zip(decided) {
+            match verdict {
+                Verdict::Wait => {}
+                Verdict::Replace(next) => successors.push((it.service.instance, next)),
+                Verdict::Start(pause) if it.seen.since.elapsed() < pause => it.seen.due = Some(it.seen.since + pause),
+                Verdict::Start(_) => due.push(it),
+            }
+        }
+        // The vote comes first, because any other vote would void it.
+        let (has_successors, has_starts) = (!successors.is_empty(), !due.is_empty());
+        self.replace(table.number, successors).and(self.start_some(due))?;
+        let has_news = has_starts || has_successors && self.peers.members.table().number != table.number;
+        Ok(if has_news { Duration::ZERO } else { LOOK_EVERY })
+    }
+
+    /// The services about which the nodes must be asked. Brings `seen` in step with the register.
+    fn missed<'a>(&self, table: &'a Members, seen: &'a mut BTreeMap<Instance, Seen>) -> Vec<Missed<'a>> {
+        let own = self.peers.own();
+        let mut all = BTreeMap::new();
+        for (name, service) in &table.register.services {
+            if table.is_living(own) && warden(service, table) == own {
+                all.insert(service.instance, (name.as_str(), service));
+                seen.entry(service.instance).or_insert_with(Seen::new);
+            }
+        }
+        seen.retain(|instance, _| all.contains_key(instance));
+        let lives = |pid: Pid| matches!(self.locator.find(pid), Ok(Place::Here(_) | Place::At(_)));
+        all.into_values()
+            .zip(seen.values_mut())
+            .map(|((name, service), seen)| Missed { name, service, seen })
+            .filter(|it| it.seen.due.is_none_or(|due| due <= Instant::now()) && !it.seen.pid.is_some_and(lives))
+            .filter(|it| Supervisor::awaited_owner(it.service, table).is_none())
+            .collect()
+    }
+
+    /// Adds what the warden remembers to what the nodes have told. `None` if it is too early to tell.
+    fn settle(&self, missed: &mut Missed<'_>, fate: Fate, table: &Members) -> Option<Fate> {
+        let (service, seen) = (missed.service, &mut *missed.seen);
+        let missed_since = seen.missed_since.take();
+        match &fate {
+            Fate::Runs(run) => seen.pid = Some(run.pid),
+            Fate::Over(run) if run.end.is_none() => {
+                // It may have moved twice while the nodes answered.
+                let is_elsewhere = matches!(self.locator.find(run.pid), Ok(Place::At(_)));
+                seen.missed_since = (!is_elsewhere).then(|| missed_since.unwrap_or_else(Instant::now));
+                if seen.missed_since.is_none_or(|since| since.elapsed() < LOST_AFTER) {
+                    return None;
+                }
+            }
+            Fate::Unstarted if seen.has_failed => return Some(Fate::Unstartable),
+            Fate::Unstarted if place(service, table).is_none() => seen.due = Some(Instant::now() + LOST_AFTER),
+            Fate::Over(_) | Fate::Unstarted | Fate::Unstartable => {}
+        }
+        Some(fate)
+    }
+
+    /// Has instances replaced that were found to be over under the table with this number.
+    fn replace(&self, table: u64, successors: Vec<(Instance, Option<Service>)>) -> Result<(), Failure> {
+        let Some((old, new)) = successors.first().cloned() else {
+            return Ok(());
+        };
+        if successors.len() > 1 && self.consensus.amend(Amendment::ReplaceAll(table, successors)).is_ok() {
+            return Ok(());
+        }
+        // Voters of release 0.2.0 replace one at a time.
+        self.consensus.amend(Amendment::Replace(old, table, new))
+    }
+
+    fn start_some(&self, mut due: Vec<Missed<'_>>) -> Result<(), Failure> {
+        // A service that keeps failing must not keep the others waiting.
+        due.sort_by_key(|it| it.seen.since);
+        let began = Instant::now();
+        for Missed { name, service, seen } in due {
+            self.launcher.check_open()?;
+            let (name, uid) = (name.to_owned(), service.uid);
+            match self.start(service, &self.announce(service.instance)) {
+                Ok(pid) => self.events.record(&What::Restarted(Program { pid, uid, name })),
+                Err(failure) => {
+                    seen.has_failed = true;
+                    self.events.record(&What::Unstarted(name, uid, failure.message));
+                }
+            }
+            if began.elapsed() > STARTS_FOR {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

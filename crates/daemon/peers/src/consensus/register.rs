@@ -1,0 +1,88 @@
+//! Changes the register by a vote. See `dunlin_cluster::register`.
+
+use super::Consensus;
+use crate::failure::invalid;
+use crate::{LOOK_WITHIN, RequestHandlers, request};
+use dunlin_cluster::register::{Amendment, MAX_SERVICES_OF_USER, MAX_VOLUMES, MAX_VOLUMES_OF_USER, Objection};
+use dunlin_proto::OLDEST_PROTOCOL;
+use dunlin_proto::control::Failure;
+use dunlin_proto::ids::Slot;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Asks a voter for a change.
+#[derive(Debug, Serialize, Deserialize)]
+struct Amend(Amendment);
+
+request!(Amend, "amend", ());
+
+/// Asks a member for its protocol.
+#[derive(Debug, Serialize, Deserialize)]
+struct GetProtocol;
+
+request!(GetProtocol, "protocol", u32);
+
+pub(super) fn serve(consensus: &Arc<Consensus>, handlers: &mut RequestHandlers) {
+    handlers.add(consensus, |_, _, GetProtocol| Ok(dunlin_proto::PROTOCOL));
+    handlers.add(consensus, |consensus, from, Amend(amendment)| {
+        consensus.decide(from, &amendment)
+    });
+}
+
+impl Consensus {
+    /// Has the voters change the register. This node has the new table when it returns, unless it is no voter and was slow
+    /// to answer one.
+    pub fn amend(&self, amendment: Amendment) -> Result<(), Failure> {
+        self.ask_voter(&Amend(amendment))
+    }
+
+    /// Tells the others that this node shuts down without programs. It does not ask to be let in again.
+    pub fn retire(&self) -> Result<(), Failure> {
+        self.is_retiring.store(true, Ordering::Relaxed);
+        self.amend(Amendment::Retire)
+    }
+
+    /// Asks the members whose entries are older than their upgrade. A node of 0.2.0 needs the result in the table, to be
+    /// upgraded itself (`packaging/debian/preinst`).
+    fn newer_protocols(&self) -> BTreeMap<Slot, u32> {
+        let table = self.peers.members.table();
+        let stale = table
+            .all()
+            .filter(|node| node.protocol < OLDEST_PROTOCOL && !node.is_away);
+        let stale = Vec::from_iter(stale.map(|node| node.slot));
+        let answers = self.peers.ask_each(&stale, &GetProtocol, LOOK_WITHIN).into_iter();
+        answers
+            .filter_map(|(node, answer)| Some((node, answer.ok()?)))
+            .collect()
+    }
+
+    fn decide(&self, from: Slot, amendment: &Amendment) -> Result<(), Failure> {
+        let newer = self.newer_protocols();
+        let changed = self.change_table(|table, members, register| {
+            for member in members.iter_mut() {
+                member.protocol = newer.get(&member.slot).copied().unwrap_or(member.protocol);
+            }
+            match amendment.apply((from, table), members, register) {
+                Ok(()) => Ok(()),
+                Err(Objection::NameTaken) => invalid("another program has this name", "choose another name"),
+                Err(Objection::TooMany) => invalid(
+                    format!("a user has at most {MAX_SERVICES_OF_USER} services"),
+                    "`dunlin stop` ends one",
+                ),
+                Err(Objection::Overlap) => invalid("the directory overlaps a volume", "`dunlin volumes` lists them"),
+                Err(Objection::TooManyVolumes) => {
+                    let (each, all) = (MAX_VOLUMES_OF_USER, MAX_VOLUMES);
+                    let why = format!("a user has at most {each} volumes, and a cluster {all}, half of them for root");
+                    invalid(why, "`dunlin volumes release` ends one")
+                }
+                Err(Objection::TooLarge) => invalid(
+                    "the arguments and environments of all services together are too large",
+                    "`dunlin stop` ends one; `env -i dunlin run` makes a small one",
+                ),
+            }
+        });
+        changed.map(drop)
+    }
+}

@@ -1,0 +1,492 @@
+//! Carries the bytes of pipes, unix sockets and terminals between nodes, when one of their users has moved away.
+//! [`streams`] does that for the standard streams of `dunlin run`. See docs/design/relays.md.
+//!
+//! The kernel object stays at its *origin*. There, an [`export`] keeps the description that a moved process had. The
+//! process has a [`proxy`] instead, whose [`pump`] exchanges bytes with the export. The two sides are one *relay*.
+//! [`dunlin_cluster::relay`] decides what each side does, and these modules carry it out.
+//!
+//! A relay ends when the last process closes its proxy, or when one of the two nodes dies. It need not know how a move
+//! ends, because the copy of a process that does not run closes its descriptors. Init has copies of everything that
+//! the daemon holds, so programs only wait while there is no daemon.
+
+mod agreed;
+mod appetite;
+mod buffers;
+mod carriers;
+mod census;
+mod events;
+mod export;
+mod fifos;
+mod loopback;
+pub mod messages;
+mod named;
+mod openers;
+mod opening;
+mod parcels;
+mod passing;
+mod proxy;
+mod pump;
+mod readers;
+mod run_pipes;
+pub mod streams;
+mod transfer;
+mod watches;
+
+pub use named::acceptor::HeldAcceptors;
+
+use dunlin_cluster::relay::{Directions, Exchange};
+use dunlin_nest::Nest;
+use dunlin_pager::segments::Barrier;
+use dunlin_peers::exports::{Exports, check_limit};
+use dunlin_peers::failure::failure;
+use dunlin_peers::{Peers, RequestHandlers};
+use dunlin_process::descriptors::{DescriptionKind, Files};
+use dunlin_process::image::space::{MappingKind, Space};
+use dunlin_process::relaying::{Holder, Inode, Original, Relaying, Role, SharedQueues};
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::{Pid, SegmentId, Slot};
+use dunlin_storage::roots::FileRoots;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::{ProcDir, socket_inode};
+use dunlin_tasks::Tasks;
+use export::RelayExport;
+use messages::{CloseRelay, OpenRelay, WakeRelay};
+use proxy::{FlushError, Intake, Proxy};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+/// What the limit for each user counts. Each export and each proxy has a thread and up to 17 descriptors.
+const LIMITED: &str = "relayed descriptors";
+/// How long a freeze, or the news of an exit, waits for a relay.
+const FLUSH_WITHIN: Duration = Duration::from_secs(1);
+/// How long the news of an exit waits for an origin that is slow or silent. Within this time, a daemon is started again or its
+/// node is called dead. All exits share one such wait, because it is not known which of them the relay concerns.
+const SILENT_AT_MOST: Duration = Duration::from_secs(15);
+/// The pause after a request has failed.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// How often a node checks that the other sides of its relays still exist.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The relays of this node.
+pub struct Relays {
+    /// Message queues stay at their origins, too.
+    queues: Arc<dyn SharedQueues + Send + Sync>,
+    roots: Arc<FileRoots>,
+    openings: opening::Openings,
+    parcels: parcels::Parcels,
+    forwarders: named::forwarders::Forwarders,
+    nest: Nest,
+    peers: Arc<Peers>,
+    /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
+    is_unsettled: Box<dyn Fn(Pid) -> bool + Send + Sync>,
+    exports: Arc<Exports>,
+    proxies: Mutex<BTreeMap<u64, Arc<Proxy>>>,
+    /// Held while a proxy is connected. Its origin knows it before `proxies` does.
+    connecting: Mutex<()>,
+    /// Empties the pipe with this inode number if a run has it.
+    make_room: OnceLock<Box<dyn Fn(u64) + Send + Sync>>,
+    me: Weak<Relays>,
+}
+
+impl Relays {
+    /// Takes over the relays of an earlier daemon. Their proxies stand still until [`Relays::resume`].
+    pub fn restore(
+        tasks: &Tasks,
+        exports: Arc<Exports>,
+        queues: Arc<dyn SharedQueues + Send + Sync>,
+        roots: Arc<FileRoots>,
+    ) -> io::Result<Arc<Relays>> {
+        RelayExport::restore_all(&tasks.nest, &exports)?;
+        let proxies = Proxy::restore_all(&tasks.nest)?;
+        let openings = opening::Openings::new(tasks.nest.init_pid())?;
+        let parcels = parcels::Parcels::restore(&tasks.nest)?;
+        Ok(Arc::new_cyclic(|me| Relays {
+            queues,
+            roots,
+            openings,
+            parcels,
+            forwarders: Default::default(),
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            is_unsettled: tasks.unsettled(),
+            exports,
+            proxies: Mutex::new(proxies),
+            connecting: Mutex::default(),
+            make_room: OnceLock::new(),
+            me: me.clone(),
+        }))
+    }
+
+    /// Starts the census and the restored proxies. It must be known by now which tasks are unsettled.
+    pub fn resume(self: &Arc<Self>) -> io::Result<()> {
+        dunlin_peers::timers::every("relays", self, CHECK_EVERY, |relays| census::take(relays))?;
+        let mut proxies = self.proxies(|_| true).into_iter();
+        proxies.try_for_each(|proxy| self.start(proxy))?;
+        named::calls::serve(self);
+        Ok(())
+    }
+
+    /// Registers the requests of other nodes.
+    pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
+        named::origin::serve(self, handlers);
+        named::unconnected::serve(self, handlers);
+        named::forwarders::serve(self, handlers);
+        watches::origin::serve(self, handlers);
+        fifos::origin::serve(self, handlers);
+        passing::serve(self, handlers);
+        handlers.add(self, move |relays, from, OpenRelay { id, original, courier }| {
+            RelayExport::open(relays, id, from, &original, courier).map_err(failed)
+        });
+        handlers.add(self, move |relays, from, request: Exchange| {
+            let export = relays.export(request.id, from);
+            let answer = export.map(|export| export.exchange(relays, &request));
+            answer.transpose().map_err(failed)
+        });
+        handlers.add(self, |relays, from, request: CloseRelay| {
+            if let Some(export) = relays.export(request.id, from) {
+                if request.has_read_all {
+                    export.drop_input();
+                }
+                if let Some(is_reset) = request.is_reset {
+                    dunlin_peers::failure::log("ending a relayed connection", export.set_reset(is_reset));
+                }
+                let (inode, is_listener) = (export.inode().number, export.role() == Role::Acceptor);
+                export.close(relays);
+                // The news of the server's exit waits for this reply.
+                if is_listener
+                    && relays.forwarders.lead_to(inode)
+                    && matches!(relays.openings.relations(inode), Ok(None))
+                {
+                    named::forwarders::tell(relays);
+                }
+            }
+            Ok(())
+        });
+        handlers.add(self, |relays, from, census::ListRelays| Ok(census::list(relays, from)));
+        handlers.add(self, |relays, from, WakeRelay { id, update }| {
+            let may_come = relays.connecting.try_lock().is_err() || relays.openings.has(id);
+            let proxy = lock(&relays.proxies)
+                .get(&id)
+                .filter(|it| it.far_node() == from)
+                .cloned();
+            Ok(proxy.inspect(|proxy| proxy.hear(update)).is_some() || may_come)
+        });
+    }
+
+    /// A process with these descriptors has arrived, and gets the callers of its unix listeners from now on.
+    pub fn open_acceptors(&self, host: i32, files: &Files) {
+        let dir = ProcDir::process(host);
+        let listeners = files
+            .table
+            .iter()
+            .filter(|it| files.descriptions[it.description as usize].acceptor().is_some());
+        for link in listeners.flat_map(|it| dir.link(&format!("fd/{}", it.number))) {
+            let inode = socket_inode(link.as_os_str().as_encoded_bytes()).map(u64::from);
+            self.proxies(|it| Some(it.near.number) == inode)
+                .iter()
+                .for_each(|it| it.set_intake(Intake::Open));
+        }
+    }
+
+    /// A move is given up, whose processes have the proxies of these originals. Their next close is that of a program.
+    pub fn note_stay(&self, originals: &[Original]) {
+        for proxy in self.proxies(|it| originals.contains(&it.original)) {
+            proxy.may_have_left.store(false, SeqCst);
+        }
+    }
+
+    /// Notes that a process with these descriptors may order its writes by locks in the segments that it has mapped.
+    pub fn order_by_segments(&self, files: &Files, space: &Space) -> io::Result<()> {
+        for description in &files.descriptions {
+            let DescriptionKind::Relayed(relayed) = &description.kind else {
+                continue;
+            };
+            let mut segments = BTreeSet::new();
+            for mapping in &space.mappings {
+                if let MappingKind::Segment { segment, .. } = mapping.kind {
+                    segments.insert(segment);
+                }
+            }
+            for proxy in self.proxies(|proxy| proxy.writes_to(&relayed.original)) {
+                proxy.add_segments(&self.nest, &segments)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A function that flushes what the users of a segment have written to proxies. Its result tells whether that is
+    /// done, and is `None` if there is nothing to wait for. It never blocks.
+    pub fn barriers(self: &Arc<Self>) -> impl Fn(SegmentId) -> Option<Barrier> + Send + Sync + use<> {
+        let relays = self.clone();
+        move |segment| {
+            let flushes = relays.flush(|proxy| proxy.has_segment(segment) && proxy.has_output());
+            if flushes.is_empty() {
+                return None;
+            }
+            Some(Box::new(move || {
+                flushes.iter().all(|(proxy, ticket)| proxy.is_flushed(*ticket))
+            }))
+        }
+    }
+
+    /// Flushes what processes here have written, before the news that one of them has ended. The result waits for that, and
+    /// tells whether it was done in time. What is late is still delivered. `None` if there is nothing to wait for.
+    pub fn flush_output(&self) -> Option<impl FnOnce() -> bool + Send + use<>> {
+        let soon = Instant::now() + FLUSH_WITHIN;
+        // Nothing tells the pump that a listener was closed.
+        let mut flushes = self.flush(|proxy| {
+            proxy.has_output() || matches!(proxy.original.role, Role::Listener | Role::Acceptor | Role::Door)
+        });
+        (!flushes.is_empty()).then_some(move || {
+            flushes.retain(|(proxy, ticket)| {
+                let is_late = |deadline| matches!(proxy.await_flush(*ticket, deadline), Err(FlushError::Late));
+                let later = || proxy.unanswered_since().map_or(soon, |since| since + SILENT_AT_MOST);
+                is_late(soon) && is_late(later())
+            });
+            flushes.is_empty()
+        })
+    }
+
+    /// Whether other nodes have proxies of pipes or sockets here, apart from the streams of runs and what belongs to its
+    /// file root.
+    pub fn is_origin(&self) -> bool {
+        self.exports
+            .lock()
+            .all::<RelayExport>()
+            .any(|export| !export.is_stream() && !is_of_file_root(export.role()))
+    }
+
+    /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.
+    pub fn originals(&self) -> Vec<(u64, Original, bool)> {
+        let all = self.proxies(|proxy| !is_of_file_root(proxy.original.role)).into_iter();
+        let remote = all.filter(|proxy| proxy.far_node() == proxy.original.origin);
+        remote
+            .map(|proxy| (proxy.near.number, proxy.original, proxy.stream.is_some()))
+            .collect()
+    }
+
+    /// Fails if a user may have no more proxies.
+    fn check_room(&self, owner: u32) -> io::Result<()> {
+        self.check_room_with(owner, None)
+    }
+
+    /// The same for the proxies that have this [courier](Proxy::courier).
+    fn check_room_with(&self, owner: u32, courier: Option<u32>) -> io::Result<()> {
+        let others = self.proxies(|proxy| proxy.stream.is_none() && proxy.courier.get().copied() == courier);
+        check_limit(others.iter().map(|proxy| proxy.original.inode.owner), owner, LIMITED)
+    }
+
+    fn add(&self, proxy: Arc<Proxy>) -> io::Result<()> {
+        let mut all = lock(&self.proxies);
+        if all.values().any(|other| proxy.passes_for(other)) {
+            drop(all);
+            proxy.close(self);
+            return Err(io::Error::other("its proxy has got the inode number of another one"));
+        }
+        all.insert(proxy.id, proxy.clone());
+        drop(all);
+        self.start(proxy.clone()).inspect_err(|_| proxy.close(self))
+    }
+
+    fn start(&self, proxy: Arc<Proxy>) -> io::Result<()> {
+        match proxy.original.role {
+            Role::Acceptor => named::acceptor::start(self, proxy),
+            Role::Door => fifos::door::start(self, proxy),
+            _ => pump::start(self, proxy),
+        }
+    }
+
+    fn flush(&self, which: impl Fn(&Proxy) -> bool) -> Vec<(Arc<Proxy>, u64)> {
+        let proxies = self.proxies(which).into_iter();
+        proxies.map(|proxy| (proxy.clone(), proxy.begin_flush())).collect()
+    }
+
+    fn proxies(&self, which: impl Fn(&Proxy) -> bool) -> Vec<Arc<Proxy>> {
+        let all = lock(&self.proxies);
+        all.values().filter(|proxy| which(proxy)).cloned().collect()
+    }
+
+    /// The door of the named pipe with this device and inode.
+    fn door(&self, fifo: Option<(u64, u64)>) -> Option<Arc<Proxy>> {
+        fifo.and_then(|_| {
+            self.proxies(|it| it.fifo == fifo && it.original.role == Role::Door)
+                .pop()
+        })
+    }
+
+    fn export(&self, id: u64, node: Slot) -> Option<Arc<RelayExport>> {
+        let export = self.exports.lock().get::<RelayExport>(id);
+        export.filter(|export| export.node() == node)
+    }
+}
+
+fn is_of_file_root(role: Role) -> bool {
+    matches!(role, Role::Acceptor | Role::Watcher) || role.is_of_fifo()
+}
+
+fn directions(role: Role) -> Directions {
+    let (reads, writes) = (role.reads(), role.writes());
+    Directions { reads, writes }
+}
+
+impl Relaying for Relays {
+    fn here(&self) -> Slot {
+        self.peers.own()
+    }
+
+    fn queues(&self) -> &dyn SharedQueues {
+        &*self.queues
+    }
+
+    fn is_exported(&self, inode: u64) -> bool {
+        let table = self.exports.lock();
+        table
+            .all::<RelayExport>()
+            .any(|export| export.inode().number == inode && !is_of_file_root(export.role()))
+    }
+
+    fn original_of(&self, inode: u64) -> Option<Original> {
+        // A connection that was closed before its relay began has no inode, and neither has a file.
+        let is_it = |proxy: &Proxy| inode != 0 && proxy.near.number == inode && proxy.original.role != Role::Acceptor;
+        Some(
+            self.proxies(|proxy| is_it(proxy) && proxy.stream.is_none())
+                .pop()?
+                .original,
+        )
+    }
+
+    fn is_proxy(&self, inode: Inode) -> bool {
+        !self.proxies(|proxy| proxy.near == inode).is_empty()
+    }
+
+    fn listener_of(&self, acceptor: Inode) -> Option<Original> {
+        Some(
+            self.proxies(|proxy| proxy.near == acceptor && proxy.original.role == Role::Acceptor)
+                .pop()?
+                .original,
+        )
+    }
+
+    fn await_opening(&self, inodes: [u64; 2]) -> bool {
+        self.openings.await_end(inodes)
+    }
+
+    fn accept_for(&self, original: &Original, near: BorrowedFd<'_>, name: (u64, &[u8])) -> io::Result<()> {
+        named::acceptor::make(self, original, near, name)
+    }
+
+    fn bind_abstract(&self, socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+        self.forwarders.bind(socket, name)
+    }
+
+    fn settle(&self, inode: u64) -> Result<(), &'static str> {
+        let (proxy, ticket) = self
+            .flush(|proxy| proxy.near.number == inode)
+            .pop()
+            .ok_or(FlushError::Ended.in_words())?;
+        proxy.may_have_left.store(true, SeqCst);
+        for passed in self.proxies(|it| it.passed_by.get() == Some(&proxy.id)) {
+            passed.may_have_left.store(true, SeqCst);
+        }
+        if proxy.original.role == Role::Acceptor && !matches!(*lock(&proxy.intake), Intake::Held(_)) {
+            return Err("it has just got its name");
+        }
+        proxy
+            .await_flush(ticket, Instant::now() + FLUSH_WITHIN)
+            .map_err(FlushError::in_words)
+    }
+
+    fn settle_fifo(&self, file: (u64, u64)) -> Result<(), &'static str> {
+        fifos::flush(self, |proxy| proxy.fifo == Some(file)).map_err(FlushError::in_words)
+    }
+
+    fn has_message(&self, inode: u64) -> bool {
+        let proxy = self.proxies(|proxy| proxy.near.number == inode).pop();
+        proxy.is_some_and(|proxy| proxy.has_message().unwrap_or(false))
+    }
+
+    fn reclaim(&self, original: &Original) -> io::Result<OwnedFd> {
+        let closed = || io::Error::other("the descriptor was closed meanwhile");
+        let fd = match original.holder {
+            Holder::Process(pid, number) => take_descriptor(self.nest.host_pid(pid)?.ok_or_else(closed)?, number)?,
+            Holder::Relay(id) => {
+                let export = self.exports.lock().get::<RelayExport>(id);
+                export.ok_or_else(closed)?.fd.try_clone()?
+            }
+        };
+        if original.role == Role::Watcher {
+            return watches::is_instance(&fd).then_some(fd).ok_or_else(closed);
+        }
+        let only_writes = rustix::fs::fcntl_getfl(&fd)?.contains(rustix::fs::OFlags::WRONLY);
+        // A connection that the daemon has accepted belongs to its caller, until its server takes it.
+        let inode = Inode::of(&fd)?;
+        let is_kept = matches!(original.holder, Holder::Relay(_)) && inode.number == original.inode.number;
+        let is_same = (is_kept || inode == original.inode) && only_writes == (original.role == Role::Writer);
+        is_same.then_some(fd).ok_or_else(closed)
+    }
+
+    fn connect(&self, original: &Original, user: u32, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd> {
+        if original.role == Role::Peer {
+            transfer::check_socket_counts()?;
+        }
+        let _connecting = lock(&self.connecting);
+        // All writers of a pipe on this node share one proxy, which keeps their writes in order.
+        if original.role == Role::Writer {
+            for proxy in self.proxies(|proxy| proxy.writes_to(original)) {
+                if let Some(fd) = proxy.add_user()? {
+                    return Ok(fd);
+                }
+            }
+        }
+        let courier = (user != original.inode.owner).then_some(user);
+        self.check_room_with(original.inode.owner, courier)?;
+        let (id, original) = (dunlin_sys::random(), *original);
+        let opened = self.peers.ask(original.origin, &OpenRelay { id, original, courier });
+        opened.map_err(io::Error::other)?;
+        let proxy = Proxy::new(&self.nest, id, (original, None), Inode::of(&near)?, far)?;
+        if original.role == Role::Datagrams && rustix::net::getpeername(&near).is_err() {
+            proxy.set_stand_ins(&self.nest, proxy::stand_ins::StandIns::of(&near))?;
+        }
+        if let Some(courier) = courier {
+            proxy.courier.get_or_init(|| courier);
+        }
+        self.add(proxy).map(|()| near)
+    }
+
+    fn connect_watcher(&self, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd> {
+        watches::connect(self, original, local)
+    }
+
+    fn local_watches(&self, inode: u64) -> io::Result<Option<OwnedFd>> {
+        let proxy = self.proxies(|proxy| proxy.near.number == inode).pop();
+        proxy
+            .and_then(|proxy| proxy.local_watches.get().map(OwnedFd::try_clone))
+            .transpose()
+    }
+
+    fn last_watch_number(&self, original: &Original) -> Option<i32> {
+        let Holder::Relay(id) = original.holder else {
+            return None;
+        };
+        self.peers
+            .ask(original.origin, &watches::origin::LastNumber { id })
+            .ok()
+    }
+
+    fn has_watches(&self, original: &Original) -> io::Result<bool> {
+        let Holder::Relay(id) = original.holder else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        Ok(self
+            .peers
+            .ask(original.origin, &watches::origin::LastWatch { id })
+            .map_err(io::Error::other)?
+            > 0)
+    }
+}

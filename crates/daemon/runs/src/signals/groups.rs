@@ -1,0 +1,211 @@
+//! Answers kill(2) for a process group, and for all processes. Also brings the signals of terminals to all members.
+//!
+//! The kernel carries the call out if this node has each member or its surrogate. Otherwise the daemon signals the members one
+//! after the other. Parents are first, so that none sees the end of its child before it has the signal itself.
+
+use super::{LAST_SIGNAL, Sent, Signals, number, send};
+use dunlin_nest::Response;
+use dunlin_nest::tasks::{Task, children_of, descendants_of, task};
+use dunlin_peers::{RequestHandlers, request};
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::siginfo;
+use dunlin_tasks::calls::{Call, fail};
+use dunlin_tasks::processes::census;
+use dunlin_tasks::surrogates::registry::HiddenKind;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// How often SIGKILL looks for members that were forked meanwhile.
+const MAX_ROUNDS: usize = 16;
+
+/// Asks a node for its members of a group, or for all its processes. Each comes with its parent.
+#[derive(Debug, Serialize, Deserialize)]
+struct ListGroup {
+    group: Option<Pid>,
+}
+
+request!(ListGroup, "list-group", Vec<(Pid, Pid)>);
+
+/// The children of a member that the sender of a signal to its group knows, and signals itself.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct ListedChildren {
+    group: Pid,
+    children: BTreeSet<Pid>,
+}
+
+impl ListedChildren {
+    /// The members that this one has forked since the listing, and their descendants. Ask just before it gets the signal,
+    /// because a later child may be the work of its handler.
+    pub(super) fn newcomers(&self, signals: &Signals, member: Pid) -> Vec<Pid> {
+        let is_new = |&(pid, host): &(Pid, i32)| {
+            !self.children.contains(&pid)
+                && signals.hidden.kind(pid).is_none()
+                && task(host).is_some_and(|it| it.group == self.group)
+        };
+        let children = signals
+            .nest
+            .host_pid(member)
+            .ok()
+            .flatten()
+            .into_iter()
+            .flat_map(children_of);
+        let families = children
+            .filter(is_new)
+            .flat_map(|child| std::iter::once(child).chain(descendants_of(child.1)));
+        families.filter(is_new).map(|(pid, _)| pid).collect()
+    }
+}
+
+pub(super) fn serve(signals: &Arc<Signals>, handlers: &mut RequestHandlers) {
+    handlers.add(signals, |signals, _, ListGroup { group }| {
+        Ok(members_here(signals, group))
+    });
+}
+
+/// `target` is the call's first argument, which is 0 or less.
+pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Response> {
+    const SI_USER: i32 = 0;
+    let (sender, signal) = (call.sender().ok()?, call.number(1) as i32);
+    let group = match target.0 {
+        _ if !(0..=LAST_SIGNAL).contains(&signal) => return None,
+        0 => Some(task(signals.nest.host_pid(sender.process).ok()??)?.group),
+        -1 => None,
+        other => Some(Pid(other.checked_neg()?)),
+    };
+    let (mut members, here) = (members_elsewhere(signals, group), tasks(signals, group));
+    if members.keys().all(|pid| here.contains_key(pid)) {
+        for surrogate in members.keys().filter(|_| signal != 0) {
+            signals.senders.add(sender.process, *surrogate);
+        }
+        return None;
+    }
+    let info = siginfo::new(signal, SI_USER, sender.process.0, sender.who.uid, 0);
+    let sent = Sent {
+        info: Some(&info),
+        ..Sent::bare(signal, sender.who)
+    };
+    // kill(-1) spares its caller, and is content with processes that it may not signal.
+    let mut done = BTreeSet::from_iter(group.is_none().then_some(sender.process));
+    let mut result = group.map_or(Ok(()), |_| Err(Errno::SRCH));
+    for _ in 0..MAX_ROUNDS {
+        members.extend(members_here(signals, group));
+        members.retain(|pid, _| done.insert(*pid));
+        for pid in parents_first(&members) {
+            let listed = group
+                .filter(|_| ![0, number::KILL].contains(&signal))
+                .map(|group| ListedChildren {
+                    group,
+                    children: members.iter().filter(|it| *it.1 == pid).map(|it| *it.0).collect(),
+                });
+            let listed = listed.as_ref();
+            match send(signals, pid, Sent { listed, ..sent }) {
+                Ok(()) => result = Ok(()),
+                Err(failure) if failure.kind == FailureKind::Forbidden => result = result.or(Err(Errno::PERM)),
+                Err(failure) if failure.kind == FailureKind::NoProcess => {}
+                Err(failure) => tracing::warn!("signal {signal} to process {pid} is lost: {}", failure.message),
+            }
+        }
+        // After another signal, a new member may be the work of a handler.
+        if members.is_empty() || signal != number::KILL {
+            break;
+        }
+        members = members_elsewhere(signals, group);
+    }
+    Some(result.map_or_else(fail, |()| Response::Value(0)))
+}
+
+/// Which surrogates have reported the last key of a terminal, by group and signal. Each reports each key once.
+#[derive(Default)]
+pub(super) struct KeyReports(Mutex<BTreeMap<(Pid, i32), KeyReport>>);
+
+struct KeyReport {
+    at: Instant,
+    by: BTreeSet<Pid>,
+}
+
+impl KeyReports {
+    fn is_first(&self, key: (Pid, i32), surrogate: Pid) -> bool {
+        let mut all = lock(&self.0);
+        all.retain(|_, it| it.at.elapsed() < ANSWER_WITHIN);
+        let is_first = all.get_mut(&key).is_none_or(|it| !it.by.insert(surrogate));
+        if is_first {
+            all.insert(
+                key,
+                KeyReport {
+                    at: Instant::now(),
+                    by: [surrogate].into(),
+                },
+            );
+        }
+        is_first
+    }
+}
+
+/// A terminal has signalled the group of a surrogate. Returns the members that it has missed, to the first surrogate only.
+pub(super) fn missed_by_terminal(signals: &Signals, surrogate: Pid, signal: i32) -> Vec<Pid> {
+    let group = signals
+        .nest
+        .host_pid(surrogate)
+        .ok()
+        .flatten()
+        .and_then(task)
+        .map(|it| it.group);
+    if group.is_none_or(|group| !signals.key_reports.is_first((group, signal), surrogate)) {
+        return Vec::new();
+    }
+    let here = tasks(signals, group);
+    let mut missed = parents_first(&members_elsewhere(signals, group));
+    // A surrogate passes a hang-up on only at the home of its process.
+    let passes_on = |pid: Pid| signal != number::HUP || signals.modulus.home(pid) == Some(signals.peers.own());
+    missed.retain(|pid| !(here.contains_key(pid) && passes_on(*pid)));
+    missed
+}
+
+/// This node's tasks in a group, surrogates included.
+fn tasks(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Task> {
+    let all = census::all(&signals.nest)
+        .into_iter()
+        .filter(|(_, pid)| pid.0 > LAST_OWN_PID);
+    let all = all.filter_map(|(host, pid)| Some((pid, task(host)?)));
+    all.filter(|(_, task)| group.is_none_or(|group| group == task.group))
+        .collect()
+}
+
+/// A blank counts, so that some node names a process at each step of its move.
+fn members_here(signals: &Signals, group: Option<Pid>) -> Vec<(Pid, Pid)> {
+    let all = tasks(signals, group).into_iter().map(|(pid, task)| (pid, task.parent));
+    all.filter(|(pid, _)| matches!(signals.hidden.acts_as(*pid), None | Some(HiddenKind::Blank)))
+        .collect()
+}
+
+/// Only the surrogates here tell of the members on a node that does not answer.
+fn members_elsewhere(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Pid> {
+    let replies = signals.peers.ask_others(&ListGroup { group }, ANSWER_WITHIN);
+    let mut known = BTreeMap::new();
+    if replies.iter().any(|(_, reply)| reply.is_err()) {
+        let surrogates = tasks(signals, group)
+            .into_iter()
+            .filter(|(pid, _)| signals.hidden.is_surrogate(*pid));
+        known.extend(surrogates.map(|(pid, task)| (pid, task.parent)));
+    }
+    known.extend(replies.into_iter().flat_map(|(_, reply)| reply.unwrap_or_default()));
+    known
+}
+
+fn parents_first(members: &BTreeMap<Pid, Pid>) -> Vec<Pid> {
+    /// A peer may name a circle.
+    const MAX_DEPTH: usize = 256;
+    let mut all = Vec::from_iter(members.keys().copied());
+    all.sort_by_cached_key(|pid| {
+        std::iter::successors(Some(pid), |it| members.get(it))
+            .take(MAX_DEPTH)
+            .count()
+    });
+    all
+}

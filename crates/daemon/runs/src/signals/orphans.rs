@@ -1,0 +1,129 @@
+//! Tells a subreaper on another node of the orphans that its surrogate has adopted here.
+//!
+//! That happens before the news of each end. So the subreaper has a child for as long as it has a descendant, and gets the
+//! exit status of each orphan.
+
+use super::{ATTEMPT_AFTER, Signals, WAITS_AT_MOST};
+use crate::locator::Place;
+use dunlin_nest::Response;
+use dunlin_nest::tasks::{children_of, task};
+use dunlin_peers::failure::{log, nest_failure};
+use dunlin_peers::timers;
+use dunlin_peers::{Reached, RequestHandlers, request};
+use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_sys::ptrace;
+use dunlin_tasks::calls::Call;
+use dunlin_tasks::surrogates::tasks::Orphan;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Gives a subreaper those of these children that it lacks.
+#[derive(Debug, Serialize, Deserialize)]
+struct Adopt {
+    reaper: Pid,
+    orphans: Vec<Orphan>,
+}
+
+request!(Adopt, "adopt", Reached);
+
+/// Tells a node that a process has begun or ceased to be a subreaper.
+#[derive(Debug, Serialize, Deserialize)]
+struct ReaperChanged {
+    reaper: Pid,
+    reaps: bool,
+}
+
+request!(ReaperChanged, "reaper changed", ());
+
+pub(super) fn serve(signals: &Arc<Signals>, handlers: &mut RequestHandlers) {
+    handlers.add(signals, |signals, _, ReaperChanged { reaper, reaps }| {
+        let changed = ptrace::as_tracer(ptrace::BRIEF_TRACER, || signals.surrogates.let_adopt(reaper, reaps));
+        changed.and_then(|it| it).map_err(nest_failure)
+    });
+    handlers.add(signals, |signals, _, request: Adopt| {
+        let adopted = signals
+            .job_control
+            .while_not_captured(request.reaper, Duration::ZERO, |_| adopt(signals, &request));
+        adopted.unwrap_or(Ok(Reached::NotYet)).map_err(nest_failure)
+    });
+}
+
+/// Lets the surrogates of a caller follow its PR_SET_CHILD_SUBREAPER.
+pub(super) fn answer(signals: &Signals, call: &Call) -> Response {
+    if let Some(sender) = call
+        .sender()
+        .ok()
+        .filter(|it| signals.hidden.kind(it.process).is_none())
+    {
+        let (reaper, reaps) = (sender.process, call.number(1) != 0);
+        let (_, silent) = signals.peers.survey(&ReaperChanged { reaper, reaps });
+        if !silent.is_empty() {
+            tracing::warn!(%reaper, ?silent, "a subreaper may miss the orphans of these nodes");
+        }
+    }
+    Response::Continue
+}
+
+/// The subreapers that have surrogates here.
+pub fn absent_reapers(signals: &Signals) -> Vec<Pid> {
+    let all = signals.nest.reapers().unwrap_or_default();
+    all.into_iter()
+        .filter(|pid| signals.hidden.is_surrogate(*pid))
+        .collect()
+}
+
+/// Tells one of those.
+pub fn announce(signals: &Signals, reaper: Pid) {
+    let is_process =
+        |pid: &Pid| pid.0 > LAST_OWN_PID && (signals.hidden.kind(*pid).is_none() || signals.hidden.is_surrogate(*pid));
+    let children = signals
+        .nest
+        .host_pid(reaper)
+        .ok()
+        .flatten()
+        .into_iter()
+        .flat_map(children_of);
+    let listed = children.filter(|(pid, _)| is_process(pid)).map(|(pid, host)| Orphan {
+        pid,
+        place: task(host).map(|it| (it.group, it.session)),
+        is_surrogate: signals.hidden.is_surrogate(pid),
+    });
+    let mut orphans = Vec::from_iter(listed);
+    orphans.extend(signals.child_ends.of(reaper).into_iter().map(|pid| Orphan {
+        pid,
+        place: None,
+        is_surrogate: false,
+    }));
+    let request = Adopt { reaper, orphans };
+    let tell = || match signals.locator.locate(reaper) {
+        Ok(Place::At(node)) => matches!(signals.peers.ask(node, &request), Ok(Reached::Done)),
+        place => place.is_ok(),
+    };
+    if !request.orphans.is_empty() && !timers::retry(WAITS_AT_MOST, ATTEMPT_AFTER, tell, |is_told| !is_told) {
+        tracing::warn!(%reaper, "a subreaper may miss an orphan");
+    }
+}
+
+fn adopt(signals: &Signals, request: &Adopt) -> io::Result<Reached> {
+    let (Some(_), Some(host)) = (
+        signals.locator.here(request.reaper)?,
+        signals.nest.host_pid(request.reaper)?,
+    ) else {
+        return Ok(Reached::NotHere);
+    };
+    for &orphan in &request.orphans {
+        let pid = orphan.pid;
+        // The subreaper may have waited for it already.
+        let lives = || matches!(signals.locator.find(pid), Ok(Place::At(node)) if node != signals.peers.own());
+        let is_new = || signals.exits.ended(pid).is_none() && !orphan.is_surrogate || lives();
+        if signals.hidden.kind(pid).is_none() && signals.nest.host_pid(pid)?.is_none() && is_new() {
+            log(
+                "giving a subreaper an orphan",
+                ptrace::as_tracer("adopt", || signals.surrogates.adopt(host, orphan))?,
+            );
+        }
+    }
+    Ok(Reached::Done)
+}

@@ -1,0 +1,305 @@
+//! [`Programs`]: the processes of this node that use shared memory.
+
+mod attaching;
+pub mod futexes;
+mod mappings;
+pub mod obstacles;
+pub mod private;
+
+use super::nest_shm::{NestShm, describe};
+use super::table::Table;
+use dunlin_nest::Nest;
+use dunlin_nest::tasks::descendants_of;
+use dunlin_pager::segments::{Segments, Window};
+use dunlin_peers::Peers;
+use dunlin_peers::events::{Events, Program, What};
+use dunlin_process::files::FileId;
+use dunlin_process::memory::marks::Marker;
+use dunlin_process::memory::shared::{self, Memory, Place};
+use dunlin_process::tracee::install::Installer;
+use dunlin_proto::control::SegmentRow;
+use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::{ProcDir, fdinfo::FdInfo};
+use dunlin_tasks::Tasks;
+use dunlin_tasks::processes::Attached;
+use dunlin_tasks::processes::SegmentsOf;
+use dunlin_tasks::surrogates::registry::HiddenTasks;
+use futexes::Alarm;
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+/// A process that has segments mapped.
+struct Sharer {
+    pid: Pid,
+    /// Its PID on this machine.
+    host: i32,
+    windows: Vec<(SegmentId, Window)>,
+}
+
+/// Examines and attaches the processes that have shared memory mapped.
+pub(super) struct Programs {
+    nest: Nest,
+    peers: Arc<Peers>,
+    installer: Arc<Installer>,
+    hidden: Arc<HiddenTasks>,
+    events: Arc<Events>,
+    /// What `dunlin ps` shows.
+    segments_of: Arc<SegmentsOf>,
+    engine: Arc<Segments>,
+    shm: Arc<NestShm>,
+    table: Arc<Table>,
+    alarm: Arc<Alarm>,
+    /// The processes that this module is stopping, by their PID on this machine, each with the thread that makes calls.
+    injected: Mutex<BTreeMap<i32, Option<Pid>>>,
+    marker: Marker,
+    /// When to look for private mappings. `None` during a look.
+    next_look: Mutex<Option<Instant>>,
+}
+
+impl Programs {
+    pub fn new(tasks: &Tasks, engine: Arc<Segments>, shm: Arc<NestShm>, table: Arc<Table>, alarm: Arc<Alarm>) -> Self {
+        Programs {
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            installer: tasks.installer.clone(),
+            hidden: tasks.hidden.clone(),
+            events: tasks.events.clone(),
+            segments_of: tasks.segments_of.clone(),
+            engine,
+            shm,
+            table,
+            alarm,
+            injected: Mutex::default(),
+            marker: Marker::default(),
+            next_look: Mutex::new(Some(Instant::now())),
+        }
+    }
+
+    /// Whether this daemon makes the calls of a thread.
+    pub fn is_injected(&self, tid: Pid) -> bool {
+        self.hidden.kind(tid).is_some() || lock(&self.injected).values().any(|other| *other == Some(tid))
+    }
+
+    /// The thread in which this module makes calls, of the process with this PID on this machine.
+    pub fn injected_in(&self, host: i32) -> Option<Pid> {
+        lock(&self.injected).get(&host).copied().flatten()
+    }
+
+    /// The processes of the nest that run programs: their PIDs in the nest and on this machine.
+    fn all(&self) -> Vec<(Pid, i32)> {
+        let mut all = descendants_of(self.nest.init_pid());
+        all.retain(|(pid, _)| pid.0 > LAST_OWN_PID && self.hidden.kind(*pid).is_none());
+        all
+    }
+
+    /// The processes that have segments mapped, with those that are just arriving.
+    fn sharers(&self) -> Vec<Sharer> {
+        let all = descendants_of(self.nest.init_pid()).into_iter();
+        let all = all.map(|(pid, host)| Sharer {
+            pid,
+            host,
+            windows: self.segments_in(host),
+        });
+        all.filter(|sharer| !sharer.windows.is_empty()).collect()
+    }
+
+    /// How often System V memory is attached on this node, for those of the ids that are segments.
+    pub fn attachments(&self, ids: &BTreeSet<i32>) -> BTreeMap<i32, Attached> {
+        let segments = ids
+            .iter()
+            .filter(|id| self.table.of_memory(Memory::SystemV(**id)).is_some());
+        let mut counts: BTreeMap<_, _> = segments.map(|id| (*id, Attached::default())).collect();
+        if counts.is_empty() {
+            return counts;
+        }
+        for (pid, host) in descendants_of(self.nest.init_pid()) {
+            let is_program = pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none();
+            for place in self.places(host) {
+                if let Memory::SystemV(id) = place.memory
+                    && let Some(count) = counts.get_mut(&id)
+                {
+                    count.mappings += u64::from(is_program);
+                    count.is_in_move |= !is_program;
+                }
+            }
+        }
+        counts
+    }
+
+    /// Where a task has memory mapped that is a segment or can become one. Empty if it has ended.
+    pub fn places(&self, host: i32) -> Vec<Place> {
+        let mut places = shared::places(host);
+        places
+            .iter_mut()
+            .for_each(|place| place.memory = self.shm.uncover(place.memory));
+        places.retain(|place| match place.memory {
+            Memory::Anonymous(_) => true,
+            Memory::SystemV(_) => self.shm.has_namespace(host, "ipc"),
+            Memory::File(FileId(device, _)) => {
+                device == self.shm.device || dunlin_sys::shared::device().is_ok_and(|kernels| kernels == device)
+            }
+        });
+        places
+    }
+
+    /// The shared mappings of one memory in a task.
+    fn places_of(&self, host: i32, memory: Memory) -> Vec<Place> {
+        let mut places = self.places(host);
+        places.retain(|place| place.is_shared && place.memory == memory);
+        places
+    }
+
+    /// The segments that a task has mapped, and where.
+    pub fn segments_in(&self, host: i32) -> Vec<(SegmentId, Window)> {
+        if self.table.is_empty() {
+            return Vec::new();
+        }
+        let shared = self.places(host).into_iter().filter(|place| place.is_shared);
+        shared
+            .filter_map(|place| Some((self.table.of_memory(place.memory)?.segment, window(&place))))
+            .collect()
+    }
+
+    /// Updates what `dunlin ps` shows of these processes.
+    fn show(&self, sharers: &[Sharer]) {
+        let mut shown = lock(&self.segments_of);
+        shown.clear();
+        for state in self.engine.states() {
+            let Some(record) = self.table.get(state.id) else {
+                continue;
+            };
+            let row = SegmentRow {
+                id: state.id.to_string(),
+                name: describe(record.name.as_ref()),
+                bytes: record.bytes,
+                traffic: state.traffic,
+            };
+            for sharer in sharers
+                .iter()
+                .filter(|sharer| sharer.windows.iter().any(|(id, _)| *id == state.id))
+            {
+                shown.entry(sharer.pid).or_default().push(row.clone());
+            }
+        }
+    }
+
+    /// Removes a segment from what `dunlin ps` shows.
+    pub fn hide(&self, segment: SegmentId) {
+        let id = segment.to_string();
+        lock(&self.segments_of)
+            .values_mut()
+            .for_each(|rows| rows.retain(|row| row.id != id));
+    }
+
+    /// Whether a program has a file open, or has a private mapping of it.
+    pub fn have_file(&self, memory: Memory) -> bool {
+        let has_it = |(_, host)| {
+            open_files(host).any(|(_, file)| file == memory)
+                || self
+                    .places(host)
+                    .iter()
+                    .any(|place| place.memory == memory && !place.is_shared)
+        };
+        self.all().into_iter().any(has_it)
+    }
+
+    /// Returns whether the process of a task is marked now.
+    pub fn mark(&self, host: i32) -> bool {
+        let marked = self.marker.mark(host);
+        marked
+            .inspect_err(|error| tracing::debug!(host, %error, "a process is not marked"))
+            .unwrap_or(false)
+    }
+
+    /// Marks the processes that have one of these files open.
+    fn mark_holders(&self, is_segment: impl Fn(Memory) -> bool) {
+        for (_, host) in self.all() {
+            if open_files(host).any(|(_, file)| is_segment(file)) && !private::is_traced(host) {
+                self.mark(host);
+            }
+        }
+    }
+
+    pub fn have_mapped(&self, memory: Memory) -> bool {
+        self.all()
+            .into_iter()
+            .any(|(_, host)| !self.places_of(host, memory).is_empty())
+    }
+
+    pub fn have_lock(&self, memory: Memory) -> bool {
+        self.all().into_iter().any(|(_, host)| has_lock(host, memory))
+    }
+
+    /// Whether a move or a debugger traces a process that has a file open or mapped.
+    pub fn is_traced_with(&self, memory: Memory) -> bool {
+        let is_traced = |host: &i32| !lock(&self.injected).contains_key(host) && private::is_traced(*host);
+        let has_it =
+            |host| !self.places_of(host, memory).is_empty() || open_files(host).any(|(_, file)| file == memory);
+        self.all()
+            .into_iter()
+            .map(|(_, host)| host)
+            .filter(is_traced)
+            .any(has_it)
+    }
+
+    /// Records that a task has read or written a segment past the gate, once for each segment.
+    pub fn report_access(&self, host: i32, memory: Memory) {
+        let Some(record) = self.table.of_memory(memory) else {
+            return;
+        };
+        if self
+            .table
+            .with(record.segment, |row| std::mem::replace(&mut row.is_reported, true))
+            != Some(false)
+        {
+            return;
+        }
+        let program = || {
+            let dir = ProcDir::process(ProcDir::process(host).status().ok()?.tgid);
+            let status = dir.status().ok()?;
+            Some(Program {
+                pid: Pid(*status.ns_pids.get(1)?),
+                uid: status.uids[0],
+                name: dir.text("comm").unwrap_or_default().trim_end().to_owned(),
+            })
+        };
+        self.events
+            .record(&What::Incoherent(program(), describe(record.name.as_ref())));
+    }
+}
+
+/// The file behind a descriptor of a task. This does not wait for the file system, which may be a user's.
+fn file_at(host: i32, number: i32) -> Option<Memory> {
+    let link = ProcDir::process(host).path(&format!("fd/{number}"));
+    let stat = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+    Some(Memory::File(FileId(
+        makedev(stat.stx_dev_major, stat.stx_dev_minor),
+        stat.stx_ino,
+    )))
+}
+
+/// Whether a task has a lock on a file.
+pub(super) fn has_lock(host: i32, memory: Memory) -> bool {
+    let info = |number| FdInfo::parse(&ProcDir::process(host).text(&format!("fdinfo/{number}")).ok()?).ok();
+    open_files(host).any(|(number, file)| file == memory && info(number).is_some_and(|it| !it.locks.is_empty()))
+}
+
+/// The descriptors of a process, each with its file.
+fn open_files(host: i32) -> impl Iterator<Item = (i32, Memory)> {
+    let numbers = ProcDir::process(host).numbers("fd").unwrap_or_default();
+    numbers
+        .into_iter()
+        .filter_map(move |number| Some((number, file_at(host, number)?)))
+}
+
+fn window(place: &Place) -> Window {
+    Window {
+        start: place.start,
+        bytes: place.end - place.start,
+        offset: place.offset,
+        is_private: !place.is_shared,
+    }
+}

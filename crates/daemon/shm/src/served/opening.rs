@@ -1,0 +1,106 @@
+//! Prepares the open(2) of a stub or a segment.
+
+use super::Served;
+use crate::names::lookup::{FindMemory, MemoryKey};
+use crate::table::FOR_CALL;
+use crate::upkeep::SegmentUsers;
+use crate::{PATIENCE, SharedMemory, ask_all};
+use dunlin_cluster::segment::Access;
+use dunlin_files::shm::store;
+use dunlin_files::shm::wire::Label;
+use dunlin_peers::timers;
+use dunlin_peers::{RequestHandlers, request};
+use dunlin_proto::ids::SegmentId;
+use dunlin_sys::procfs::ProcDir;
+use rustix::fs::OFlags;
+use rustix::io::{Errno, Result};
+use serde::{Deserialize, Serialize};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// Asks whether a process of a node has locked the file of a segment.
+#[derive(Debug, Serialize, Deserialize)]
+struct IsShmLocked {
+    segment: SegmentId,
+}
+
+request!(IsShmLocked, "is shm locked", bool);
+
+pub(super) fn serve_peers(sharing: &Arc<SharedMemory>, handlers: &mut RequestHandlers) {
+    handlers.add(sharing, |sharing, _, IsShmLocked { segment }| {
+        Ok(sharing.is_open(segment)
+            && sharing
+                .table
+                .get(segment)
+                .is_some_and(|it| sharing.programs.have_lock(it.memory)))
+    });
+}
+
+impl Served<'_> {
+    pub(super) fn open(&self, file: &OwnedFd, flags: u32) -> Result<()> {
+        if let Some(Label::Stub(path)) = store::label_of(file)? {
+            self.check_stub(file, &path)?;
+            self.join(path.clone(), Some(file))?;
+            if let Some(Label::Stub(_)) = store::label_of(file)? {
+                // The file may be travelling with a process. Otherwise the kernel looks its name up again.
+                let is_elsewhere = self.sharing.shm.store.open(&path).is_err() && self.is_file(&path)?;
+                return Err(if is_elsewhere { Errno::AGAIN } else { Errno::STALE });
+            }
+        }
+        let (segment, flags) = (self.segment(file)?, OFlags::from_bits_retain(flags));
+        let status = ProcDir::process(self.thread).status().map_err(|_| Errno::SRCH)?;
+        if self.sharing.programs.injected_in(status.tgid).is_some() {
+            return Ok(());
+        }
+        let is_mapped = || self.sharing.users_elsewhere(segment) == Some(SegmentUsers::Mappings);
+        // A lock does not exclude the processes of other nodes.
+        if !timers::wait_until(PATIENCE, LOOK_EVERY, || {
+            !self.is_locked_elsewhere(segment) || is_mapped()
+        }) {
+            tracing::warn!(%segment, "a program cannot open a file in /dev/shm that another node has locked");
+            return Err(Errno::BUSY);
+        }
+        if flags.contains(OFlags::WRONLY) {
+            return Ok(());
+        }
+        let is_marked = self.sharing.programs.mark(self.thread);
+        // execve(2) and dlopen(3) map a file unseen. shm_open(3), which has O_NOFOLLOW, is mostly for shared mappings.
+        if flags.contains(OFlags::NOFOLLOW) || flags.contains(OFlags::RDWR) && is_mapped() {
+            if !is_marked && !flags.contains(OFlags::RDWR) {
+                self.sharing.fetch_for_descriptor(segment);
+            }
+            return Ok(());
+        }
+        let length = store::extent_of(file).ok_or(Errno::AGAIN)?.length;
+        self.in_parts(segment, 0..length, Access::Read, |_| Ok(()))
+    }
+
+    fn is_file(&self, path: &[u8]) -> Result<bool> {
+        Ok(self
+            .union
+            .find(path)?
+            .facts()
+            .is_some_and(|it| it.kind() == rustix::fs::FileType::RegularFile))
+    }
+
+    /// Makes this node a member of the file with a path, if another node has one. The replica is the stub, if that fits.
+    pub(super) fn join(&self, path: Vec<u8>, stub: Option<&OwnedFd>) -> Result<()> {
+        let find_here = || Ok(self.sharing.shm.file(&path).map(|(memory, _)| memory));
+        let join = |segment, manager| self.sharing.join(segment, manager, FOR_CALL, stub);
+        let wanted = FindMemory {
+            key: MemoryKey::File(path.clone()),
+            rights: Some(self.rights()?),
+            is_checked: stub.is_some(),
+        };
+        self.sharing.names.look_up(&wanted, false, find_here, join).map(drop)
+    }
+
+    pub(super) fn is_locked_elsewhere(&self, segment: SegmentId) -> bool {
+        ask_all(&self.sharing.peers, &IsShmLocked { segment })
+            .iter()
+            .any(|(_, reply)| *reply == Some(true))
+    }
+}

@@ -1,0 +1,55 @@
+//! Answers F_GETLK if the holder is on another node. The kernel would name the PID 0 or -1, and kill(2) of either hits others.
+
+use crate::roots::FileRoots;
+use dunlin_files::control::{Fulfilled, Order};
+use dunlin_files::mount::handle_of;
+use dunlin_files::wire::RangeLock;
+use dunlin_nest::{Nest, Response};
+use dunlin_process::files::{identify, proc_fd};
+use dunlin_sys::description_locks::marks::Mark;
+use dunlin_sys::description_locks::{Query, Range};
+use dunlin_sys::seccomp::Answerer;
+use dunlin_tasks::calls::{Call, Handler};
+use dunlin_tasks::processes::NamespaceKind;
+use rustix::fs::{Mode, OFlags, fcntl_getfl, openat};
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+/// Init passes such calls on only while this handler exists.
+pub fn handler(nest: &Nest, roots: &Arc<FileRoots>) -> io::Result<Handler> {
+    let proc = openat(nest.root(), "proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let part = Arc::new((roots.clone(), Mark::Daemon.set(proc.as_fd())?));
+    Ok(Handler::of(Answerer::Locks, &part, |part, call| {
+        let roots = part.0.clone();
+        call.answer_by(Response::Continue, move |call| {
+            answer(&roots, call).unwrap_or(Response::Continue)
+        });
+    }))
+}
+
+/// `None` leaves the call to the kernel.
+fn answer(roots: &Arc<FileRoots>, call: &Call) -> Option<Response> {
+    // The PIDs of the nest mean nothing in another namespace.
+    call.is_in_nests(NamespaceKind::Pid).ok()?.then_some(())?;
+    let (mut query, address) = (Query::default(), call.number(2));
+    call.read(address, &mut query.0).ok()?;
+    let file = call.descriptor(0).ok()?;
+    fcntl_getfl(&file).ok().filter(|it| !it.contains(OFlags::PATH))?;
+    let Range { write, start, length } = query.range(file.as_fd())?;
+    let (wanted, (device, inode)) = (RangeLock { write, start, length }, identify(proc_fd(&file))?);
+    let order = match roots.served_devices().into_iter().find(|it| it.1 == device) {
+        Some((set, _)) => Order::TestLock(
+            set,
+            (inode, handle_of(file.as_fd()).ok()?),
+            call.status().ok()?.tgid,
+            wanted,
+        ),
+        None => Order::TestOwnLock((device, inode), wanted),
+    };
+    let (Fulfilled::Holder(found), _) = roots.link().ok()?.ask(&order, None).ok()? else {
+        return None;
+    };
+    query.answer(found.map(|(RangeLock { write, start, length }, pid)| (Range { write, start, length }, pid)));
+    call.write(address, &query.0).ok().map(|()| Response::Value(0))
+}

@@ -1,0 +1,44 @@
+//! What the relays need for the socket files and named pipes of file roots.
+
+use super::FileRoots;
+use dunlin_files::control::{FileSet, Order};
+use dunlin_files::link::WaitingCall;
+use dunlin_proto::ids::Slot;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::Arc;
+
+impl FileRoots {
+    /// `take` gets each connect(2) and bind(2) in a view from now on. It must not block.
+    pub fn on_socket_calls(&self, take: impl Fn(WaitingCall) + Send + Sync + 'static) {
+        self.socket_calls.get_or_init(|| Box::new(take));
+    }
+
+    /// Binds a socket to the file with this number in the view of a node. One such call at a time may name a file.
+    pub fn bind_socket(
+        self: &Arc<Self>,
+        socket: BorrowedFd<'_>,
+        (node, number): (Slot, u64),
+        address: &[u8],
+    ) -> io::Result<()> {
+        self.view_of(node)?
+            .mounted
+            .bind_socket(&self.link()?, socket, number, address)
+    }
+
+    /// Opens the file with this number in the view of a node (O_PATH).
+    pub fn file_in_view(self: &Arc<Self>, node: Slot, number: u64) -> io::Result<OwnedFd> {
+        self.view_of(node)?.mounted.find(&self.link()?, number, b"/")
+    }
+
+    /// Opens a file of this node that a view has (O_PATH).
+    pub fn own_file(self: &Arc<Self>, number: u64) -> io::Result<OwnedFd> {
+        self.link()?.reclaim(&Order::ReclaimNode(number))
+    }
+
+    /// The number that a view would get for a file of this node now.
+    pub fn number_of(self: &Arc<Self>, file: BorrowedFd<'_>) -> io::Result<u64> {
+        self.link()?
+            .lend(&Order::LendNode(FileSet::Root(self.peers.own())), file)
+    }
+}

@@ -1,0 +1,303 @@
+//! Volumes: directories that change their node along with their programs. See docs/design/volumes.md.
+//!
+//! `dunlin_cluster::volumes` decides who serves a volume, and the file service does the work. This room mounts the volumes of
+//! the register, and has each copied to the node of its program.
+
+mod commands;
+mod handover;
+mod images;
+mod paths;
+
+use crate::roots::FileRoots;
+use dunlin_cluster::register::Amendment;
+use dunlin_cluster::volumes::{Duty, duty};
+use dunlin_files::control::{Fulfilled, VolumeOrder, VolumeStatus};
+use dunlin_nest::Nest;
+use dunlin_peers::config::NodeConfig;
+use dunlin_peers::consensus::Consensus;
+use dunlin_peers::events::{Events, What};
+use dunlin_peers::failure::{failure, log, unreachable};
+use dunlin_peers::timers;
+use dunlin_peers::{Peers, RequestHandlers, request};
+use dunlin_process::files::FileRoot;
+use dunlin_process::obstacle::obstacle;
+use dunlin_proto::control::{Failure, FailureKind, Obstacle};
+use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::{CopyKind, Volume, VolumeId};
+use dunlin_runs::catalog::Catalog;
+use dunlin_sys::mutex::lock;
+use dunlin_tasks::Tasks;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// How often a node looks at its volumes without being told to, and how often while there are none.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+const IDLE_FOR: Duration = Duration::from_secs(2);
+/// How long a node may take to start its file service and mount a volume, or to remove a copy.
+const WORK_WITHIN: Duration = Duration::from_secs(30);
+const SEE_LIST: &str = "`dunlin volumes` shows what is wrong on which node";
+
+/// Asks a node why a process with this file root could not take this volume there.
+#[derive(Debug, Serialize, Deserialize)]
+struct ExamineVolume(VolumeId, Option<Slot>);
+
+request!(ExamineVolume, "examine-volume", Option<String>);
+
+/// Asks the owner how many bytes a volume takes at least.
+#[derive(Debug, Serialize, Deserialize)]
+struct MeasureVolume(VolumeId);
+
+request!(MeasureVolume, "measure-volume", u64);
+
+/// Looks after the volumes of the cluster, as far as this node has a part in them.
+pub struct Volumes {
+    config: Arc<NodeConfig>,
+    nest: Nest,
+    peers: Arc<Peers>,
+    events: Arc<Events>,
+    consensus: Arc<Consensus>,
+    catalog: Arc<Catalog>,
+    roots: Arc<FileRoots>,
+    /// Why volumes are not in the nest. Held while they are mounted.
+    unmounted: Mutex<BTreeMap<VolumeId, String>>,
+    /// Why this node has not done its duty.
+    undone: Mutex<BTreeMap<VolumeId, String>>,
+    /// Held while a copy is begun.
+    attempts: Mutex<BTreeMap<VolumeId, handover::Attempts>>,
+    /// Held while a user other than root causes a vote.
+    voting: Mutex<()>,
+    /// Held while an image is fetched or copied.
+    expecting: Mutex<()>,
+}
+
+fn failed(error: io::Error) -> Failure {
+    failure(FailureKind::Other, error.to_string(), None)
+}
+
+impl Volumes {
+    /// Does nothing before [`Volumes::begin`], but answer these requests.
+    pub fn new(
+        tasks: &Tasks,
+        consensus: Arc<Consensus>,
+        (catalog, roots): (Arc<Catalog>, Arc<FileRoots>),
+        handlers: &mut RequestHandlers,
+    ) -> Arc<Volumes> {
+        let this = Arc::new(Volumes {
+            config: tasks.config.clone(),
+            nest: tasks.nest.clone(),
+            peers: tasks.peers.clone(),
+            events: tasks.events.clone(),
+            consensus,
+            catalog,
+            roots,
+            unmounted: Mutex::default(),
+            undone: Mutex::default(),
+            attempts: Mutex::default(),
+            voting: Mutex::default(),
+            expecting: Mutex::default(),
+        });
+        handlers.add(&this, |this, _, ExamineVolume(id, root)| {
+            Ok(this.examine_here(id, root).err().map(|it| it.to_string()))
+        });
+        handlers.add(&this, |this, _, MeasureVolume(id)| {
+            match this.roots.tend(id, VolumeOrder::Measure).map_err(failed)? {
+                Fulfilled::Number(taken) => Ok(taken),
+                _ => Err(failed(io::ErrorKind::InvalidData.into())),
+            }
+        });
+        this.serve_commands(handlers);
+        this.serve_handovers(handlers);
+        this.serve_images(handlers);
+        this
+    }
+
+    /// Mounts the volumes, and starts two threads. Calls wait for the one that follows the votes, so it does nothing else.
+    pub fn begin(self: &Arc<Self>) -> io::Result<()> {
+        let (news, weak) = (self.roots.news_of_volumes(), Arc::downgrade(self));
+        self.mount_all();
+        timers::spawn("owners", move || {
+            while let Some(is_done) = weak.upgrade().map(|this| this.follow_votes()) {
+                let _ = news.recv_timeout(if is_done { IDLE_FOR } else { LOOK_EVERY });
+            }
+        })?;
+        timers::repeat("volumes", self, Duration::ZERO, |this| {
+            this.mount_all();
+            if this.peers.members.table().register.volumes.is_empty() {
+                return Some(IDLE_FOR);
+            }
+            this.roots.show_volumes();
+            this.follow_programs();
+            Some(LOOK_EVERY)
+        })
+    }
+
+    /// The path and the entry of a volume.
+    fn find(&self, id: VolumeId) -> io::Result<(String, Volume)> {
+        let table = self.peers.members.table();
+        let found = table.register.volumes.iter().find(|it| it.1.id == id);
+        found
+            .map(|(path, it)| (path.clone(), it.clone()))
+            .ok_or_else(|| io::Error::other("it is no volume any more"))
+    }
+
+    /// The node that has the files of a volume.
+    pub fn owner(&self, id: VolumeId) -> Option<Slot> {
+        Some(self.find(id).ok()?.1.owner)
+    }
+
+    fn status(&self, id: VolumeId) -> io::Result<VolumeStatus> {
+        match self.roots.tend(id, VolumeOrder::Status)? {
+            Fulfilled::Volume(status) => Ok(status),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    /// Gives the nest the volumes of the register, and no others.
+    pub fn mount_all(&self) {
+        let (mut unmounted, table) = (lock(&self.unmounted), self.peers.members.table());
+        let all = &table.register.volumes;
+        for (id, _) in self.roots.mounted_volumes() {
+            if !all.values().any(|it| it.id == id) {
+                log("releasing a volume", self.roots.unmount_volume(id));
+            }
+        }
+        unmounted.clear();
+        // Before the first vote, its owner may still refuse the directory.
+        for (path, volume) in all
+            .iter()
+            .filter(|(_, it)| it.epoch > 0 || it.owner == self.peers.own())
+        {
+            let mounted = self
+                .roots
+                .mount_volume(path, volume, || paths::open(&self.nest, &self.config, path, volume));
+            unmounted.extend(mounted.err().map(|error| (volume.id, error.to_string())));
+        }
+    }
+
+    fn mount(&self, id: VolumeId) -> io::Result<()> {
+        self.mount_all();
+        lock(&self.unmounted)
+            .get(&id)
+            .map_or(Ok(()), |why| Err(io::Error::other(why.clone())))
+    }
+
+    /// Returns whether nothing is left to do.
+    fn follow_votes(&self) -> bool {
+        let mut undone = BTreeMap::new();
+        for (id, _) in self.roots.mounted_volumes() {
+            undone.extend(self.do_duty(id).err().map(|error| (id, error.to_string())));
+        }
+        let is_done = undone.is_empty();
+        *lock(&self.undone) = undone;
+        is_done
+    }
+
+    fn do_duty(&self, id: VolumeId) -> io::Result<()> {
+        let (table, own) = (self.peers.members.table(), self.peers.own());
+        let Some((path, volume)) = table.register.volumes.iter().find(|it| it.1.id == id) else {
+            return Ok(());
+        };
+        let (&Volume { owner, epoch, uid, .. }, order) = (volume, |order| self.roots.tend(id, order).map(drop));
+        order(VolumeOrder::Follow(
+            owner,
+            owner != own && !(table.is_living(owner) && table.is_living(own)),
+        ))?;
+        let standing = self.status(id)?.standing;
+        match duty(own, volume, standing) {
+            Duty::Wait => {}
+            Duty::Vote(to) => {
+                let voted = self.consensus.amend(Amendment::PassVolume(id, epoch, to));
+                voted.map_err(|why| io::Error::other(format!("its calls wait for a vote: {}", why.message)))?;
+            }
+            Duty::Serve => {
+                order(VolumeOrder::Serve(standing, epoch))?;
+                // A client may have died while the last owner told of it.
+                self.roots.follow_members();
+                if standing.copy == CopyKind::Whole {
+                    self.events.record(&What::VolumeArrived(path.clone(), uid));
+                }
+            }
+            Duty::Cede => order(VolumeOrder::Cede(standing, epoch))?,
+            Duty::Fail => {
+                order(VolumeOrder::Fail)?;
+                return Err(io::Error::other(
+                    "the directory lacks its files; mount their disk, and reboot that node",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The volumes at these paths, for a program of this user that is about to start in this mount namespace.
+    pub fn for_start(
+        &self,
+        paths: &[String],
+        uid: u32,
+        mounts: Option<BorrowedFd<'_>>,
+    ) -> Result<BTreeSet<VolumeId>, Failure> {
+        let each = paths.iter().map(|path| {
+            let id = self.permitted(path, uid)?.id;
+            let checked = self.mount(id).and_then(|()| self.roots.check_volume(id, mounts));
+            let message = |error| format!("{} cannot use the volume {path}: {error}", self.config.name);
+            checked
+                .map(|()| id)
+                .map_err(|error| failure(FailureKind::Other, message(error), Some(SEE_LIST)))
+        });
+        each.collect()
+    }
+
+    /// The obstacles that the volumes of these processes have at a destination: those of their runs, and those of their files.
+    pub fn examine(&self, users: impl Iterator<Item = VolumeUser>, to: Slot) -> Result<Vec<Obstacle>, Failure> {
+        let (table, mut used, mut obstacles) = (self.peers.members.table(), BTreeMap::new(), Vec::new());
+        if table.register.volumes.is_empty() {
+            return Ok(obstacles);
+        }
+        for user in users {
+            let rows = user.runs.into_iter().filter_map(|run| self.catalog.get(run));
+            let of_runs = rows.chain(self.catalog.bound(user.pid)).flat_map(|row| row.volumes);
+            for id in of_runs.chain(user.volumes) {
+                used.entry(id).or_insert((user.pid, user.file_root));
+            }
+        }
+        for (path, volume) in &table.register.volumes {
+            let Some(&(pid, root)) = used.get(&volume.id) else {
+                continue;
+            };
+            let asked = self.peers.ask_within(to, &ExamineVolume(volume.id, root), WORK_WITHIN);
+            let why = asked.map_err(|error| unreachable(&error))?;
+            obstacles.extend(why.map(|why| {
+                let why = format!("it cannot go to {}: {why}", self.peers.name(to));
+                obstacle(pid, "volume", path, why, handover::MAKE_WAY)
+            }));
+        }
+        Ok(obstacles)
+    }
+
+    fn examine_here(&self, id: VolumeId, file_root: Option<Slot>) -> io::Result<()> {
+        self.mount(id)?;
+        self.roots
+            .check_volume(id, Some(self.roots.open(file_root)?.namespace()))?;
+        let Some(owner) = self.owner(id).filter(|it| *it != self.peers.own()) else {
+            return Ok(());
+        };
+        let taken = self.peers.ask(owner, &MeasureVolume(id));
+        let taken = taken.map_err(|error| io::Error::other(unreachable(&error).message))?;
+        self.roots.tend(id, VolumeOrder::CheckRoom(taken)).map(drop)
+    }
+}
+
+/// A process that is about to move.
+pub struct VolumeUser {
+    /// Its PID in the cluster.
+    pub pid: dunlin_proto::ids::Pid,
+    /// The node whose files it sees.
+    pub file_root: Option<Slot>,
+    /// The runs whose streams it has.
+    pub runs: Vec<dunlin_proto::ids::RunId>,
+    /// The volumes in which it has files or mounts.
+    pub volumes: Vec<VolumeId>,
+}

@@ -1,0 +1,151 @@
+//! Brings the image of a container to the destination before its move. The image's files then count as an old copy of the
+//! container's volume there, so only what the container has changed is sent.
+
+use super::{Volumes, failed};
+use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
+use dunlin_images::bundle::Bundle;
+use dunlin_images::store::{Packed, STORE, Store, remove_all};
+use dunlin_peers::{RequestHandlers, request};
+use dunlin_proto::containers::ContainerId;
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const FETCHED_WITHIN: Duration = Duration::from_secs(600);
+
+/// Has a node fetch the image of a container from the caller, and begin its copy of the container's volume with that.
+/// The node also loads the container's AppArmor profile.
+#[derive(Debug, Serialize, Deserialize)]
+struct ExpectContainer(ContainerId, VolumeId);
+
+request!(ExpectContainer, "expect-container", ());
+
+/// See [`Store::packed`].
+#[derive(Debug, Serialize, Deserialize)]
+struct DescribeImage(String);
+
+request!(DescribeImage, "describe-image", Option<Packed>);
+
+/// See [`Store::piece`].
+#[derive(Debug, Serialize, Deserialize)]
+struct ReadLayer {
+    image: String,
+    digest: String,
+    offset: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct LayerPiece(#[serde(with = "dunlin_proto::bytes")] Vec<u8>);
+
+request!(ReadLayer, "read-layer", LayerPiece);
+
+impl Volumes {
+    pub(super) fn serve_images(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |this, from, ExpectContainer(container, id)| {
+            this.expect(from, container, id).map_err(failed)
+        });
+        handlers.add(self, |this, _, DescribeImage(id)| {
+            this.store().and_then(|it| it.packed(&id)).map_err(failed)
+        });
+        handlers.add(self, |this, _, ReadLayer { image, digest, offset }| {
+            this.store()
+                .and_then(|it| it.piece(&image, &digest, offset))
+                .map(LayerPiece)
+                .map_err(failed)
+        });
+    }
+
+    /// The container whose first process this is, and its volume.
+    pub fn container_of(&self, first: Pid) -> Option<(ContainerId, VolumeId)> {
+        let (table, row) = (self.peers.members.table(), self.catalog.bound(first)?);
+        table
+            .register
+            .volumes
+            .iter()
+            .filter(|(_, it)| row.volumes.contains(&it.id))
+            .find_map(|(path, it)| Some((ContainerId::at(path)?, it.id)))
+    }
+
+    /// Does nothing for another process. A failure stops no move, because the volume has all files.
+    pub fn send_image(&self, first: Pid, to: Slot) {
+        let Some((container, id)) = self.container_of(first) else {
+            return;
+        };
+        let request = ExpectContainer(container, id);
+        if let Err(error) = self.peers.ask_within(to, &request, FETCHED_WITHIN) {
+            tracing::warn!(pid = %first, %error, "the image of a container does not follow it");
+        }
+    }
+
+    fn store(&self) -> io::Result<Store> {
+        Store::open(self.config.disk_dir.join(STORE))
+    }
+
+    fn expect(&self, from: Slot, container: ContainerId, id: VolumeId) -> io::Result<()> {
+        let (_alone, began) = (lock(&self.expecting), Instant::now());
+        dunlin_images::apparmor::load()?;
+        self.mount(id)?;
+        let below = self.roots.directory_of(id)?;
+        // cp(1) uses this path, and does not have the descriptor.
+        let private =
+            ProcDir::process(std::process::id() as i32).path(&format!("fd/{}/{VOLUME_DIRECTORY}", below.as_raw_fd()));
+        if self.owner(id) == Some(self.peers.own()) || private.join(VOLUME_COPY).exists() {
+            return Ok(());
+        }
+        let (store, name) = (
+            self.store()?,
+            Bundle::open(&ProcDir::process(self.nest.init_pid()).path("root"), container)?.image,
+        );
+        let image = match store.find(&name)? {
+            Some(image) => image,
+            None => {
+                let Some(packed) = self
+                    .peers
+                    .ask(from, &DescribeImage(name.clone()))
+                    .map_err(io::Error::other)?
+                else {
+                    return Ok(());
+                };
+                let (image, bytes) = store.fetch(&name, &packed, |digest, offset| {
+                    FETCHED_WITHIN
+                        .checked_sub(began.elapsed())
+                        .ok_or(io::ErrorKind::TimedOut)?;
+                    Ok(self
+                        .peers
+                        .ask(
+                            from,
+                            &ReadLayer {
+                                image: name.clone(),
+                                digest: digest.into(),
+                                offset,
+                            },
+                        )
+                        .map_err(io::Error::other)?
+                        .0)
+                })?;
+                tracing::info!(bytes, id = name, "an image has come");
+                image
+            }
+        };
+        let seed = private.join("seed");
+        remove_all(&seed)?;
+        std::fs::create_dir(&seed)?;
+        let copied = store.copy(&image, &seed).and_then(|()| {
+            Ok(renameat_with(
+                CWD,
+                &seed,
+                CWD,
+                private.join(VOLUME_COPY),
+                RenameFlags::NOREPLACE,
+            )?)
+        });
+        remove_all(&seed).and(copied)
+    }
+}

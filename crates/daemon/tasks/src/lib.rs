@@ -1,0 +1,14 @@
+//! The processes of one node, as its daemon sees them. Every subsystem of the daemon builds on [`Tasks`].
+//!
+//! - [`processes`] lists them, measures them and reports their ends.
+//! - [`home`] records where each process is that was made here.
+//! - [`surrogates`] are the empty processes that keep the PID and the family of one that has moved away.
+//! - [`calls`] passes the system calls that dunlin intercepts to those who answer them.
+
+pub mod calls;
+pub mod home;
+pub mod processes;
+pub mod surrogates;
+mod tasks;
+
+pub use tasks::Tasks;

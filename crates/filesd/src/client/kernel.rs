@@ -1,0 +1,641 @@
+//! Turns the requests of the kernel into calls.
+
+use super::boundaries::WALK_PATIENCE;
+use super::callers::Caller;
+use super::handles::Wanted;
+use super::locks::{Asked, range};
+use super::transfers::Transfer;
+use super::{View, replies, sockets};
+use dunlin_files::control::{Expectation, IDENTIFY};
+use dunlin_files::wire::{AttributeChange, EntryName, FIRST_SCAFFOLD, FileAnswer, FileCall, MAX_DATA, NewEntry, ROOT};
+use fuser::{
+    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig,
+    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    TimeOrNow, WriteFlags,
+};
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
+
+/// What a view needs of the kernel. Linux 6.6 has all of it.
+const NEEDED: InitFlags = InitFlags::FUSE_POSIX_LOCKS
+    .union(InitFlags::FUSE_FLOCK_LOCKS)
+    .union(InitFlags::FUSE_DONT_MASK)
+    .union(InitFlags::FUSE_POSIX_ACL)
+    .union(InitFlags::FUSE_HANDLE_KILLPRIV_V2)
+    .union(InitFlags::FUSE_HAS_IOCTL_DIR)
+    .union(InitFlags::FUSE_AUTO_INVAL_DATA)
+    .union(InitFlags::FUSE_PARALLEL_DIROPS)
+    .union(InitFlags::FUSE_CACHE_SYMLINKS)
+    .union(InitFlags::FUSE_HAS_EXPIRE_ONLY)
+    .union(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+
+/// A view, and the index of one of its [devices](super::devices).
+pub(super) struct Kernel(pub Arc<View>, pub usize);
+
+pub(crate) fn at(parent: INodeNo, name: &OsStr) -> EntryName {
+    EntryName {
+        parent: parent.0,
+        name: name.as_bytes().to_vec(),
+    }
+}
+
+impl Kernel {
+    /// Makes a call with the rights of the caller.
+    fn checked(
+        &self,
+        request: &Request,
+        call: FileCall,
+        done: impl FnOnce(&View, rustix::io::Result<FileAnswer>) + Send + 'static,
+    ) {
+        let caller = Caller::of(request);
+        self.0
+            .run(move |view| view.call(caller, Some(caller.rights()), call, done));
+    }
+
+    /// The same for a call that may change the content of a node.
+    fn changing(
+        &self,
+        request: &Request,
+        node: u64,
+        call: FileCall,
+        done: impl FnOnce(&View, rustix::io::Result<FileAnswer>) + Send + 'static,
+    ) {
+        let caller = Caller::of(request);
+        self.0.run(move |view| {
+            let _changing = view.begin_change(node);
+            view.call(caller, Some(caller.rights()), call, done);
+        });
+    }
+
+    /// Makes a call that needs no permission. The kernel makes some within execve(2), where /proc may block.
+    fn unchecked(
+        &self,
+        request: &Request,
+        call: FileCall,
+        done: impl FnOnce(&View, rustix::io::Result<FileAnswer>) + Send + 'static,
+    ) {
+        self.0.send(Caller::of(request), None, call, done);
+    }
+
+    /// The kernel counts the requests of each device apart.
+    fn number_of(&self, request: RequestId) -> u64 {
+        request.0 ^ ((self.1 as u64) << 56)
+    }
+
+    fn expected(&self, request: &Request) -> Option<Expectation> {
+        self.0.state().expected.get(&request.pid()).cloned()
+    }
+
+    fn make(&self, request: &Request, at: EntryName, what: NewEntry, umask: u32, reply: ReplyEntry) {
+        match (self.expected(request), what) {
+            (Some(Expectation::Socket(_)), NewEntry::Directory(_)) => sockets::new_scaffold(replies::FOR_EVER, reply),
+            (Some(Expectation::Socket(node)), _) => {
+                self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
+            }
+            (_, what @ NewEntry::Special(mode, _)) if replies::kind(mode) == FileType::Socket => {
+                let (caller, device) = (Caller::of(request), self.1);
+                self.0.run(move |view| {
+                    let call = match view.binds_at_root(caller, &at, mode & 0o7777) {
+                        true => FileCall::Lookup(at),
+                        false => FileCall::Make { at, what, umask },
+                    };
+                    view.call(caller, Some(caller.rights()), call, replies::entry(device, None, reply));
+                });
+            }
+            (_, what) => self.checked(
+                request,
+                FileCall::Make { at, what, umask },
+                replies::entry(self.1, None, reply),
+            ),
+        }
+    }
+
+    fn remove(&self, request: &Request, at: EntryName, is_directory: bool, reply: ReplyEmpty) {
+        self.checked(request, FileCall::Remove { at, is_directory }, replies::empty(reply));
+    }
+
+    fn open_as(&self, request: &Request, node: u64, flags: OpenFlags, is_directory: bool, reply: ReplyOpen) {
+        let wanted = Wanted {
+            node,
+            flags: flags.0 as u32,
+            is_directory,
+        };
+        if self.expected(request) != Some(Expectation::Blank(node)) {
+            return self.0.open(Caller::of(request), wanted, reply);
+        }
+        self.0.run(move |view| {
+            let (handle, how) = view.opened(wanted, None, None);
+            reply.opened(handle, how);
+        });
+    }
+
+    fn create_as(&self, request: &Request, at: EntryName, (flags, mode, umask): (i32, u32, u32), reply: ReplyCreate) {
+        let (caller, flags, device) = (Caller::of(request), flags as u32, self.1);
+        self.0.run(move |view| {
+            let rights = Some(caller.rights());
+            view.call(
+                caller,
+                rights.clone(),
+                FileCall::Create { at, flags, mode, umask },
+                replies::created(device, rights, flags, reply),
+            );
+        });
+    }
+
+    fn sync(&self, request: &Request, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
+        let opening = self.0.opening(handle.0);
+        self.unchecked(
+            request,
+            FileCall::Sync {
+                opening,
+                is_data_only,
+                reach: None,
+            },
+            replies::empty(reply),
+        );
+    }
+}
+
+impl Filesystem for Kernel {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        let lacks = |missing| io::Error::other(format!("the kernel's FUSE lacks {missing:?}"));
+        config.add_capabilities(NEEDED).map_err(lacks)?;
+        // Reads that wait for a permit must leave room for the writes that end one.
+        let _ = config.set_max_background(64).and(config.set_congestion_threshold(12));
+        config
+            .set_max_write(MAX_DATA as u32)
+            .map_err(|_| io::ErrorKind::Unsupported)?;
+        Ok(())
+    }
+
+    /// Programs do not expect EINTR of a file, so only the wait for a lock ends.
+    fn interrupt(&self, _: &Request, request: RequestId) -> Result<(), Errno> {
+        self.0.interrupt(self.number_of(request));
+        Ok(())
+    }
+
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let (at, state) = (at(parent, name), self.0.state());
+        if let Some(found) = state
+            .pins
+            .get(&(at.parent, at.name.clone()))
+            .and_then(|node| state.pinned.get(node))
+        {
+            self.0.caches.devices().note(found.node, self.1);
+            let generation = Generation(found.generation);
+            return reply.entry_with_ttls(&Duration::ZERO, &replies::FOR_EVER, &replies::attr(found), generation);
+        }
+        let kept = state.kept.node_at(&at);
+        drop(state);
+        match self.expected(request) {
+            Some(Expectation::Name(name, node)) if name == at && kept.is_some_and(|it| it != node) => {
+                reply.error(Errno::ENOMEM)
+            }
+            Some(Expectation::Rename([_, to], _)) if to == at => match kept {
+                Some(node) => self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply)),
+                None => reply.error(Errno::ENOENT),
+            },
+            // Another thread has followed the rename already.
+            Some(Expectation::Rename([from, _], node)) if from == at && kept != Some(node) => {
+                reply.error(Errno::ENOMEM)
+            }
+            Some(Expectation::Name(name, node) | Expectation::Rename([name, _], node)) if name == at => {
+                self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
+            }
+            Some(Expectation::Socket(_)) if at.parent == ROOT => sockets::new_scaffold(Duration::ZERO, reply),
+            Some(Expectation::Socket(_)) => reply.error(Errno::ENOENT),
+            _ => self.0.look_up(Caller::of(request), self.1, at, reply),
+        }
+    }
+
+    fn forget(&self, _: &Request, node: INodeNo, times: u64) {
+        let was_mount_point = self.0.caches.devices().is_beside(node.0, self.1);
+        self.0.forget(node.0, times);
+        if was_mount_point {
+            self.0.boundaries.doubt(false);
+        }
+    }
+
+    fn getattr(&self, request: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
+        if let Some(FileHandle(handle)) = handle.filter(|it| self.0.caches.ledger().lacks_lease(node.0, it.0)) {
+            let call = FileCall::Renew(self.0.opening(handle));
+            return self.unchecked(request, call, replies::renewed(handle, reply));
+        }
+        if node.0 >= FIRST_SCAFFOLD {
+            return reply.attr(&replies::FOR_EVER, &sockets::scaffold(node.0));
+        }
+        let caller = Caller::of(request);
+        self.unchecked(request, FileCall::Attributes(node.0), move |view, mut result| {
+            if let Ok(FileAnswer::Node(found)) = &result {
+                if replies::is_directory(found) {
+                    view.boundaries.await_mounts(caller, WALK_PATIENCE);
+                }
+                result = view.before_use(caller, node.0, found.mode).and(result);
+            }
+            replies::attributes(node.0, reply)(view, result);
+        });
+    }
+
+    fn setattr(
+        &self,
+        request: &Request,
+        INodeNo(node): INodeNo,
+        mode: Option<u32>,
+        user: Option<u32>,
+        group: Option<u32>,
+        size: Option<u64>,
+        accessed: Option<TimeOrNow>,
+        modified: Option<TimeOrNow>,
+        _: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<BsdFileFlags>,
+        _: bool,
+        reply: ReplyAttr,
+    ) {
+        let change = AttributeChange {
+            owner: (user, group),
+            mode,
+            size,
+            times: [accessed, modified].map(|time| time.map(replies::new_time)),
+        };
+        let opening = handle.filter(|_| size.is_some()).map(|handle| self.0.opening(handle.0));
+        self.changing(
+            request,
+            node,
+            FileCall::Change { node, opening, change },
+            replies::attributes(0, reply),
+        );
+    }
+
+    fn readlink(&self, request: &Request, node: INodeNo, reply: ReplyData) {
+        self.unchecked(request, FileCall::ReadLink(node.0), replies::data(reply));
+    }
+
+    fn mknod(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        device: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.make(request, at(parent, name), NewEntry::Special(mode, device), umask, reply);
+    }
+
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.make(request, at(parent, name), NewEntry::Directory(mode), umask, reply);
+    }
+
+    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+        let what = NewEntry::Symlink(target.as_os_str().as_bytes().to_vec());
+        self.make(request, at(parent, name), what, 0, reply);
+    }
+
+    fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.make(request, at(parent, name), NewEntry::Link(node.0), 0, reply);
+    }
+
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(request, at(parent, name), false, reply);
+    }
+
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        self.remove(request, at(parent, name), true, reply);
+    }
+
+    fn rename(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        _: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let (caller, names) = (Caller::of(request), [at(parent, name), at(new_parent, new_name)]);
+        if let Some(Expectation::Rename(..)) = self.expected(request) {
+            self.0.note_rename(&names);
+            return reply.ok();
+        }
+        self.0.run(move |view| view.rename(caller, names, flags.bits(), reply));
+    }
+
+    fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
+        self.open_as(request, node.0, flags, false, reply);
+    }
+
+    fn opendir(&self, request: &Request, node: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        self.open_as(request, node.0, flags, true, reply);
+    }
+
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.create_as(request, at(parent, name), (flags, mode, umask), reply);
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        match self.expected(request) {
+            Some(Expectation::Blank(node)) => self.unchecked(
+                request,
+                FileCall::Hold(node),
+                replies::created(self.1, None, flags as u32, reply),
+            ),
+            _ => self.create_as(request, at(parent, OsStr::new("")), (flags, mode, umask), reply),
+        }
+    }
+
+    fn read(
+        &self,
+        request: &Request,
+        INodeNo(node): INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        length: u32,
+        flags: OpenFlags,
+        owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let transfer = Transfer::new(request, handle, offset, flags);
+        // Only a read that bypasses the page cache names an owner.
+        self.0.read(transfer, node, length, owner.is_some(), reply);
+    }
+
+    fn write(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        bytes: &[u8],
+        how: WriteFlags,
+        flags: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        self.0
+            .write(Transfer::new(request, handle, offset, flags), node.0, bytes, how, reply);
+    }
+
+    fn flush(&self, request: &Request, node: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        if let Some(shared) = self.0.state().handles.get(&handle.0).and_then(|it| it.offset.as_ref()) {
+            shared.was_closed.store(true, Ordering::SeqCst);
+        }
+        self.0.flush(Caller::of(request), node.0, owner.0, reply);
+    }
+
+    fn release(
+        &self,
+        _: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.0.release(node.0, handle.0, reply);
+    }
+
+    fn releasedir(&self, _: &Request, node: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.0.release(node.0, handle.0, reply);
+    }
+
+    fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
+        self.sync(request, handle, is_data_only, reply);
+    }
+
+    fn fsyncdir(&self, request: &Request, _: INodeNo, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
+        self.sync(request, handle, is_data_only, reply);
+    }
+
+    fn readdir(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, reply: ReplyDirectory) {
+        let (opening, length) = (self.0.opening(handle.0), reply.remaining_capacity() as u32);
+        let call = FileCall::List {
+            opening,
+            offset,
+            length,
+        };
+        self.unchecked(request, call, replies::listing(node.0, handle.0, reply));
+    }
+
+    fn statfs(&self, request: &Request, node: INodeNo, reply: ReplyStatfs) {
+        self.unchecked(request, FileCall::Space(node.0), replies::space(reply));
+    }
+
+    fn getxattr(&self, request: &Request, INodeNo(node): INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let call = FileCall::GetExtended {
+            node,
+            name: Some(name.as_bytes().to_vec()),
+        };
+        match name.as_bytes() {
+            b"system.posix_acl_access" if !self.0.state().with_acl.contains(&node) => reply.error(Errno::ENODATA),
+            b"system.posix_acl_access" | b"security.capability" => {
+                self.unchecked(request, call, replies::extended(size, reply))
+            }
+            _ => self.checked(request, call, replies::extended(size, reply)),
+        }
+    }
+
+    fn listxattr(&self, request: &Request, INodeNo(node): INodeNo, size: u32, reply: ReplyXattr) {
+        self.checked(
+            request,
+            FileCall::GetExtended { node, name: None },
+            replies::extended(size, reply),
+        );
+    }
+
+    fn setxattr(
+        &self,
+        request: &Request,
+        INodeNo(node): INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _: u32,
+        reply: ReplyEmpty,
+    ) {
+        if name == "system.posix_acl_access" {
+            self.0.state().with_acl.insert(node);
+        }
+        let (name, value, flags) = (name.as_bytes().to_vec(), Some(value.to_vec()), flags as u32);
+        self.checked(
+            request,
+            FileCall::SetExtended {
+                node,
+                name,
+                value,
+                flags,
+            },
+            replies::empty(reply),
+        );
+    }
+
+    fn removexattr(&self, request: &Request, INodeNo(node): INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let (name, value, flags) = (name.as_bytes().to_vec(), None, 0);
+        self.checked(
+            request,
+            FileCall::SetExtended {
+                node,
+                name,
+                value,
+                flags,
+            },
+            replies::empty(reply),
+        );
+    }
+
+    fn getlk(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        last: u64,
+        kind: i32,
+        _: u32,
+        reply: ReplyLock,
+    ) {
+        self.0.test_lock(
+            Asked::new(request, node, handle, Some(owner), range(kind, start, last)),
+            reply,
+        );
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        last: u64,
+        kind: i32,
+        _: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let asked = Asked::new(request, node, handle, Some(owner), range(kind, start, last));
+        self.0
+            .set_lock(asked, waits.then(|| self.number_of(request.request_id())), reply);
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        _: LockOwner,
+        kind: i32,
+        _: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let asked = Asked::new(request, node, handle, None, range(kind, 0, u64::MAX));
+        self.0
+            .set_lock(asked, waits.then(|| self.number_of(request.request_id())), reply);
+    }
+
+    fn ioctl(
+        &self,
+        _: &Request,
+        INodeNo(node): INodeNo,
+        FileHandle(handle): FileHandle,
+        _: IoctlFlags,
+        command: u32,
+        _: &[u8],
+        _: u32,
+        reply: ReplyIoctl,
+    ) {
+        if command != IDENTIFY {
+            return reply.error(Errno::ENOTTY);
+        }
+        let words = self.0.identify(node, handle);
+        reply.ioctl(0, &words.map(u64::to_ne_bytes).concat());
+    }
+
+    fn fallocate(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let (opening, mode) = (self.0.opening(handle.0), mode as u32);
+        self.changing(
+            request,
+            node.0,
+            FileCall::Allocate {
+                opening,
+                mode,
+                offset,
+                length,
+            },
+            replies::empty(reply),
+        );
+    }
+
+    /// The kernel asks only for data and holes.
+    fn lseek(&self, request: &Request, _: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        const SEEK_HOLE: i32 = 4;
+        let (opening, offset, is_to_hole) = (self.0.opening(handle.0), offset as u64, whence == SEEK_HOLE);
+        self.unchecked(
+            request,
+            FileCall::Seek {
+                opening,
+                offset,
+                is_to_hole,
+            },
+            |_, result| match result {
+                Ok(FileAnswer::Number(offset)) => reply.offset(offset as i64),
+                other => reply.error(replies::error(other)),
+            },
+        );
+    }
+}

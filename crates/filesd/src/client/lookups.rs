@@ -1,0 +1,51 @@
+//! Looks names up, and fetches all files of a directory in which the kernel looks for many.
+
+use super::callers::Caller;
+use super::{View, replies};
+use dunlin_files::wire::{EntryName, FileAnswer, FileCall, NodeAttributes};
+use dunlin_sys::rights::Rights;
+use std::sync::Arc;
+
+impl View {
+    pub(super) fn look_up(self: &Arc<Self>, caller: Caller, device: usize, at: EntryName, reply: fuser::ReplyEntry) {
+        let renames = self.caches.ledger().renames;
+        let (directory, done) = (at.parent, replies::entry(device, Some((at.clone(), renames)), reply));
+        let surveyed = self.caches.ledger().surveyed(&at, caller.thread);
+        if let Some(found) = surveyed {
+            return self.run(move |view| done(view, view.guard(caller, &at, Ok(FileAnswer::Node(found)))));
+        }
+        let shared = self.clone();
+        self.run(move |view| {
+            let rights = caller.rights();
+            view.call(
+                caller,
+                Some(rights.clone()),
+                FileCall::Lookup(at.clone()),
+                |view, result| {
+                    let result = view.guard(caller, &at, result);
+                    let is_granted =
+                        |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
+                    let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found))
+                        && !view.caches.ledger().is_sole();
+                    view.caches.ledger().add_taker(caller.thread);
+                    done(view, result);
+                    if let Some(epoch) = counts.then(|| view.caches.ledger().surveys.count(directory)).flatten() {
+                        dunlin_files::spawn("survey", move || shared.survey(directory, epoch, rights));
+                    }
+                },
+            );
+        });
+    }
+
+    fn survey(&self, directory: u64, epoch: u64, rights: Rights) {
+        // Each file takes room three times: here, as a name, and as a node.
+        let most = (self.caches.ledger().room() / 3) as u32;
+        let answer = self
+            .lanes
+            .ask(Some(rights), FileCall::Survey { directory, most }, &mut || false);
+        if let Ok(FileAnswer::Surveyed(files)) = answer {
+            self.caches.ledger().add_survey(directory, epoch, files);
+            self.prune_later();
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The periodic work of a view. Each node that the kernel remembers costs the server a descriptor, and keeps the blocks of
+//! a deleted file. So a view caches for one *period* at a time, and then has the kernel drop what no process uses.
+
+use super::holds::Holds;
+use super::{State, View};
+use dunlin_files::control::{FileSet, Wish};
+use dunlin_files::wire::{FileAnswer, FileCall, NodeAttributes};
+use dunlin_sys::mutex::{IgnorePoison, lock_after};
+use rustix::io::{Errno, Result};
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+const PERIOD: Duration = Duration::from_secs(30);
+/// How long after the first lookup the names are dropped if no period ends.
+const PRUNE_AFTER: Duration = Duration::from_secs(35);
+/// How many nodes a view may hold before the server has told it.
+const LEAST_ROOM: usize = 1000;
+/// How long forgotten nodes are collected for one call.
+const FORGET_AFTER: Duration = Duration::from_millis(100);
+/// The least time between the beginnings of two periods.
+const FOLLOW_EVERY: Duration = Duration::from_millis(200);
+
+#[derive(Default)]
+pub(super) struct Upkeep {
+    /// The nodes that the kernel has got since the names were last dropped, and still has.
+    held: HashSet<u64>,
+    holds: Holds,
+    room: usize,
+    /// When the names are dropped next.
+    prune_at: Option<Instant>,
+    forgotten: Vec<(u64, u64)>,
+    /// Whether a request has come outside a period.
+    wants_caches: bool,
+    is_unmounted: bool,
+}
+
+impl View {
+    /// Notes that the kernel holds a node once more.
+    pub(super) fn count_lookup(&self, found: &NodeAttributes) {
+        self.prune_later();
+        let mut ledger = self.caches.ledger();
+        let upkeep = &mut self.state().upkeep;
+        if upkeep.holds.add(found.node, found.generation) {
+            upkeep.forgotten.clear();
+            ledger.surveys.end();
+            ledger.surveys.take_unused();
+        }
+        if upkeep.held.insert(found.node) && upkeep.held.len() > upkeep.room.max(LEAST_ROOM) {
+            upkeep.prune_at = Some(Instant::now());
+            self.has_upkeep.notify_all();
+        }
+    }
+
+    /// The kernel may have a node that no process uses.
+    pub(super) fn prune_later(&self) {
+        let upkeep = &mut self.state().upkeep;
+        if upkeep.prune_at.is_none() {
+            upkeep.prune_at = Some(Instant::now() + PRUNE_AFTER);
+            self.has_upkeep.notify_all();
+        }
+    }
+
+    pub(super) fn forget(&self, node: u64, times: u64) {
+        self.caches.ledger().forget(node);
+        let mut state = self.state();
+
+        let times = state.upkeep.holds.forget(node, times);
+        if !state.upkeep.holds.has(node) {
+            state.kept.forget(node);
+            if !state.pinned.contains_key(&node) {
+                self.caches.devices().forget(node);
+            }
+        }
+        if times > 0 && !state.pinned.contains_key(&node) {
+            state.upkeep.held.remove(&node);
+            state.upkeep.forgotten.push((node, times));
+            if state.upkeep.forgotten.len() == 1 {
+                self.has_upkeep.notify_all();
+            }
+        }
+    }
+
+    /// See [`Order::DeviceOf`](dunlin_files::control::Order::DeviceOf).
+    pub fn device_of(&self, node: u64) -> Result<u64> {
+        let state = self.state();
+        let is_held = state.upkeep.holds.has_present(node) || state.pinned.contains_key(&node);
+        let device = self.caches.devices().of(node).next().filter(|_| is_held);
+        device.map(|it| it.number).ok_or(Errno::NOENT)
+    }
+
+    /// Begins a period, if there is none.
+    pub(super) fn want_caches(&self) {
+        if !self.caches.ledger().follows() && !std::mem::replace(&mut self.state().upkeep.wants_caches, true) {
+            self.has_upkeep.notify_all();
+        }
+    }
+
+    pub(super) fn end_upkeep(&self) {
+        self.state().upkeep.is_unmounted = true;
+        self.has_upkeep.notify_all();
+    }
+
+    /// Returns `false` once the view is unmounted.
+    fn await_upkeep(&self, is_due: impl Fn(&Upkeep) -> bool) -> bool {
+        let is_idle = |state: &mut State| !is_due(&state.upkeep) && !state.upkeep.is_unmounted;
+        let state = self.has_upkeep.wait_while(self.state(), is_idle).ignore_poison();
+        !state.upkeep.is_unmounted
+    }
+
+    /// Has a period whenever the kernel makes requests.
+    pub(super) fn keep_caches(&self) {
+        while self.await_upkeep(|upkeep| upkeep.wants_caches) {
+            let began = Instant::now();
+            if let FileSet::Volume(_) = self.set {
+                let server = self.lanes.own_volume().and_then(|it| it.server(Duration::ZERO).ok());
+                if let Some(period) = server.as_ref().and_then(|it| it.own_cache()?.begin(FOLLOW_EVERY)) {
+                    self.caches.follow_own(&period, began + PERIOD);
+                }
+            } else if let Some((channel, greeted)) = self.lanes.connect_follower() {
+                let has_room = |room| self.state().upkeep.room = room as usize;
+                self.caches.follow(channel, greeted, greeted + PERIOD, has_room);
+                self.prune_later();
+                if greeted.elapsed() > PERIOD {
+                    self.state().upkeep.prune_at = Some(Instant::now());
+                    self.has_upkeep.notify_all();
+                }
+            }
+            std::thread::sleep(FOLLOW_EVERY.saturating_sub(began.elapsed()));
+            self.state().upkeep.wants_caches = false;
+        }
+    }
+
+    /// Has unused nodes closed at the server. The kernel would keep them until it is short of memory.
+    pub(super) fn keep_up(&self) {
+        const AT_ONCE: usize = 16 << 10;
+        let is_due = |upkeep: &Upkeep| upkeep.prune_at.is_some_and(|at| at <= Instant::now());
+        while self.await_upkeep(|upkeep| upkeep.prune_at.is_some() || !upkeep.forgotten.is_empty()) {
+            let mut state = lock_after(&self.state, &self.has_upkeep, FORGET_AFTER, |it| !is_due(&it.upkeep));
+            let upkeep = &mut state.upkeep;
+            if is_due(upkeep) {
+                upkeep.held.clear();
+                // Without a daemon, it is due again soon.
+                upkeep.prune_at = (!self.daemon.wish(Wish::Prune(self.set))).then(|| Instant::now() + FORGET_AFTER);
+            }
+            let (generation, mut forgotten) = (upkeep.holds.generation(), std::mem::take(&mut upkeep.forgotten));
+            drop(state);
+            forgotten.extend(self.caches.ledger().surveys.take_unused());
+            let unused = self.caches.ledger().spares.take_unused();
+            for opening in unused {
+                self.undo(&FileAnswer::Opened(opening, None));
+            }
+            for some in forgotten.chunks(AT_ONCE) {
+                // It fails only if the server has lost its nodes.
+                let _ = self
+                    .lanes
+                    .ask(None, FileCall::Forget(generation, some.to_vec()), &mut || false);
+            }
+        }
+    }
+}

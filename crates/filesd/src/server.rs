@@ -1,0 +1,473 @@
+//! Carries out the calls of other nodes on this node's files.
+//!
+//! Each connection has a thread. A call names one component of a path, and follows no link. So it cannot leave the nest's
+//! root directory.
+
+mod authors;
+mod claims;
+mod covers;
+mod data;
+mod delegations;
+pub(crate) mod followers;
+mod grants;
+pub(crate) mod guards;
+mod holdings;
+mod leases;
+mod listings;
+mod locks;
+mod mounts;
+mod movable;
+mod names;
+mod nodes;
+mod offsets;
+mod openers;
+mod own_cache;
+mod permits;
+mod rhythm;
+mod sizes;
+mod table;
+mod tracking;
+mod truncations;
+mod turns;
+mod turnstile;
+mod watches;
+
+pub use holdings::SessionState;
+pub(crate) use movable::Movable;
+pub(crate) use own_cache::Period;
+pub(crate) use tracking::{BLOCK, Dirt};
+pub(crate) use turnstile::Passage;
+
+use crate::daemon::Daemon;
+use crate::outlet::Outlet;
+use covers::Covers;
+use dunlin_files::barrier::Flag;
+use dunlin_files::errno;
+use dunlin_files::local::{file_system, link_of};
+use dunlin_files::wire::{
+    FileAnswer, FileCall, FileReply, FileRequest, Greeting, MAX_FRAME, MAX_LANES, OWN_OFFSET, ROOT, Stamp,
+};
+use dunlin_proto::frame;
+use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::rights::Rights;
+use dunlin_sys::sigwait::SignalFd;
+use dunlin_transport::Channel;
+use grants::Coherence;
+use guards::Guards;
+use offsets::Offsets;
+use permits::Permits;
+use rustix::io::{Errno, Result};
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use table::Table;
+use watches::Watches;
+
+/// How long a client may pause within a frame.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// The most nodes and names that a client may cache.
+const MOST_ROOM: u64 = 1 << 16;
+
+/// This node's file root, or a volume, as clients use it.
+pub(crate) struct Server {
+    pub table: Table,
+    pub covers: Covers,
+    /// `None` for a file root.
+    pub movable: Option<Movable>,
+    pub offsets: Offsets,
+    pub guards: Guards,
+    /// `None` if no client may cache.
+    coherence: Option<Arc<Coherence>>,
+    permits: Arc<Permits>,
+    sessions: Mutex<BTreeMap<Slot, Arc<Session>>>,
+}
+
+/// What the server keeps for one client.
+struct Session {
+    client: u64,
+    holder: u64,
+    /// The number and the reply of the last request of each lane. A lane is locked while its request is carried out.
+    lanes: Vec<Mutex<(u64, Vec<u8>)>>,
+    outlet: Outlet,
+}
+
+impl Session {
+    fn new(client: u64, holder: u64) -> Arc<Session> {
+        Arc::new(Session {
+            client,
+            holder,
+            lanes: (0..MAX_LANES).map(|_| Mutex::default()).collect(),
+            outlet: Outlet::default(),
+        })
+    }
+}
+
+/// One call of a client.
+struct CallContext<'a> {
+    table: &'a Table,
+    covers: &'a Covers,
+    movable: Option<&'a Movable>,
+    offsets: &'a Offsets,
+    guards: &'a Guards,
+    coherence: Option<&'a Coherence>,
+    permits: &'a Arc<Permits>,
+    holder: u64,
+    rights: Option<&'a Rights>,
+    /// Whether the client is on this node.
+    is_local: bool,
+}
+
+impl Server {
+    /// `root` is the nest's root directory, and `breaks` has the signal of leases.
+    pub fn new(root: OwnedFd, breaks: SignalFd, daemon: Arc<Daemon>, flag: Arc<Flag>) -> Result<Server> {
+        let coherence = Coherence::start(&root, breaks);
+        let coherence =
+            coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));
+        Ok(Server {
+            table: Table::new(root)?,
+            covers: Covers::default(),
+            movable: None,
+            offsets: Offsets::new(flag),
+            guards: Guards::default(),
+            coherence: coherence.ok(),
+            permits: Permits::new(daemon),
+            sessions: Mutex::default(),
+        })
+    }
+
+    pub fn watches(&self) -> Option<&Watches> {
+        self.coherence.as_deref().map(|it| &*it.watches)
+    }
+
+    /// Closes everything of the nodes that are not listed.
+    pub fn keep_only(&self, living: &[Slot]) {
+        let mut sessions = lock(&self.sessions);
+        let (kept, dead) = std::mem::take(&mut *sessions)
+            .into_iter()
+            .partition(|(node, _)| living.contains(node));
+        *sessions = kept;
+        drop(sessions);
+        BTreeMap::into_values(dead).for_each(|session| self.end(&session));
+    }
+
+    /// See [`Order::TakeHome`](dunlin_files::control::Order::TakeHome).
+    pub fn take_home(&self, node: u64, from: Slot) -> Result<()> {
+        self.permits.take_home(&self.table, node, self.holder_of(from))
+    }
+
+    /// See [`Order::LendOpening`](dunlin_files::control::Order::LendOpening).
+    pub fn lend(&self, holder: u64, node: u64, file: OwnedFd) -> Result<u64> {
+        // The locks come first. On NFS or FUSE, fstatfs(2) waits for a server, and the program is frozen.
+        let is_lock_file =
+            locks::all_of(&file)?.iter().any(|(_, lock)| lock.write == Some(true)) && file_system(&file).is_none();
+        let number = self.table.lend_opening(holder, node, file)?;
+        self.table
+            .opening(number)?
+            .writes_through
+            .fetch_or(is_lock_file, Ordering::Relaxed);
+        Ok(number)
+    }
+
+    /// See [`Order::ReclaimOpening`](dunlin_files::control::Order::ReclaimOpening).
+    pub fn reclaim(&self, number: u64) -> Result<OwnedFd> {
+        let opening = self.table.opening(number)?;
+        opening.is_reclaimed.store(true, Ordering::SeqCst);
+        self.coherence
+            .iter()
+            .for_each(|it| it.delegations.admit(None, &opening.file));
+        opening.file.try_clone().map_err(errno)
+    }
+
+    fn holder_of(&self, node: Slot) -> Option<u64> {
+        lock(&self.sessions).get(&node).map(|it| it.holder)
+    }
+
+    /// Answers a client until the connection ends.
+    pub fn serve(&self, from: Slot, mut channel: Channel) -> io::Result<()> {
+        // The umask of this thread is that of the caller.
+        dunlin_sys::namespace::unshare_directories()?;
+        channel.set_read_timeout(Some(PATIENCE))?;
+        channel.set_write_timeout(Some(PATIENCE))?;
+        let greeting: Greeting = frame::read_within(&mut channel, MAX_FRAME)?;
+        let session = self.session(from, &greeting);
+        if greeting.follows {
+            let watches = self.watches().ok_or(io::ErrorKind::Unsupported)?;
+            return watches.serve(session.holder, channel, || self.room());
+        }
+        loop {
+            while !channel.is_readable() {
+                let mut socket = [rustix::event::PollFd::new(&channel, rustix::event::PollFlags::IN)];
+                rustix::io::retry_on_intr(|| rustix::event::poll(&mut socket, None))?;
+            }
+            let request: FileRequest = frame::read_within(&mut channel, MAX_FRAME)?;
+            let is_harmless = matches!(request.call, FileCall::Forget(..) | FileCall::Close(_));
+            let visit = self
+                .own_cache()
+                .filter(|_| !is_harmless)
+                .map(own_cache::OwnCache::visit);
+            let pass = self.admit(from, &request.call, PATIENCE)?;
+            let lane = session.lanes.get(request.lane as usize);
+            let mut last = lock(lane.ok_or(io::ErrorKind::InvalidData)?);
+            // An older request comes from a connection that the client has given up.
+            if request.number < last.0 || !self.table.has_holder(session.holder) {
+                return Ok(());
+            }
+            if request.number > last.0 {
+                let context = self.context(&session, request.rights.as_ref());
+                let reply: FileReply = context.answer(request.call, request.known).map_err(Errno::raw_os_error);
+                *last = (request.number, frame::encode(&reply)?);
+            }
+            drop((pass, visit));
+            session.outlet.send(&mut channel, &last.1)?;
+        }
+    }
+
+    fn session(&self, from: Slot, greeting: &Greeting) -> Arc<Session> {
+        let mut sessions = lock(&self.sessions);
+        if let Some(session) = sessions.get(&from).filter(|known| known.client == greeting.client) {
+            return session.clone();
+        }
+        let session = Session::new(greeting.client, self.table.add_holder());
+        let context = self.context(&session, None);
+        for path in &greeting.pins {
+            // A directory that is gone gives ESTALE.
+            let _ = dunlin_files::names_of(path)
+                .try_fold(ROOT, |parent, name| context.find(parent, name).map(|it| it.node));
+        }
+        let old = sessions.insert(from, session.clone());
+        drop(sessions);
+        if let Some(old) = old {
+            self.end(&old);
+        }
+        session
+    }
+
+    fn end(&self, session: &Session) {
+        self.watches().inspect(|it| it.forget(session.holder));
+        self.table.remove_holder(session.holder);
+        self.coherence
+            .iter()
+            .for_each(|it| it.delegations.release(session.holder, None));
+        self.offsets.prune(&self.table);
+        self.permits.give_back(|party| party.0 == session.holder, true);
+        self.permits.end_sizes(|party| party.0 == session.holder);
+    }
+
+    fn context<'a>(&'a self, session: &Session, rights: Option<&'a Rights>) -> CallContext<'a> {
+        CallContext {
+            table: &self.table,
+            covers: &self.covers,
+            movable: self.movable.as_ref(),
+            offsets: &self.offsets,
+            guards: &self.guards,
+            coherence: self.coherence.as_deref(),
+            permits: &self.permits,
+            holder: session.holder,
+            rights,
+            is_local: false,
+        }
+    }
+
+    /// The caches of all clients leave a user half of his descriptors.
+    fn room(&self) -> u32 {
+        let clients = lock(&self.sessions).len().max(1) as u64;
+        (self.table.share() / 2 / clients).min(MOST_ROOM) as u32
+    }
+}
+
+impl CallContext<'_> {
+    /// Carries out a call, and keeps the caches of the clients in step with it.
+    fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
+        match self.permits.admit(self.table, self.holder, &call) {
+            Ok(Some(turn)) => turn.take(self.table, || self.answer_in_turn(call, known)),
+            Ok(None) => self.answer_in_turn(call, known),
+            Err(_) => Ok(FileAnswer::Deferred(Box::new(call))),
+        }
+    }
+
+    fn answer_in_turn(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
+        use FileCall::{Allocate, Locate, Lock, Write};
+        if let Some(movable) = self.movable {
+            return self.carry_out_tracked(&movable.tracking, call);
+        }
+        let Some(watches) = self.coherence.map(|it| &it.watches) else {
+            return self.carry_out(call);
+        };
+        if known.is_some_and(|known| !watches.has_right_names(self.holder, known)) {
+            return Err(Errno::STALE);
+        }
+        // The caller's kernel knows of its own change, and holds the locks that an invalidation would need.
+        let except = match call {
+            Lock { .. } | Locate(_) => None,
+            Allocate { .. } | Write { .. } => Some(self.holder),
+            _ if call.changes_nodes() => Some(self.holder),
+            _ => return self.carry_out(call),
+        };
+        self.carry_out_as_author(watches, call)
+            .inspect(|_| watches.settle(except))
+    }
+
+    fn carry_out(&self, call: FileCall) -> Result<FileAnswer> {
+        use FileAnswer::{Bytes, Created, Done, Entries, Locks, Node, Number, Space};
+        let (table, holder, done) = (self.table, self.holder, |()| Done);
+        if let FileCall::Read { offset: OWN_OFFSET, .. }
+        | FileCall::Write {
+            offset: Some(OWN_OFFSET),
+            ..
+        } = call
+        {
+            self.offsets.note_use();
+        }
+        match call {
+            FileCall::Lookup(at) => self.look_up(&at),
+            FileCall::Survey { directory, most } => self.survey(directory, most).map(FileAnswer::Surveyed),
+            FileCall::Hold(node) => self.hold(node).map(Node),
+            FileCall::Forget(generation, nodes) => {
+                if generation == holder {
+                    table.forget(holder, &nodes);
+                }
+                Ok(Done)
+            }
+            FileCall::Locate(node) => nodes::path_of(&table.any_node(node)?.file).map(Bytes),
+            FileCall::Attributes(node) => self.granted_attributes(node).map(Node),
+            FileCall::Digest(opening) => self.digest(opening),
+            FileCall::Renew(opening) => self.renew(opening).map(Node),
+            FileCall::Change { node, opening, change } => self.change(node, opening, change).map(Node),
+            FileCall::ReadLink(node) => self.read_link(node).map(Bytes),
+            FileCall::Space(node) => self.space(node).map(Space),
+            FileCall::Make { at, what, umask } => self.make(&at, &what, umask).map(Node),
+            FileCall::Remove { at, is_directory } => self.remove(&at, is_directory).map(done),
+            FileCall::Rename { from, to, flags } => self.rename(&from, &to, flags).map(done),
+            FileCall::GetExtended { node, name } => self.get_extended(node, name.as_deref()).map(Bytes),
+            FileCall::SetExtended {
+                node,
+                name,
+                value,
+                flags,
+            } => self.set_extended(node, &name, value.as_deref(), flags).map(done),
+            FileCall::Open { node, flags } => self.open(node, flags),
+            FileCall::Create { at, flags, mode, umask } => self
+                .create(&at, flags, mode, umask)
+                .map(|(node, opening)| Created(node, opening)),
+            FileCall::Adopt(openings) => {
+                table.adopt(holder, &openings)?;
+                openings.iter().for_each(|it| self.admit_opening(*it));
+                Ok(Done)
+            }
+            FileCall::Delegate(opening) => self
+                .coherence
+                .ok_or(Errno::OPNOTSUPP)?
+                .delegations
+                .grant(table, holder, opening)
+                .map(FileAnswer::Delegated),
+            FileCall::Close(opening) => {
+                table.close(holder, opening);
+                if let (Some(coherence), Err(_)) = (self.coherence, table.held_opening(holder, opening)) {
+                    coherence.delegations.release(holder, Some(opening));
+                }
+                self.offsets.prune(table);
+                Ok(Done)
+            }
+            FileCall::Permit {
+                opening,
+                writes,
+                wants_sizes,
+            } => {
+                let opening = table.held_opening(holder, opening)?;
+                self.permits
+                    .take(table, (holder, opening.node), &opening.file, writes)?;
+                if wants_sizes {
+                    self.permits
+                        .send_sizes(table.any_node(opening.node)?.key.inode(), (holder, opening.node));
+                }
+                Ok(Number(table::stat_of(&opening.file).map_or(0, |it| it.stx_size)))
+            }
+            FileCall::GiveBack {
+                node,
+                leaves,
+                is_closed,
+            } => {
+                if is_closed {
+                    self.permits.end_sizes(|party| party == (holder, node));
+                }
+                self.permits.give_back(|party| party == (holder, node), leaves);
+                Ok(Done)
+            }
+            FileCall::AwaitRecalls => Ok(self.permits.tell(holder)),
+            FileCall::Read {
+                opening,
+                offset,
+                length,
+            } => self.read(opening, offset, length).map(Bytes),
+            FileCall::Write { opening, offset, bytes } => self.write(opening, offset, &bytes).map(Number),
+            FileCall::Sync {
+                opening,
+                is_data_only,
+                reach,
+            } => self.sync(opening, is_data_only, reach).map(done),
+            FileCall::List {
+                opening,
+                offset,
+                length,
+            } => self.list(opening, offset, length).map(Entries),
+            FileCall::Allocate {
+                opening,
+                mode,
+                offset,
+                length,
+            } => self.allocate(opening, mode, offset, length).map(done),
+            FileCall::Seek {
+                opening,
+                offset,
+                is_to_hole,
+            } => self.seek(opening, offset, is_to_hole).map(Number),
+            FileCall::Offset { opening, seek } => self.offsets.get(table, holder, opening, seek).map(Number),
+            FileCall::AwaitOffsets(round) => Ok(self.offsets.await_round(table, holder, round)),
+            FileCall::Lease(opening, wanted) => self.lease(opening, wanted).map(FileAnswer::Lease),
+            FileCall::SettleOffsets => {
+                self.offsets.settle(table, Some(holder));
+                Ok(Done)
+            }
+            FileCall::Lock {
+                opening,
+                locker,
+                lock,
+                pid,
+            } => {
+                self.lock(opening, locker, lock, pid)?;
+                self.offsets.settle(table, None);
+                Ok(Done)
+            }
+            FileCall::TestLock {
+                opening,
+                locker,
+                lock,
+                wants_pid,
+            } => Ok(match self.test_lock(opening, locker, lock)? {
+                Some((found, Some(pid))) if wants_pid => FileAnswer::LockOf(found, pid),
+                found => Locks(Vec::from_iter(found.map(|it| it.0))),
+            }),
+            FileCall::Records { node, process } => self.records(node, process).map(Locks),
+            FileCall::ReleaseRecords { node, process } => {
+                table.remove_records((holder, node, process));
+                Ok(Done)
+            }
+        }
+    }
+
+    /// Runs `act` with the rights of the calling process.
+    fn as_caller<T>(&self, act: impl FnOnce() -> Result<T>) -> Result<T> {
+        match self.rights {
+            Some(rights) => rights.lend(act).map_err(errno)?,
+            None => act(),
+        }
+    }
+
+    fn user(&self) -> u32 {
+        self.rights.map_or(0, |rights| rights.user)
+    }
+}

@@ -1,0 +1,195 @@
+//! Hands what the clients of a volume hold from one server to the next. All numbers stay, so the clients notice nothing.
+
+use super::table::{Holds, InodeEntry, Records, stat_of};
+use super::{Server, Session, link_of, locks};
+use dunlin_files::local::Inode;
+use dunlin_files::wire::{Locker, RangeLock};
+use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::lock;
+use rustix::fs::{self, FileType, Mode, OFlags};
+use rustix::io::{Errno, Result};
+use serde::{Deserialize, Serialize};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long a reply may still be on its way to a client.
+const SENT_WITHIN: Duration = Duration::from_secs(1);
+
+/// One thing that a server keeps. Each comes after those that it names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)] // the fields are those of the server's table
+pub enum SessionState {
+    /// A client.
+    Session { node: Slot, client: u64, holder: u64 },
+    /// The last request of a lane. Its client may not have got the reply.
+    Lane {
+        node: Slot,
+        lane: u32,
+        number: u64,
+        #[serde(with = "dunlin_proto::bytes")]
+        reply: Vec<u8>,
+    },
+    /// The selected file is a node.
+    Node { number: u64, holds: Holds },
+    /// It has an opening.
+    Opening {
+        number: u64,
+        node: u64,
+        flags: u32,
+        holds: Holds,
+    },
+    /// A process has record locks of it.
+    Records {
+        of: (u64, u64, u64),
+        flags: u32,
+        pid: Option<i32>,
+    },
+    /// A lock of an opening.
+    Lock {
+        opening: u64,
+        locker: Locker,
+        lock: RangeLock,
+    },
+    /// A record lock.
+    Record { of: (u64, u64, u64), lock: RangeLock },
+    /// A client may map the selected file for writing.
+    Claim { holder: u64, node: u64 },
+    /// It has pages of the selected file.
+    Permit { holder: u64, node: u64, writes: bool },
+}
+
+impl Server {
+    /// All holdings, each with the file that must be selected for it. The calls must be held.
+    pub fn holdings(&self) -> Result<Vec<(Option<Inode>, SessionState)>> {
+        let (sessions, deadline) = (lock(&self.sessions).clone(), Instant::now() + SENT_WITHIN);
+        let mut all = Vec::new();
+        for (&node, session) in &sessions {
+            let (client, holder) = (session.client, session.holder);
+            all.push((None, SessionState::Session { node, client, holder }));
+            for (lane, last) in (0..).zip(&session.lanes) {
+                let (number, reply) = loop {
+                    match last.try_lock() {
+                        Ok(last) => break last.clone(),
+                        Err(_) if Instant::now() > deadline => return Err(Errno::TIMEDOUT),
+                        Err(_) => std::thread::sleep(SENT_WITHIN / 1000),
+                    }
+                };
+                all.extend((number > 0).then_some((
+                    None,
+                    SessionState::Lane {
+                        node,
+                        lane,
+                        number,
+                        reply,
+                    },
+                )));
+            }
+        }
+        let about = |file: &OwnedFd| Result::Ok((Some(Inode::of(&stat_of(file)?)), fs::fcntl_getfl(file)?.bits()));
+        for (number, node, holds) in self.table.all_nodes() {
+            all.push((Some(node.key.inode()), SessionState::Node { number, holds }));
+        }
+        for (number, opening, holds) in self.table.all_openings() {
+            let ((file, flags), node) = (about(&opening.file)?, opening.node);
+            all.push((
+                file,
+                SessionState::Opening {
+                    number,
+                    node,
+                    flags,
+                    holds,
+                },
+            ));
+            let each = locks::all_of(&opening.file)?.into_iter();
+            all.extend(each.map(|(locker, lock)| {
+                (
+                    None,
+                    SessionState::Lock {
+                        opening: number,
+                        locker,
+                        lock,
+                    },
+                )
+            }));
+        }
+        for (
+            of,
+            Records {
+                file: description, pid, ..
+            },
+        ) in self.table.all_records()
+        {
+            let (file, flags) = about(&description)?;
+            all.push((file, SessionState::Records { of, flags, pid }));
+            let each = locks::all_of(&description)?.into_iter();
+            all.extend(each.map(|(_, lock)| (None, SessionState::Record { of, lock })));
+        }
+        for holder in sessions.values().map(|it| it.holder) {
+            let file = |node| self.table.any_node(node).map(|it| Some(it.key.inode()));
+            for node in self.permits.claims.nodes_of(holder) {
+                all.push((file(node)?, SessionState::Claim { holder, node }));
+            }
+            for (node, writes) in self.permits.nodes_of(holder) {
+                all.push((file(node)?, SessionState::Permit { holder, node, writes }));
+            }
+        }
+        Ok(all)
+    }
+
+    /// Takes a holding of the last server. `selected` is opened with O_PATH.
+    pub fn inherit(&self, holding: SessionState, selected: Result<&OwnedFd>) -> Result<()> {
+        const KEPT: OFlags = OFlags::ACCMODE
+            .union(OFlags::APPEND)
+            .union(OFlags::SYNC)
+            .union(OFlags::NOATIME);
+        let open = |flags| match FileType::from_raw_mode(stat_of(selected?)?.stx_mode.into()) {
+            FileType::RegularFile | FileType::Directory => {
+                let how = OFlags::from_bits_retain(flags) & KEPT | OFlags::NONBLOCK | OFlags::CLOEXEC;
+                fs::open(link_of(selected?), how, Mode::empty())
+            }
+            _ => Err(Errno::NXIO),
+        };
+        match holding {
+            SessionState::Session { node, client, holder } => {
+                self.table.inherit_holder(holder);
+                lock(&self.sessions).insert(node, Session::new(client, holder));
+            }
+            SessionState::Lane {
+                node,
+                lane,
+                number,
+                reply,
+            } => {
+                let session = lock(&self.sessions).get(&node).cloned().ok_or(Errno::INVAL)?;
+                *lock(session.lanes.get(lane as usize).ok_or(Errno::INVAL)?) = (number, reply);
+            }
+            SessionState::Node { number, holds } => {
+                let own = fs::open(link_of(selected?), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+                self.table.inherit_node(number, InodeEntry::of(own)?.0, holds)?;
+            }
+            SessionState::Opening {
+                number,
+                node,
+                flags,
+                holds,
+            } => self.table.inherit_opening(number, node, open(flags)?, holds)?,
+            SessionState::Records { of, flags, pid } => {
+                self.table.set_records(of, Arc::new(open(flags)?), pid);
+                self.table.mark_records(of, of.1);
+            }
+            SessionState::Lock {
+                opening,
+                locker: Locker::Whole,
+                lock,
+            } => locks::set_whole(&self.table.opening(opening)?.file, lock)?,
+            SessionState::Lock { opening, lock, .. } => locks::set(&self.table.opening(opening)?.file, lock)?,
+            SessionState::Record { of, lock } => locks::set(&*self.table.records(of).ok_or(Errno::INVAL)?, lock)?,
+            SessionState::Claim { holder, node } => self.permits.claims.join((holder, node), &open(0)?)?,
+            SessionState::Permit { holder, node, writes } => {
+                self.permits.take(&self.table, (holder, node), &open(0)?, writes)?
+            }
+        }
+        Ok(())
+    }
+}

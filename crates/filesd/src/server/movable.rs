@@ -1,0 +1,95 @@
+//! What the server of a volume has beside that of a file root. Its own node is a client too, and no other one caches.
+
+use super::Server;
+use super::listings::Listings;
+use super::offsets::Offsets;
+use super::own_cache::OwnCache;
+use super::table::Table;
+use super::tracking::Tracking;
+use super::turnstile::{Pass, Passage, Turnstile};
+use dunlin_files::barrier::Flag;
+use dunlin_files::errno;
+use dunlin_files::wire::{FileCall, FileReply, FileRequest, Greeting, MAX_FRAME};
+use dunlin_proto::frame;
+use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::lock;
+use rustix::io::{Errno, Result};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+#[derive(Default)]
+pub(crate) struct Movable {
+    pub turnstile: Turnstile,
+    pub tracking: Tracking,
+    pub(super) listings: Listings,
+}
+
+impl Server {
+    /// A server for a volume in this one's file root. It holds all calls at first. Programs may write past it if the
+    /// directory `was_plain` while they ran.
+    pub fn for_volume(&self, directory: OwnedFd, was_plain: bool) -> io::Result<Arc<Server>> {
+        let movable = Movable::default();
+        if !was_plain {
+            movable.turnstile.cache.allow();
+        }
+        Ok(Arc::new(Server {
+            table: Table::new(directory)?,
+            offsets: Offsets::new(Flag::new()?),
+            coherence: None,
+            guards: Default::default(),
+            permits: self.permits.clone(),
+            sessions: Default::default(),
+            covers: Default::default(),
+            movable: Some(movable),
+        }))
+    }
+
+    pub fn own_cache(&self) -> Option<&OwnCache> {
+        self.movable.as_ref().map(|it| &it.turnstile.cache)
+    }
+
+    pub fn set_passage(&self, passage: Passage) {
+        self.movable.iter().for_each(|it| it.turnstile.set(passage));
+    }
+
+    /// Waits until a call may be carried out. After EAGAIN, its client asks again.
+    pub(super) fn admit(&self, from: Slot, call: &FileCall, within: Duration) -> Result<Option<Pass<'_>>> {
+        if *call == FileCall::AwaitRecalls
+            && let Some(holder) = self.holder_of(from)
+            && self.permits.await_recall(&self.table, holder)
+        {
+            // A call that has a pass waits for this one.
+            return Ok(None);
+        }
+        let Some(movable) = &self.movable else { return Ok(None) };
+        movable.tracking.await_credit(call);
+        movable.turnstile.enter(within).map(Some).ok_or(Errno::AGAIN)
+    }
+
+    /// Answers the client in this process, on its own thread. After EAGAIN, the request is left for the next attempt.
+    pub fn answer_here(
+        &self,
+        (own, greeting): (Slot, &Greeting),
+        request: &mut Option<FileRequest>,
+        within: Duration,
+    ) -> Result<FileReply> {
+        thread_local! {
+            // The umask of this thread is that of the caller.
+            static APART: Result<()> = dunlin_sys::namespace::unshare_directories().map_err(errno);
+        }
+        APART.with(|apart| *apart)?;
+        let _pass = self.admit(own, &request.as_ref().ok_or(Errno::IO)?.call, within)?;
+        let (request, session) = (request.take().ok_or(Errno::IO)?, self.session(own, greeting));
+        let mut last = lock(session.lanes.get(request.lane as usize).ok_or(Errno::IO)?);
+        // The last owner has carried it out.
+        if request.number == last.0 {
+            return frame::read_within(&mut &last.1[..], MAX_FRAME).map_err(|_| Errno::IO);
+        }
+        *last = (request.number, Vec::new());
+        let mut context = self.context(&session, request.rights.as_ref());
+        context.is_local = true;
+        Ok(context.answer_owner(request.call).map_err(Errno::raw_os_error))
+    }
+}

@@ -1,0 +1,225 @@
+//! Passes mapped files from client to client. Each node has its own copy of a mapped page.
+//!
+//! [`turns`](super::turns) has the rules. No call waits here for long, because it holds a lane, and keeps a volume from
+//! changing its owner. Its client asks again.
+
+use super::claims::Claims;
+use super::sizes::Sizes;
+use super::table::{Table, stat_of};
+use super::turns::{ClientInode, Turn, Turns};
+use crate::daemon::Daemon;
+use dunlin_files::local::Inode;
+use dunlin_files::wire::{FileAnswer, FileCall, TERM};
+use dunlin_sys::mutex::{IgnorePoison, lock, lock_after};
+
+use rustix::io::{Errno, Result};
+use std::collections::HashMap;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::{Duration, Instant};
+
+/// How long one call waits for its turn.
+const PATIENCE: Duration = Duration::from_millis(20);
+/// How long one call waits for a recall.
+const LISTENS_FOR: Duration = Duration::from_secs(2);
+/// How long a frozen process waits for its pages to come home.
+const HOME_WITHIN: Duration = Duration::from_secs(3);
+
+/// The permits of a node's file root and of its volumes.
+pub(super) struct Permits {
+    pub claims: Arc<Claims>,
+    files: Mutex<HashMap<Inode, Turns>>,
+    /// It may be locked after `files`.
+    sizes: Mutex<Sizes>,
+    has_sizes: Condvar,
+    has_ended: Condvar,
+    has_recalls: Condvar,
+}
+
+/// The turn of a call that is being carried out.
+pub(super) struct CallTurn<'a>(&'a Permits, Inode, Turn);
+
+impl Permits {
+    pub fn new(daemon: Arc<Daemon>) -> Arc<Permits> {
+        Arc::new(Permits {
+            claims: Claims::new(daemon),
+            files: Mutex::default(),
+            sizes: Mutex::default(),
+            has_sizes: Condvar::new(),
+            has_ended: Condvar::new(),
+            has_recalls: Condvar::new(),
+        })
+    }
+
+    /// Fails with EBUSY while a process here can map the file, and with EAGAIN while other clients have their turns.
+    pub fn take(&self, table: &Table, party: ClientInode, opened: &OwnedFd, writes: bool) -> Result<()> {
+        let (file, is_permit) = (table.any_node(party.1)?.key.inode(), true);
+        if writes {
+            self.claims.join(party, opened)?;
+        }
+        let taken = self.await_turn(
+            file,
+            Turn {
+                party,
+                writes,
+                is_permit,
+            },
+        );
+        if !table.has_holder(party.0) {
+            self.give_back(|it| it == party, true);
+        }
+        taken
+    }
+
+    /// Waits until no other client has pages that a call would miss or outdate. `None` if it uses no content.
+    pub fn admit(&self, table: &Table, holder: u64, call: &FileCall) -> Result<Option<CallTurn<'_>>> {
+        use FileCall::{Allocate, Change, Read, Seek, Sync, Write};
+        let node_of = |opening| table.opening(opening).map(|it| it.node);
+        let (node, writes) = match *call {
+            Read { opening, .. } | Seek { opening, .. } | Sync { opening, .. } => (node_of(opening), false),
+            Write { opening, .. } | Allocate { opening, .. } => (node_of(opening), true),
+            Change { node, change, .. } if change.size.is_some() => (Ok(node), true),
+
+            _ => return Ok(None),
+        };
+        match node.and_then(|node| Ok((node, table.any_node(node)?.key.inode()))) {
+            Ok((node, file)) => self.call_turn(file, (holder, node), writes).map(Some),
+            // The call has its own error.
+            Err(_) => Ok(None),
+        }
+    }
+
+    fn call_turn(&self, file: Inode, party: ClientInode, writes: bool) -> Result<CallTurn<'_>> {
+        let turn = Turn {
+            party,
+            writes,
+            is_permit: false,
+        };
+        self.await_turn(file, turn).map(|()| CallTurn(self, file, turn))
+    }
+
+    fn await_turn(&self, file: Inode, turn: Turn) -> Result<()> {
+        let must_wait = |files: &mut HashMap<Inode, Turns>| {
+            let turns = files.entry(file).or_default();
+            let is_given = turns.ask(turn, Instant::now());
+            if turns.untold().next().is_some() {
+                self.has_recalls.notify_all();
+            }
+            !is_given
+        };
+        let waited = self
+            .has_ended
+            .wait_timeout_while(lock(&self.files), PATIENCE, must_wait);
+        (!waited.ignore_poison().1.timed_out())
+            .then_some(())
+            .ok_or(Errno::AGAIN)
+    }
+
+    /// Ends the permits of these parties. With `leaves`, also their claims.
+    pub fn give_back(&self, is_one: impl Fn(ClientInode) -> bool, leaves: bool) {
+        lock(&self.files).retain(|_, turns| {
+            turns.give_back(&is_one, leaves);
+            !turns.is_unused()
+        });
+        self.has_ended.notify_all();
+        if leaves {
+            self.claims.leave(is_one);
+            self.has_recalls.notify_all();
+        }
+    }
+
+    /// A party hears of the growth of its file from now on.
+    pub fn send_sizes(&self, file: Inode, party: ClientInode) {
+        lock(&self.sizes).add(file, party);
+    }
+
+    /// Ends that.
+    pub fn end_sizes(&self, is_one: impl Fn(ClientInode) -> bool) {
+        lock(&self.sizes).remove(is_one);
+        self.has_sizes.notify_all();
+    }
+
+    /// Waits a moment for a recall or a new size, unless the holder is gone. Returns whether there is a new size.
+    pub fn await_recall(&self, table: &Table, holder: u64) -> bool {
+        lock(&self.sizes).confirm(holder);
+        self.has_sizes.notify_all();
+        let has_grown = || lock(&self.sizes).has_news(holder);
+        drop(lock_after(&self.files, &self.has_recalls, LISTENS_FOR, |files| {
+            table.has_holder(holder)
+                && !has_grown()
+                && files.values().flat_map(Turns::untold).all(|party| party.0 != holder)
+        }));
+        has_grown()
+    }
+
+    /// The answer to [`FileCall::AwaitRecalls`].
+    pub fn tell(&self, holder: u64) -> FileAnswer {
+        let grown = lock(&self.sizes).tell(holder);
+        match grown.is_empty() {
+            true => FileAnswer::Recalled(lock(&self.files).values_mut().flat_map(|it| it.tell(holder)).collect()),
+            false => FileAnswer::Grown(grown),
+        }
+    }
+
+    /// The nodes for which a holder has a permit, and whether that is for writing.
+    pub fn nodes_of(&self, holder: u64) -> Vec<(u64, bool)> {
+        let files = lock(&self.files);
+        let own = files
+            .values()
+            .flat_map(Turns::permits)
+            .filter(|it| it.party.0 == holder);
+        own.map(|it| (it.party.1, it.writes)).collect()
+    }
+
+    /// See [`Order::TakeHome`](dunlin_files::control::Order::TakeHome). `from` is the holder of the node that the process leaves.
+    pub fn take_home(&self, table: &Table, node: u64, from: Option<u64>) -> Result<()> {
+        let (node, deadline) = (table.any_node(node)?, Instant::now() + HOME_WITHIN);
+        if !self.claims.doubt(&node.file, from)? {
+            return Ok(());
+        }
+        // No client has the node 0.
+        while self.call_turn(node.key.inode(), (0, 0), true).is_err() {
+            if Instant::now() > deadline {
+                return Err(Errno::TIMEDOUT);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl CallTurn<'_> {
+    /// Carries out the call. If that adds pages, this returns when the clients that have mapped the file know of them.
+    pub fn take<T>(self, table: &Table, call: impl FnOnce() -> T) -> T {
+        let (permits, file, own) = (self.0, self.1, self.2.party);
+        if !self.2.writes || !lock(&permits.sizes).has_others(file, own) {
+            return call();
+        }
+        let size = || Some(stat_of(&table.any_node(own.1).ok()?.file).ok()?.stx_size);
+        let (before, result, after) = (size(), call(), size());
+        let Some((before, after)) = before.zip(after).filter(|it| it.0 != it.1) else {
+            return result;
+        };
+        lock(&permits.sizes).change(file, own, before, after);
+        drop(self);
+        permits.has_recalls.notify_all();
+        let waited = permits
+            .has_sizes
+            .wait_timeout_while(lock(&permits.sizes), TERM, |it| it.is_awaited(file, own));
+        waited.ignore_poison().0.end_wait(file, own);
+        result
+    }
+}
+
+impl Drop for CallTurn<'_> {
+    fn drop(&mut self) {
+        let CallTurn(permits, file, turn) = *self;
+        let mut files = lock(&permits.files);
+        let turns = files.entry(file).or_default();
+        turns.end_call(turn);
+        if turns.is_awaited() {
+            permits.has_ended.notify_all();
+        } else if turns.is_unused() {
+            files.remove(&file);
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Carries out the daemon's orders about one volume.
+
+use super::Service;
+use crate::client::Route;
+use crate::volumes::Volume;
+use dunlin_files::control::{FileSet, Fulfilled, VolumeOrder};
+use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::description_locks::marks::Mark;
+use dunlin_sys::mutex::lock;
+use rustix::io::{Errno, Result};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+impl Service {
+    pub(super) fn volume(&self, id: VolumeId) -> Result<Arc<Volume>> {
+        lock(&self.volumes).get(&id).cloned().ok_or(Errno::NODEV)
+    }
+
+    pub(super) fn tend(
+        &self,
+        id: VolumeId,
+        order: VolumeOrder,
+        fd: Result<OwnedFd>,
+        returned: &mut Option<OwnedFd>,
+    ) -> io::Result<Fulfilled> {
+        let volume = self.volume(id);
+        match order {
+            VolumeOrder::Open(setup) => {
+                let new = Volume::open(id, setup, &fd?, (self.daemon.clone(), self.server.clone()))?;
+                lock(&self.volumes).entry(id).or_insert(Arc::new(new));
+            }
+            VolumeOrder::Directory => *returned = volume.ok().map(|it| it.directory()).transpose()?,
+            VolumeOrder::Cover(device) => self.server.covers.add(id, device, volume?.directory()?)?,
+            VolumeOrder::Follow(owner, is_dead) => {
+                let (volume, lanes) = (volume?, &self.view(FileSet::Volume(id))?.lanes);
+                let foreign = self.server.covers.device_of(id).filter(|_| owner != volume.own);
+                lock(&self.marks).insert(id, foreign.map(Mark::Device).and_then(crate::pids::mark));
+                lanes.set_route(if owner == volume.own {
+                    Route::Here(volume)
+                } else {
+                    Route::To(owner)
+                });
+                lanes.set_dead(is_dead);
+            }
+            VolumeOrder::Status => return Ok(Fulfilled::Volume(volume?.status())),
+            VolumeOrder::Serve(seen, epoch) => volume?.serve(seen, epoch)?,
+            VolumeOrder::Cede(seen, epoch) => volume?.cede(seen, epoch)?,
+            VolumeOrder::Fail => volume?.fail(),
+            VolumeOrder::Measure => return volume?.measure().map(Fulfilled::Number),
+            VolumeOrder::CheckRoom(taken) => volume?.check_room(taken)?,
+            VolumeOrder::Prune => volume?.prune()?,
+            VolumeOrder::Forget => {
+                self.server.covers.remove(id);
+                lock(&self.marks).remove(&id);
+                lock(&self.views)
+                    .remove(&FileSet::Volume(id))
+                    .inspect(|view| view.lanes.set_dead(true));
+                lock(&self.volumes).remove(&id);
+                volume.map_or(Ok(()), |volume| volume.forget())?;
+            }
+        }
+        Ok(Fulfilled::Done)
+    }
+}

@@ -1,0 +1,484 @@
+//! Turns the requests of the kernel into calls of the server.
+//!
+//! The kernel caches neither names nor attributes nor content, because the daemon changes the store below it.
+
+use super::server::{CallContext, NewInode, Server};
+use crate::client::callers::Caller;
+use crate::client::replies::{attr, kind, new_time, sized};
+use crate::client::{buffers, kernel::at};
+use dunlin_files::shm::service::NEEDED;
+use dunlin_files::shm::wire::{ContentChange, EntryEdit};
+use dunlin_files::wire::{AttributeChange, EntryName, MAX_DATA, NodeAttributes, ROOT};
+use fuser::{
+    BsdFileFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, KernelConfig, LockOwner, OpenFlags, Owner,
+    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+};
+use rustix::fs::{self, FileType, OFlags};
+use rustix::io::{Errno, Result};
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+/// With passthrough, these flags bring read(2) and write(2) to the service, and leave mmap(2) to the store.
+const OPENED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_NOFLUSH);
+/// Each path passes the root, and only root can change its rights.
+const ROOT_LASTS: Duration = Duration::from_millis(100);
+
+pub(super) struct Kernel(pub Arc<Server>);
+
+fn failed(error: Errno) -> fuser::Errno {
+    fuser::Errno::from_i32(error.raw_os_error())
+}
+
+fn attributes(result: Result<NodeAttributes>, reply: ReplyAttr) {
+    match result {
+        Ok(found) if found.node == ROOT => reply.attr(&ROOT_LASTS, &attr(&found)),
+        Ok(found) => reply.attr(&Duration::ZERO, &attr(&found)),
+        Err(error) => reply.error(failed(error)),
+    }
+}
+
+/// What a request does on its thread.
+trait Work<T>: FnOnce(&mut CallContext<'_>) -> Result<T> + Send + 'static {}
+
+impl<T, F: FnOnce(&mut CallContext<'_>) -> Result<T> + Send + 'static> Work<T> for F {}
+
+impl Kernel {
+    fn entry(&self, request: &Request, reply: ReplyEntry, work: impl Work<NodeAttributes>) {
+        self.0.run(Caller::of(request), |it| match work(it) {
+            Ok(found) => reply.entry(&Duration::ZERO, &attr(&found), Generation(0)),
+            Err(error) => reply.error(failed(error)),
+        });
+    }
+
+    fn empty<T>(&self, request: &Request, reply: ReplyEmpty, work: impl Work<T>) {
+        self.0.run(Caller::of(request), |it| match work(it) {
+            Ok(_) => reply.ok(),
+            Err(error) => reply.error(failed(error)),
+        });
+    }
+
+    fn extended(&self, request: &Request, size: u32, reply: ReplyXattr, work: impl Work<Vec<u8>>) {
+        self.0.run(Caller::of(request), move |it| match work(it) {
+            Ok(bytes) => sized(&bytes, size, reply),
+            Err(error) => reply.error(failed(error)),
+        });
+    }
+
+    fn make(&self, request: &Request, at: EntryName, new: NewInode, reply: ReplyEntry) {
+        self.entry(request, reply, move |it| Ok(it.make(&at, &new)?.0));
+    }
+
+    fn create_as(&self, request: &Request, at: EntryName, (flags, mode, umask): (i32, u32, u32), reply: ReplyCreate) {
+        let (flags, new) = (
+            flags as u32,
+            NewInode {
+                mode,
+                umask,
+                ..NewInode::default()
+            },
+        );
+        self.0.run(Caller::of(request), move |it| {
+            let made = it.make(&at, &new);
+            match made
+                .and_then(|(found, _file)| Ok((found, it.open(found.node, flags, |file| reply.open_backing(file))?)))
+            {
+                Ok((found, backing)) => {
+                    reply.created_passthrough(
+                        &Duration::ZERO,
+                        &attr(&found),
+                        Generation(0),
+                        FileHandle(0),
+                        OPENED,
+                        &backing,
+                    );
+                }
+                // Another node has just made it. The kernel looks the name up again, and checks the rights to that file.
+                Err(Errno::EXIST) if flags & OFlags::EXCL.bits() == 0 => reply.error(failed(Errno::STALE)),
+                Err(error) => reply.error(failed(error)),
+            }
+        });
+    }
+}
+
+impl Filesystem for Kernel {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        let lacks = |missing| io::Error::other(format!("the kernel's FUSE lacks {missing:?}"));
+        config.add_capabilities(NEEDED).map_err(lacks)?;
+        let set = config.set_max_write(MAX_DATA as u32).and(config.set_max_stack_depth(1));
+        set.map(drop).map_err(|_| io::ErrorKind::Unsupported.into())
+    }
+
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let at = at(parent, name);
+        self.entry(request, reply, move |it| it.look_up(&at));
+    }
+
+    fn forget(&self, _: &Request, node: INodeNo, times: u64) {
+        self.0.forget(node.0, times);
+    }
+
+    fn getattr(&self, _: &Request, node: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        attributes(self.0.attributes(node.0), reply);
+    }
+
+    fn setattr(
+        &self,
+        request: &Request,
+        INodeNo(node): INodeNo,
+        mode: Option<u32>,
+        user: Option<u32>,
+        group: Option<u32>,
+        size: Option<u64>,
+        accessed: Option<TimeOrNow>,
+        modified: Option<TimeOrNow>,
+        _: Option<SystemTime>,
+        handle: Option<FileHandle>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<BsdFileFlags>,
+        _: bool,
+        reply: ReplyAttr,
+    ) {
+        // A truncation sets the time itself.
+        let times = [accessed, modified].map(|time| time.filter(|_| size.is_none()).map(new_time));
+        let (change, server) = (
+            AttributeChange {
+                owner: (user, group),
+                mode,
+                size: None,
+                times,
+            },
+            self.0.clone(),
+        );
+        self.0.run(Caller::of(request), move |it| {
+            let mut done = size.map_or(Ok(()), |length| it.resize(node, length, handle.is_some()));
+            if size.is_none() || change != AttributeChange::default() {
+                done = done.and_then(|()| it.edit(node, &EntryEdit::Basic(change)));
+            }
+            attributes(done.and_then(|()| server.attributes(node)), reply);
+        });
+    }
+
+    fn readlink(&self, _: &Request, node: INodeNo, reply: ReplyData) {
+        match self
+            .0
+            .file(node.0)
+            .and_then(|link| fs::readlinkat(link, "", Vec::new()))
+        {
+            Ok(target) => reply.data(target.as_bytes()),
+            Err(error) => reply.error(failed(error)),
+        }
+    }
+
+    fn mknod(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        device: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        self.make(
+            request,
+            at(parent, name),
+            NewInode {
+                mode,
+                umask,
+                device,
+                target: Vec::new(),
+            },
+            reply,
+        );
+    }
+
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        _: Owner,
+        reply: ReplyEntry,
+    ) {
+        let mode = mode | FileType::Directory.as_raw_mode();
+        let new = NewInode {
+            mode,
+            umask,
+            ..NewInode::default()
+        };
+        self.make(request, at(parent, name), new, reply);
+    }
+
+    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+        let (mode, target) = (FileType::Symlink.as_raw_mode(), target.as_os_str().as_bytes().to_vec());
+        let new = NewInode {
+            mode,
+            target,
+            ..NewInode::default()
+        };
+        self.make(request, at(parent, name), new, reply);
+    }
+
+    fn link(&self, request: &Request, node: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let at = at(parent, name);
+        self.entry(request, reply, move |it| it.link(node.0, &at));
+    }
+
+    fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let at = at(parent, name);
+        self.empty(request, reply, move |it| it.remove(&at, false));
+    }
+
+    fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let at = at(parent, name);
+        self.empty(request, reply, move |it| it.remove(&at, true));
+    }
+
+    fn rename(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        _: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let (from, to) = (at(parent, name), at(new_parent, new_name));
+        self.empty(request, reply, move |it| it.rename(&from, &to, flags.bits()));
+    }
+
+    fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
+        self.0.run(Caller::of(request), move |it| {
+            match it.open(node.0, flags.0 as u32, |file| reply.open_backing(file)) {
+                Ok(backing) if dunlin_sys::shared::is_for_copy(flags.0 as u32) && it.is_daemon() => {
+                    reply.opened_passthrough(FileHandle(0), FopenFlags::FOPEN_NOFLUSH, &backing);
+                }
+                Ok(backing) => reply.opened_passthrough(FileHandle(0), OPENED, &backing),
+                Err(error) => reply.error(failed(error)),
+            }
+        });
+    }
+
+    fn create(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.create_as(request, at(parent, name), (flags, mode, umask), reply);
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        _: Owner,
+        reply: ReplyCreate,
+    ) {
+        self.create_as(request, at(parent, OsStr::new("")), (flags, mode, umask), reply);
+    }
+
+    fn read(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        length: u32,
+        _: OpenFlags,
+        owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let caller = Caller::of(request);
+        self.0.run(caller, move |it| match it.read(node.0, offset, length) {
+            Ok(bytes) => {
+                if owner.is_some() && !bytes.is_empty() && !it.is_daemon() {
+                    buffers::fill(caller, offset, length, &bytes);
+                }
+                reply.data(&bytes);
+            }
+            Err(error) => reply.error(failed(error)),
+        });
+    }
+
+    fn write(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        bytes: &[u8],
+        how: WriteFlags,
+        flags: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let change = match flags.0 as u32 & OFlags::APPEND.bits() {
+            0 => ContentChange::Write(offset, bytes.to_vec()),
+            _ => ContentChange::Append(dunlin_sys::random(), bytes.to_vec()),
+        };
+        let is_unprivileged = how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        self.0.run(Caller::of(request), move |it| {
+            let cleared = if is_unprivileged {
+                it.clear_set_id(node.0)
+            } else {
+                Ok(())
+            };
+            match cleared.and_then(|()| it.change(node.0, &change)) {
+                Ok(count) => reply.written(count as u32),
+                Err(error) => reply.error(failed(error)),
+            }
+        });
+    }
+
+    fn fallocate(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let change = ContentChange::Allocate(mode as u32, offset, length);
+        self.empty(request, reply, move |it| it.change(node.0, &change));
+    }
+
+    fn lseek(&self, request: &Request, node: INodeNo, _: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        const SEEK_HOLE: i32 = 4;
+        self.0.run(Caller::of(request), move |it| {
+            match it.seek(node.0, offset as u64, whence == SEEK_HOLE) {
+                Ok(found) => reply.offset(found as i64),
+                Err(error) => reply.error(failed(error)),
+            }
+        });
+    }
+
+    fn release(
+        &self,
+        _: &Request,
+        node: INodeNo,
+        _: FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.0.release(node.0);
+        reply.ok();
+    }
+
+    fn ioctl(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        _: fuser::IoctlFlags,
+        _: u32,
+        _: &[u8],
+        _: u32,
+        reply: fuser::ReplyIoctl,
+    ) {
+        reply.error(failed(Errno::NOTTY));
+    }
+
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        reply.opened(FileHandle(dunlin_sys::random()), FopenFlags::empty());
+    }
+
+    fn readdir(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        self.0.run(Caller::of(request), move |it| {
+            match it.list(node.0, handle.0, offset == 0) {
+                Ok(entries) => {
+                    for (entry, next) in entries.iter().skip(offset as usize).zip(offset + 1..) {
+                        if reply.add(
+                            INodeNo(entry.inode),
+                            next,
+                            kind(entry.kind.as_raw_mode()),
+                            OsStr::from_bytes(&entry.name),
+                        ) {
+                            break;
+                        }
+                    }
+                    reply.ok();
+                }
+                Err(error) => reply.error(failed(error)),
+            }
+        });
+    }
+
+    fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.0.close_directory(handle.0);
+        reply.ok();
+    }
+
+    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
+        match fs::fstatvfs(&self.0.store.0) {
+            Ok(it) => {
+                let (block, name) = (it.f_bsize as u32, it.f_namemax as u32);
+                reply.statfs(
+                    it.f_blocks,
+                    it.f_bfree,
+                    it.f_bavail,
+                    it.f_files,
+                    it.f_ffree,
+                    block,
+                    name,
+                    block,
+                );
+            }
+            Err(error) => reply.error(failed(error)),
+        }
+    }
+
+    fn getxattr(&self, request: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let name = name.as_bytes().to_vec();
+        self.extended(request, size, reply, move |it| it.get_extended(node.0, &name));
+    }
+
+    fn listxattr(&self, request: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
+        self.extended(request, size, reply, move |it| it.list_extended(node.0));
+    }
+
+    fn setxattr(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _: u32,
+        reply: ReplyEmpty,
+    ) {
+        let edit = EntryEdit::Extended(name.as_bytes().to_vec(), Some(value.to_vec()), flags as u32);
+        self.empty(request, reply, move |it| it.edit(node.0, &edit));
+    }
+
+    fn removexattr(&self, request: &Request, node: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let edit = EntryEdit::Extended(name.as_bytes().to_vec(), None, 0);
+        self.empty(request, reply, move |it| it.edit(node.0, &edit));
+    }
+}

@@ -1,0 +1,391 @@
+//! This node's part in a volume: its directory, its server while this node is the owner, and the copy to the next owner.
+//! See docs/design/volumes.md.
+//!
+//! The daemon decides, by the register and by the [`Standing`] that it gets here.
+
+mod content;
+mod disk;
+mod outsiders;
+mod receiver;
+mod renaming;
+mod sender;
+pub mod steps;
+mod tree;
+
+use crate::daemon::Daemon;
+use crate::server::{Passage, Server};
+use disk::{COPY, Disk, SPARE};
+use dunlin_files::control::{VolumeSetup, VolumeStatus, Wish};
+use dunlin_files::wire::{FileReply, FileRequest, Greeting, MAX_FRAME};
+use dunlin_proto::frame;
+use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::{CopyKind, Standing, VolumeId, VolumeRole};
+use dunlin_sys::mutex::{lock, lock_after};
+use dunlin_transport::Channel;
+use receiver::{Receiver, tell};
+use rustix::io::Errno;
+use sender::{Original, PATIENCE};
+use std::io::{self, Write};
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
+use std::time::{Duration, Instant};
+use steps::{CopyStep, Receipt};
+use tree::Tree;
+
+/// How long another node may be ahead of this one with the news of a vote.
+const NEWS_WITHIN: Duration = Duration::from_secs(2);
+/// How long files are counted before a move. The copy counts them all.
+const MEASURE_WITHIN: Duration = Duration::from_millis(500);
+
+pub(crate) struct Volume {
+    /// This node.
+    pub own: Slot,
+    disk: Disk,
+    /// Whether this service has made it of a plain directory.
+    was_plain: bool,
+    daemon: Arc<Daemon>,
+    /// The server of this node's file root.
+    root: Arc<Server>,
+    state: Mutex<State>,
+    changed: Condvar,
+    left: AtomicU64,
+}
+
+struct State {
+    standing: Standing,
+    /// With a whole copy, it has the clients of the owner, and holds their calls.
+    server: Option<Arc<Server>>,
+    work: Option<Work>,
+    /// Whether calls fail, because the files are missing or the volume was released.
+    is_lost: bool,
+    /// Why the last copy to another node has failed.
+    failure: Option<(Slot, String)>,
+}
+
+/// What a thread does to the disk.
+enum Work {
+    Sending(Slot, TcpStream),
+    Receiving(Slot, TcpStream),
+    Pruning,
+}
+
+impl State {
+    fn end_server(&mut self) {
+        if let Some(server) = self.server.take() {
+            server.set_passage(Passage::Ended);
+            server.keep_only(&[]);
+        }
+        self.standing.role = VolumeRole::Idle;
+    }
+}
+
+/// Answers a client on another node until the connection ends. Without the volume, its call fails.
+pub(crate) fn answer(volume: Option<Arc<Volume>>, from: Slot, mut channel: Channel) -> io::Result<()> {
+    match volume.ok_or(Errno::IO).and_then(|it| it.server(NEWS_WITHIN)) {
+        Err(Errno::IO) => channel.set_read_timeout(Some(NEWS_WITHIN))?,
+        server => return server?.serve(from, channel),
+    }
+    frame::read_within::<Greeting>(&mut channel, MAX_FRAME)?;
+    frame::read_within::<FileRequest>(&mut channel, MAX_FRAME)?;
+    frame::write(&mut channel, &FileReply::Err(Errno::IO.raw_os_error()))?;
+    channel.flush()
+}
+
+impl Volume {
+    pub fn open(
+        id: VolumeId,
+        setup: VolumeSetup,
+        directory: &OwnedFd,
+        (daemon, root): (Arc<Daemon>, Arc<Server>),
+    ) -> io::Result<Volume> {
+        if setup.is_new {
+            let deadline = Instant::now() + MEASURE_WITHIN;
+            let files = Tree {
+                top: directory,
+                user: setup.user,
+            }
+            .scan(|_| Ok(Instant::now() < deadline))?
+            .files;
+            let nodes = root
+                .table
+                .all_openings()
+                .into_iter()
+                .filter_map(|it| root.table.any_node(it.1.node).ok());
+            if nodes.map(|it| it.key.inode()).any(|file| files.contains_key(&file)) {
+                return Err(io::Error::other("a program on another node has one of its files open"));
+            }
+        }
+        let (disk, copy, epoch) = Disk::open(directory, (id, setup.user), setup.is_new)?;
+        let standing = Standing {
+            copy,
+            epoch,
+            role: VolumeRole::Idle,
+        };
+        Ok(Volume {
+            own: setup.own,
+            disk,
+            was_plain: setup.is_new,
+            daemon,
+            root,
+            state: Mutex::new(State {
+                standing,
+                server: None,
+                work: None,
+                is_lost: false,
+                failure: None,
+            }),
+            changed: Condvar::new(),
+            left: AtomicU64::new(0),
+        })
+    }
+
+    pub fn directory(&self) -> io::Result<OwnedFd> {
+        self.disk.tree().top.try_clone()
+    }
+
+    pub fn status(&self) -> VolumeStatus {
+        let state = lock(&self.state);
+        VolumeStatus {
+            standing: state.standing,
+            sending: match state.work {
+                Some(Work::Sending(to, _)) => Some((to, self.left.load(Ordering::Relaxed))),
+                _ => None,
+            },
+            failure: state.failure.clone(),
+            has_old_copy: self.disk.has_copy() && !matches!(state.work, Some(Work::Receiving(..))),
+            has_open_files: state
+                .server
+                .as_ref()
+                .is_some_and(|it| !it.table.all_openings().is_empty()),
+        }
+    }
+
+    /// EAGAIN if this node has none in time, and EIO if it will have none.
+    pub fn server(&self, within: Duration) -> Result<Arc<Server>, Errno> {
+        let state = lock_after(&self.state, &self.changed, within, |it| {
+            it.server.is_none() && !it.is_lost
+        });
+        state
+            .server
+            .clone()
+            .ok_or(if state.is_lost { Errno::IO } else { Errno::AGAIN })
+    }
+
+    /// Closes everything of the other nodes that are not listed.
+    pub fn keep_only(&self, living: &[Slot]) {
+        let state = lock(&self.state);
+        if let Some(Work::Sending(node, socket) | Work::Receiving(node, socket)) = &state.work
+            && !living.contains(node)
+        {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+        if let Some(server) = &state.server {
+            server.keep_only(&[living, &[self.own]].concat());
+        }
+    }
+
+    /// The state, if it is still what the daemon has decided by.
+    fn unchanged(&self, seen: Standing) -> io::Result<MutexGuard<'_, State>> {
+        let state = lock(&self.state);
+        self.changed.notify_all();
+        (state.standing == seen && state.work.is_none())
+            .then_some(state)
+            .ok_or(Errno::AGAIN.into())
+    }
+
+    fn store(&self, state: &mut State, copy: CopyKind, epoch: u64) -> io::Result<()> {
+        self.disk.store(copy, epoch)?;
+        (state.standing.copy, state.standing.epoch) = (copy, epoch);
+        Ok(())
+    }
+
+    pub fn serve(self: &Arc<Self>, seen: Standing, epoch: u64) -> io::Result<()> {
+        let mut state = self.unchanged(seen)?;
+        let server = match &state.server {
+            Some(server) => server.clone(),
+            None => self.new_server()?,
+        };
+        if seen.copy == CopyKind::Whole {
+            self.disk.bring_up()?;
+            server.table.settle_change_times();
+        }
+        self.store(&mut state, CopyKind::Live, epoch)?;
+        // The disk may be full when the files are set aside. If it is full now, they are served nevertheless.
+        let _ = self.disk.aside(COPY);
+        server.set_passage(Passage::Open);
+        (state.server, state.standing.role, state.is_lost) = (Some(server), VolumeRole::Serving, false);
+        Ok(())
+    }
+
+    fn new_server(self: &Arc<Self>) -> io::Result<Arc<Server>> {
+        let server = self.root.for_volume(self.directory()?, self.was_plain)?;
+        if self.was_plain {
+            let (this, server) = (self.clone(), Arc::downgrade(&server));
+            dunlin_files::spawn("outsiders", move || this.allow_caches_later(&server));
+        }
+        Ok(server)
+    }
+
+    /// Waits until no program uses the files past this server. Each look lists all files, so the pauses grow.
+    fn allow_caches_later(&self, server: &Weak<Server>) {
+        let is_present = |state: &State| {
+            state
+                .server
+                .as_ref()
+                .is_some_and(|it| Arc::as_ptr(it) == server.as_ptr())
+        };
+        let mut pause = Duration::ZERO;
+        while is_present(&lock_after(&self.state, &self.changed, pause, is_present)) {
+            let files = self.disk.tree().scan(|_| Ok(true));
+            if files
+                .and_then(|it| outsiders::check(&it, &self.root, &self.daemon))
+                .is_ok()
+            {
+                return server
+                    .upgrade()
+                    .iter()
+                    .filter_map(|it| it.own_cache())
+                    .for_each(|it| it.allow());
+            }
+            pause = (pause * 2).max(Duration::from_secs(1));
+        }
+    }
+
+    pub fn cede(&self, seen: Standing, epoch: u64) -> io::Result<()> {
+        let mut state = self.unchanged(seen)?;
+        state.end_server();
+        if seen.copy == CopyKind::Live {
+            self.disk.set_aside()?;
+        }
+        self.store(&mut state, CopyKind::Old, epoch)
+    }
+
+    /// All calls fail from now on.
+    pub fn fail(&self) {
+        self.keep_only(&[]);
+        let mut state = lock(&self.state);
+        state.end_server();
+        state.is_lost = true;
+        self.changed.notify_all();
+    }
+
+    /// The register does not have the volume any more.
+    pub fn forget(&self) -> io::Result<()> {
+        self.fail();
+        self.disk.forget()
+    }
+
+    /// At least so many bytes the files take. It fails for a file that could not be copied.
+    pub fn measure(&self) -> io::Result<u64> {
+        let deadline = Instant::now() + MEASURE_WITHIN;
+        Ok(self.disk.tree().scan(|_| Ok(Instant::now() < deadline))?.taken())
+    }
+
+    /// Fails if a copy of so many bytes would be refused here.
+    pub fn check_room(&self, taken: u64) -> io::Result<()> {
+        let state = lock(&self.state);
+        if state.standing.copy != CopyKind::Old {
+            return Ok(());
+        }
+        self.disk.check_empty()?;
+        drop(state);
+        self.disk.check_room(taken, 0).or_else(|_| {
+            let old = Tree {
+                top: &self.disk.aside(COPY)?,
+                user: 0,
+            }
+            .scan(|_| Ok(true))?;
+            self.disk.check_room(taken, old.taken())
+        })
+    }
+
+    /// Removes an old copy.
+    pub fn prune(&self) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        if state.standing.copy != CopyKind::Old || state.work.is_some() {
+            return Err(io::Error::other("its copy may be about to become the volume"));
+        }
+        state.work = Some(Work::Pruning);
+        drop(state);
+        let removed = self.disk.remove(COPY).and(self.disk.remove(SPARE));
+        lock(&self.state).work = None;
+        removed
+    }
+
+    /// Begins to copy the volume. In the end it is offered, or has a failure.
+    pub fn send(self: &Arc<Self>, to: Slot, channel: Channel) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        let is_free = state.standing.role == VolumeRole::Serving && state.work.is_none();
+        let server = state.server.clone().filter(|_| is_free).ok_or(Errno::AGAIN)?;
+        let (this, epoch, socket) = (self.clone(), state.standing.epoch, channel.socket().try_clone()?);
+        dunlin_sys::threads::spawn("volume", move || {
+            let check_users = &|files: &_| outsiders::check(files, &this.root, &this.daemon);
+            let (tree, server, left) = (this.disk.tree(), &*server, &this.left);
+            let movable = server.movable.as_ref().expect("the server of a volume");
+            let sent = Original {
+                tree,
+                server,
+                movable,
+                epoch,
+                left,
+                check_users,
+            }
+            .send(channel);
+            let mut state = lock(&this.state);
+            state.work = None;
+            state.failure = sent.err().map(|error| (to, error.to_string()));
+            if state.failure.is_none() {
+                state.standing.role = VolumeRole::Offered(to);
+            }
+            this.daemon.wish(Wish::Volumes);
+        })?;
+        state.work = Some(Work::Sending(to, socket));
+        Ok(())
+    }
+
+    /// Takes a copy from the owner. That sends no step before the first receipt, so no late one of an earlier attempt can
+    /// change a whole copy.
+    pub fn receive(&self, from: Slot, mut channel: Channel) -> io::Result<()> {
+        channel.set_read_timeout(Some(PATIENCE))?;
+        channel.set_write_timeout(Some(PATIENCE))?;
+        let is_busy = |it: &State| it.work.is_some() || it.standing.copy == CopyKind::Live || it.is_lost;
+        let mut state = lock_after(&self.state, &self.changed, NEWS_WITHIN, is_busy);
+        if is_busy(&state) {
+            return tell(
+                &mut channel,
+                &Receipt::Failed("that node is still busy with its last copy".into()),
+            );
+        }
+        state.work = Some(Work::Receiving(from, channel.socket().try_clone()?));
+        drop(state);
+        let received = self.take_copy(&mut channel);
+        lock(&self.state).work = None;
+        self.changed.notify_all();
+        tell(
+            &mut channel,
+            &received.map_or_else(|error| Receipt::Failed(error.to_string()), |()| Receipt::Done),
+        )?;
+        // A close with unread steps would reset the connection, and the receipt could be lost.
+        io::copy(&mut channel, &mut io::sink()).map(drop)
+    }
+
+    fn take_copy(&self, channel: &mut Channel) -> io::Result<()> {
+        tell(channel, &Receipt::Done)?;
+        let (first, mut state) = (frame::read_within(channel, MAX_FRAME)?, lock(&self.state));
+        let (epoch, taken) = match first {
+            CopyStep::Begin(epoch, taken) if epoch >= state.standing.epoch => (epoch, taken),
+            _ => return Err(io::ErrorKind::InvalidData.into()),
+        };
+        state.end_server();
+        self.store(&mut state, CopyKind::Old, epoch)?;
+        drop(state);
+        let server = self.root.for_volume(self.directory()?, false)?;
+        let received = Receiver::new(&self.disk, &server).and_then(|it| it.receive(channel, epoch, taken));
+        let mut state = lock(&self.state);
+        state.server = Some(server);
+        let stored = received.and_then(|()| self.store(&mut state, CopyKind::Whole, epoch));
+        stored.inspect_err(|_| state.end_server())
+    }
+}

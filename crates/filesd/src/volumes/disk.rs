@@ -1,0 +1,281 @@
+//! The directory of a volume on this node's disk. Each change can be repeated after a power cut.
+//!
+//! The directory is never renamed, because it may be a mount point. Its entries go to and from `.dunlin-volume/copy`.
+//! `.dunlin-volume/state` lies with the files, so that a disk that is not mounted does not pass for an empty volume.
+
+use super::steps::Spot;
+use super::tree::protections::{self, Protections};
+use super::tree::{Tree, names_in, properties_of, reopen, set_properties};
+use dunlin_files::local::{VOLUME_DIRECTORY, file_system, is_reserved, link_of};
+use dunlin_proto::form;
+use dunlin_proto::volumes::{CopyKind, VolumeId};
+use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags};
+use rustix::io::Errno;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+
+/// The first word of the file `state`. The volume's number, the kind of the copy and the epoch follow.
+const VERSION: &str = "1";
+const KINDS: [(CopyKind, &str); 3] = [
+    (CopyKind::Live, "live"),
+    (CopyKind::Whole, "whole"),
+    (CopyKind::Old, "old"),
+];
+pub(super) const COPY: &str = dunlin_files::local::VOLUME_COPY;
+pub(super) const SPARE: &str = "spare";
+/// The file with the [`Protections`] of a whole copy, if that has any. Its name ends in its version.
+const PROTECTIONS: &str = "protections-1";
+
+pub(super) struct Disk {
+    id: VolumeId,
+    user: u32,
+    directory: OwnedFd,
+    /// `.dunlin-volume`, which only root can enter.
+    private: OwnedFd,
+}
+
+fn subdirectory(above: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
+    match fs::mkdirat(above, name, Mode::RWXU) {
+        Ok(()) | Err(Errno::EXIST) => reopen(
+            &Tree { top: above, user: 0 }.open(name.as_bytes())?.0,
+            OFlags::DIRECTORY,
+        ),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn entries_of(directory: &OwnedFd) -> io::Result<impl Iterator<Item = Vec<u8>> + use<>> {
+    Ok(names_in(directory)?.into_iter().filter(|name| !is_reserved(name)))
+}
+
+fn check_empty(directory: &OwnedFd) -> io::Result<()> {
+    let other = entries_of(directory)?
+        .next()
+        .map(|name| String::from_utf8_lossy(&name).into_owned());
+    other.map_or(Ok(()), |name| {
+        Err(io::Error::other(format!(
+            "the directory has other content, such as {name}"
+        )))
+    })
+}
+
+fn parse(text: &str) -> Option<(VolumeId, CopyKind, u64)> {
+    let [VERSION, id, kind, epoch] = Vec::from_iter(text.split_whitespace())[..] else {
+        return None;
+    };
+    Some((
+        VolumeId(id.parse().ok()?),
+        KINDS.iter().find(|it| it.1 == kind)?.0,
+        epoch.parse().ok()?,
+    ))
+}
+
+impl Disk {
+    /// Returns it with what is stored. If the volume `is_new`, the content of the directory becomes its files.
+    pub fn open(directory: &OwnedFd, (id, user): (VolumeId, u32), is_new: bool) -> io::Result<(Disk, CopyKind, u64)> {
+        file_system(directory).ok_or_else(|| io::Error::other("it is not on a local file system"))?;
+        let directory = reopen(&Tree { top: directory, user }.open(b"")?.0, OFlags::DIRECTORY)?;
+        if !is_new && fs::statat(&directory, VOLUME_DIRECTORY, AtFlags::SYMLINK_NOFOLLOW).is_err() {
+            check_empty(&directory)?;
+        }
+        let private = subdirectory(&directory, VOLUME_DIRECTORY)?;
+        let stat = fs::fstat(&private)?;
+        if (stat.st_uid, stat.st_mode & 0o077) != (0, 0) {
+            return Err(io::Error::other(format!(
+                "its {VOLUME_DIRECTORY} must belong to root, with mode 700"
+            )));
+        }
+        let disk = Disk {
+            id,
+            user,
+            directory,
+            private,
+        };
+        let unreadable = || io::Error::other(format!("{VOLUME_DIRECTORY}/state is damaged, or of a later version"));
+        let stored = match std::fs::read_to_string(disk.path("state")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            text => Some(parse(&text?).ok_or_else(unreadable)?),
+        };
+        let kind = match stored {
+            Some((of, kind, epoch)) if of == id => return Ok((disk, kind, epoch)),
+            // It may be all that is left of that one.
+            _ if disk.has_copy() => {
+                return Err(io::Error::other(format!(
+                    "{VOLUME_DIRECTORY}/{COPY} has an earlier volume"
+                )));
+            }
+            _ if is_new => CopyKind::Live,
+            _ => disk.check_empty().map(|()| CopyKind::Old)?,
+        };
+        fs::fsync(&disk.directory)?;
+        disk.store(kind, 0).map(|()| (disk, kind, 0))
+    }
+
+    /// The volume's own directory.
+    pub fn tree(&self) -> Tree<'_> {
+        Tree {
+            top: &self.directory,
+            user: self.user,
+        }
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", link_of(&self.private))
+    }
+
+    /// Opens [`COPY`] or [`SPARE`], and makes it if it is missing.
+    pub fn aside(&self, name: &str) -> io::Result<OwnedFd> {
+        let directory = subdirectory(&self.private, name)?;
+        if self.user != 0 {
+            fs::fchown(&directory, Some(fs::Uid::from_raw_unchecked(self.user)), None)?;
+        }
+        Ok(directory)
+    }
+
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        match std::fs::remove_dir_all(self.path(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let top = subdirectory(&self.private, name)?;
+                let tree = Tree { top: &top, user: 0 };
+                protections::lift_all(tree, &tree.scan(|_| Ok(true))?)?;
+                std::fs::remove_dir_all(self.path(name))
+            }
+            removed => removed,
+        }
+    }
+
+    /// Keeps these for [`Disk::bring_up`]. The caller syncs.
+    pub fn note_protections(&self, all: &Protections) -> io::Result<()> {
+        if !all.is_empty() {
+            return std::fs::write(self.path(PROTECTIONS), form::encode(&Vec::from_iter(all))?);
+        }
+        match fs::unlinkat(&self.private, PROTECTIONS, AtFlags::empty()) {
+            Err(Errno::NOENT) => Ok(()),
+            removed => Ok(removed?),
+        }
+    }
+
+    fn protect(&self) -> io::Result<()> {
+        let all: Vec<(u64, u32)> = match std::fs::read(self.path(PROTECTIONS)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            bytes => form::decode(&bytes?)?,
+        };
+        let mut all = Protections::from_iter(all);
+        if let Some(of_top) = all.remove(&fs::fstat(self.aside(COPY)?)?.st_ino) {
+            all.insert(fs::fstat(&self.directory)?.st_ino, of_top);
+        }
+        protections::apply(self.tree(), &all)
+    }
+
+    pub fn has_copy(&self) -> bool {
+        std::fs::read_dir(self.path(COPY)).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
+    pub fn check_empty(&self) -> io::Result<()> {
+        check_empty(&self.directory)
+    }
+
+    /// Until a copy is in place, nobody else may add a file to the directory, or see one there.
+    pub fn keep_others_out(&self) -> io::Result<()> {
+        fs::fchown(&self.directory, Some(fs::Uid::from_raw_unchecked(self.user)), None)?;
+        Ok(fs::fchmod(&self.directory, Mode::RWXU)?)
+    }
+
+    /// Fails unless the files fit, with `taken` bytes. They replace an old copy of `freed` bytes.
+    pub fn check_room(&self, taken: u64, freed: u64) -> io::Result<()> {
+        let space = fs::fstatvfs(&self.directory)?;
+        let room = space.f_bavail.saturating_mul(space.f_frsize).saturating_add(freed);
+        let why = || {
+            format!(
+                "the volume takes {} MiB, and the disk has room for {} MiB",
+                taken.div_ceil(1 << 20),
+                room >> 20
+            )
+        };
+        // A tmpfs without a limit reports no blocks.
+        (taken <= room || space.f_blocks == 0)
+            .then_some(())
+            .ok_or_else(|| io::Error::other(why()))
+    }
+
+    /// The file has one sector and is overwritten in place, which also works on a full disk.
+    pub fn store(&self, kind: CopyKind, epoch: u64) -> io::Result<()> {
+        let word = KINDS.iter().find(|it| it.0 == kind).map_or("", |it| it.1);
+        let (line, path) = (
+            format!("{VERSION} {:19} {word:5} {epoch:19}\n", self.id.0),
+            self.path("state"),
+        );
+        let write = |mut file: std::fs::File| file.write_all(line.as_bytes()).and_then(|()| file.sync_data());
+        if std::fs::exists(&path)? {
+            return write(std::fs::File::options().write(true).open(&path)?);
+        }
+        write(std::fs::File::create(self.path("new"))?)?;
+        std::fs::rename(self.path("new"), path)?;
+        Ok(fs::fsync(&self.private)?)
+    }
+
+    /// Puts a whole copy in place.
+    pub fn bring_up(&self) -> io::Result<()> {
+        let copy = self.aside(COPY)?;
+        let properties = properties_of(&copy)?;
+        self.move_entries(&copy, &self.directory)?;
+        set_properties(&self.directory, &properties)?;
+        // The vote is over, so the volume must come up.
+        if let Err(error) = self.protect() {
+            tracing::error!(%error, "files of a volume have lost the flags of chattr +i or +a");
+        }
+        Ok(fs::fsync(&self.directory).and_then(|()| fs::fsync(&copy))?)
+    }
+
+    pub fn set_aside(&self) -> io::Result<()> {
+        let copy = self.aside(COPY)?;
+        self.move_entries(&self.directory, &copy)?;
+        Ok(fs::fsync(&self.directory).and_then(|()| fs::fsync(&copy))?)
+    }
+
+    /// What a process outside the nest has put in the way is kept under another name.
+    fn move_entries(&self, from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
+        let lift = |top: &OwnedFd, spot: &Spot| protections::set(Tree { top, user: 0 }, spot, 0);
+        lift(&self.directory, &Spot::TOP)?;
+        for name in entries_of(from)? {
+            let rename = || fs::renameat_with(from, &name[..], to, &name[..], RenameFlags::NOREPLACE);
+            let spot = Spot::Named(name.clone());
+            let renamed = match rename() {
+                Err(Errno::PERM) => lift(from, &spot).map(|()| rename())?,
+                renamed => renamed,
+            };
+            match renamed {
+                Err(Errno::EXIST) => {
+                    let stray = format!("stray-{:016x}", dunlin_sys::random());
+                    tracing::warn!(name = ?String::from_utf8_lossy(&name), stray, "a file was in the way of a volume");
+                    fs::renameat(to, &name[..], &self.private, stray).and_then(|()| rename())?;
+                }
+                renamed => renamed.map_err(|error| spot.blame(error))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes it a plain directory, unless something is set aside.
+    pub fn forget(&self) -> io::Result<()> {
+        if !self.has_copy() {
+            self.remove(COPY).and(self.remove(SPARE))?;
+            self.note_protections(&Protections::new())?;
+            std::fs::remove_file(self.path("state"))?;
+            fs::unlinkat(&self.directory, VOLUME_DIRECTORY, AtFlags::REMOVEDIR)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_state_of_version_1_is_read_and_no_later_one() {
+        assert_eq!(parse("1   77 whole   5\n"), Some((VolumeId(77), CopyKind::Whole, 5)));
+        assert_eq!([parse("2 77 whole 5\n"), parse("1 77 whole"), parse("")], [None; 3]);
+    }
+}
