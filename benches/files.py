@@ -4,7 +4,7 @@
     unlimited  one stream of reads or writes of 1 MiB, against a bare TLS stream into fresh memory
     gigabit    the same on a link of 1 Gbit/s, against one plain TCP connection
     tools      Python's start, `git status` and `make`, against the same command on n1; and there through bindfs, a bare FUSE
-    sole       random reads of a file by its only writer, against the same beside a second writer on n1
+    rereads    random reads of a file that the program also writes
     home       the same commands on n1 while n2 caches their files, against a lab in which no program has left
     names      the memory of both file services after a program has looked at a million names
     freeze     the freeze of a program with an open log, against that in a lab whose nodes share all files
@@ -67,7 +67,6 @@ for seconds in (3, 1):
         block = os.pread(file, 4096, random.randrange(256) * 4096)
         if count % 100 == 0: os.pwrite(file, block, 0)
 print((time.perf_counter() - began) / count * 1e6)"""
-REOPENS = "import os, timeit; print(timeit.timeit(lambda: os.close(os.open('table', 0)), number=1000) * 1e3)"
 NAMES = """import os, sys
 for directory in range(int(sys.argv[2]) // 500):
     if sys.argv[1] == 'make': os.mkdir(str(directory))
@@ -162,22 +161,11 @@ def tools(lab: Lab, quick: bool) -> Iterator[Row]:
             yield row("tools", "the same through bindfs", "ms", bare[1:], against="on n1, ms", reference=home)
 
 
-def sole(lab: Lab, quick: bool) -> Iterator[Row]:
+def rereads(lab: Lab, quick: bool) -> Iterator[Row]:
     """Reads of 4 KiB in a file of 1 MiB, with a write after every hundredth."""
     with Lab(lab.dunlin, 2, OWN_FILES) as apart:
-
-        def reads() -> list[float]:
-            return [float(on(apart, "n2", PYTHON, "-c", REREADS)) for _ in range(1 if quick else 5)]
-
         furnish(apart, "head -c 1M /dev/urandom >table")
-        alone = reads()
-        opens = float(on(apart, "n1", PYTHON, "-c", REOPENS))
-        apart.call("run", "-d", "--on", "n2", "--cwd", WORK, "--", PYTHON, "-c", REREADS + "; time.sleep(1000)")
-        time.sleep(6)
-        gated = [float(on(apart, "n1", PYTHON, "-c", REOPENS)) for _ in alone]
-        yield row("sole", "an open(2) for reading on n1", "µs", gated, against="without n2, µs", reference=opens)
-        apart.call("run", "-d", "--cwd", WORK, "--", "sh", "-c", "exec sleep 1000 >>table")
-        yield row("sole", "a read", "µs", alone, against="beside a writer, µs", reference=median(reads()))
+        yield row("rereads", "a read", "µs", [float(on(apart, "n2", PYTHON, "-c", REREADS)) for _ in range(1 if quick else 5)])
 
 
 def home(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -243,4 +231,4 @@ def mapped(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("files", __doc__, [unlimited, gigabit, tools, sole, home, names, freeze, mapped])
+    main("files", __doc__, [unlimited, gigabit, tools, rereads, home, names, freeze, mapped])

@@ -10,7 +10,7 @@ use std::time::Duration;
 pub(super) const A_WHILE: Duration = Duration::from_millis(300);
 
 /// A lab in which `memory` is a tmpfs. The content of a new file is not cached on the lab's overlay.
-pub(super) fn with_memory(name: &str) -> Apart {
+fn with_memory(name: &str) -> Apart {
     let it = Apart::new(name);
     it.at_home("mkdir memory; mount -t tmpfs tmpfs memory");
     it
@@ -26,7 +26,7 @@ fn warm(it: &Apart, agent: &mut Agent, command: &str) -> String {
 }
 
 /// Repeats a command until it is answered while the file service of this node is stopped.
-pub(super) fn warm_without(it: &Apart, node: &str, agent: &mut Agent, command: &str) -> String {
+fn warm_without(it: &Apart, node: &str, agent: &mut Agent, command: &str) -> String {
     let mut answer = None;
     until(&format!("{command} is cached"), || {
         agent.ask(command);

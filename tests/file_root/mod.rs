@@ -4,7 +4,6 @@ mod buffers;
 mod caches;
 mod datagrams;
 mod deaths;
-mod delegations;
 mod devices;
 mod fifos;
 mod identities;

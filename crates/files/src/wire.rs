@@ -265,8 +265,7 @@ pub enum FileCall {
     SettleOffsets,
     /// Asks which lease an opening may keep, and first tries to change that.
     Lease(u64, Option<Strength>),
-    /// Lets the client cache what it reads of an opening's file, if it is the only writer. That lasts until it is told of a
-    /// change, or closes the opening. EBUSY if the file has another writer, and EAGAIN if the server has not looked.
+    /// A client of 0.2.0 asks to cache a file that it writes. The answer is EOPNOTSUPP.
     Delegate(u64),
 }
 
@@ -344,7 +343,7 @@ pub enum FileAnswer {
     Deferred(Box<FileCall>),
     /// The answer to [`FileCall::Lease`].
     Lease(Strength),
-    /// The answer to [`FileCall::Delegate`], with the changes before it.
+    /// Only a server of 0.2.0 answers [`FileCall::Delegate`] with this.
     Delegated(Stamp),
     /// A record lock of the process with this PID in the nest. The lock of a description has -1.
     LockOf(RangeLock, i32),

@@ -4,14 +4,12 @@
 //! the server grants.
 
 mod anchor;
-mod blocks;
 mod boundaries;
 pub(crate) mod buffers;
 mod caches;
 pub(crate) mod callers;
 mod capabilities;
 mod copies;
-mod delegations;
 mod devices;
 mod handles;
 mod holds;

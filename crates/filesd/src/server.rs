@@ -7,7 +7,6 @@ mod authors;
 mod claims;
 mod covers;
 mod data;
-mod delegations;
 pub(crate) mod followers;
 mod grants;
 pub(crate) mod guards;
@@ -27,7 +26,6 @@ mod rhythm;
 mod sizes;
 mod table;
 mod tracking;
-mod truncations;
 mod turns;
 mod turnstile;
 mod watches;
@@ -140,7 +138,7 @@ impl Server {
     }
 
     pub fn watches(&self) -> Option<&Watches> {
-        self.coherence.as_deref().map(|it| &*it.watches)
+        self.coherence.as_deref().map(|it| &it.watches)
     }
 
     /// Closes everything of the nodes that are not listed.
@@ -174,12 +172,7 @@ impl Server {
 
     /// See [`Order::ReclaimOpening`](dunlin_files::control::Order::ReclaimOpening).
     pub fn reclaim(&self, number: u64) -> Result<OwnedFd> {
-        let opening = self.table.opening(number)?;
-        opening.is_reclaimed.store(true, Ordering::SeqCst);
-        self.coherence
-            .iter()
-            .for_each(|it| it.delegations.admit(None, &opening.file));
-        opening.file.try_clone().map_err(errno)
+        self.table.opening(number)?.file.try_clone().map_err(errno)
     }
 
     fn holder_of(&self, node: Slot) -> Option<u64> {
@@ -249,9 +242,6 @@ impl Server {
     fn end(&self, session: &Session) {
         self.watches().inspect(|it| it.forget(session.holder));
         self.table.remove_holder(session.holder);
-        self.coherence
-            .iter()
-            .for_each(|it| it.delegations.release(session.holder, None));
         self.offsets.prune(&self.table);
         self.permits.give_back(|party| party.0 == session.holder, true);
         self.permits.end_sizes(|party| party.0 == session.holder);
@@ -353,22 +343,10 @@ impl CallContext<'_> {
             FileCall::Create { at, flags, mode, umask } => self
                 .create(&at, flags, mode, umask)
                 .map(|(node, opening)| Created(node, opening)),
-            FileCall::Adopt(openings) => {
-                table.adopt(holder, &openings)?;
-                openings.iter().for_each(|it| self.admit_opening(*it));
-                Ok(Done)
-            }
-            FileCall::Delegate(opening) => self
-                .coherence
-                .ok_or(Errno::OPNOTSUPP)?
-                .delegations
-                .grant(table, holder, opening)
-                .map(FileAnswer::Delegated),
+            FileCall::Adopt(openings) => table.adopt(holder, &openings).map(|()| Done),
+            FileCall::Delegate(_) => Err(Errno::OPNOTSUPP),
             FileCall::Close(opening) => {
                 table.close(holder, opening);
-                if let (Some(coherence), Err(_)) = (self.coherence, table.held_opening(holder, opening)) {
-                    coherence.delegations.release(holder, Some(opening));
-                }
                 self.offsets.prune(table);
                 Ok(Done)
             }

@@ -58,21 +58,6 @@ impl Kernel {
             .run(move |view| view.call(caller, Some(caller.rights()), call, done));
     }
 
-    /// The same for a call that may change the content of a node.
-    fn changing(
-        &self,
-        request: &Request,
-        node: u64,
-        call: FileCall,
-        done: impl FnOnce(&View, rustix::io::Result<FileAnswer>) + Send + 'static,
-    ) {
-        let caller = Caller::of(request);
-        self.0.run(move |view| {
-            let _changing = view.begin_change(node);
-            view.call(caller, Some(caller.rights()), call, done);
-        });
-    }
-
     /// Makes a call that needs no permission. The kernel makes some within execve(2), where /proc may block.
     fn unchecked(
         &self,
@@ -268,9 +253,8 @@ impl Filesystem for Kernel {
             times: [accessed, modified].map(|time| time.map(replies::new_time)),
         };
         let opening = handle.filter(|_| size.is_some()).map(|handle| self.0.opening(handle.0));
-        self.changing(
+        self.checked(
             request,
-            node,
             FileCall::Change { node, opening, change },
             replies::attributes(0, reply),
         );
@@ -600,7 +584,7 @@ impl Filesystem for Kernel {
     fn fallocate(
         &self,
         request: &Request,
-        node: INodeNo,
+        _: INodeNo,
         handle: FileHandle,
         offset: u64,
         length: u64,
@@ -608,9 +592,8 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         let (opening, mode) = (self.0.opening(handle.0), mode as u32);
-        self.changing(
+        self.checked(
             request,
-            node.0,
             FileCall::Allocate {
                 opening,
                 mode,

@@ -1,6 +1,5 @@
 //! Keeps account of what the kernel may have cached. It makes no system call.
 
-use super::blocks::Blocks;
 use super::listings::Listings;
 use super::spares::{Purpose, Spares};
 use super::surveys::Surveys;
@@ -41,7 +40,6 @@ pub(crate) struct Ledger {
     pub(super) surveys: Surveys,
     pub(super) spares: Spares,
     pub(super) listings: Listings,
-    pub(super) blocks: Blocks,
 }
 
 struct Granted {
@@ -123,18 +121,6 @@ impl Ledger {
     /// The grant, if it holds. A change that has overtaken it may be of its node.
     pub fn accept(&self, grant: Option<Grant>) -> Option<Grant> {
         grant.filter(|it| Some(it.stamp) == self.received && !self.is_full())
-    }
-
-    /// Counts an uncached read. See [`Blocks::wants`].
-    pub fn wants_delegation(&mut self, node: u64) -> bool {
-        !self.is_sole && self.has_handle(node, Reading::Writing) && self.blocks.wants(node, Instant::now())
-    }
-
-    /// Notes a delegation, unless a change or the close of its handle has overtaken it.
-    pub fn accept_delegation(&mut self, node: u64, handle: u64, stamp: Stamp) {
-        if Some(stamp) == self.received && self.reading(node, handle).is_some() {
-            self.blocks.delegate(node, handle);
-        }
     }
 
     pub fn follows(&self) -> bool {
@@ -272,7 +258,6 @@ impl Ledger {
         if let Some(Reading::Direct | Reading::Writing) = handles.remove(&handle) {
             self.surveys.distrust(node);
         }
-        self.blocks.close(node, handle, handles.is_empty());
         if handles.is_empty() {
             self.open.remove(&node);
             return false;
@@ -420,7 +405,6 @@ impl Ledger {
 
     fn recall(&mut self, node: u64) -> Option<Stale> {
         self.end_leases(node);
-        self.blocks.distrust(node);
         let mut granted = self.nodes.remove(&node)?;
         let names = granted.names.drain().collect();
         Some(granted.lose(node, names))

@@ -121,8 +121,6 @@ pub(super) fn created(
         };
         view.count_lookup(&found);
         view.caches.devices().note(found.node, device);
-        // The call may have truncated a file that was there.
-        drop(view.begin_change(found.node));
         let (handle, generation) = (view.add_handle(opening, rights), Generation(found.generation));
         let flags = view.choose_caching(found.node, (handle, flags), None);
         let lasts = view.note(&mut view.caches.ledger(), &found);

@@ -1,6 +1,5 @@
 //! Reads and writes the content of files.
 
-use super::blocks::MAX_LENGTH;
 use super::callers::Caller;
 use super::syncs::Durability;
 use super::{Handle, View, buffers, replies};
@@ -53,9 +52,6 @@ impl View {
             }
             match shared.read_copy(node, opening, offset, length) {
                 Some(bytes) => done(view, Ok(FileAnswer::Bytes(bytes))),
-                None if is_uncached && !asked.flags.contains(OFlags::DIRECT) => {
-                    shared.read_blocks(caller, (node, handle), (offset, length), done)
-                }
                 None => view.call(caller, None, call, done),
             }
         });
@@ -90,7 +86,6 @@ impl View {
         }
         let appends = !is_of_mapping && asked.flags.contains(OFlags::APPEND);
         let (offset, bytes) = ((!appends).then_some(asked.offset), bytes.to_vec());
-        let kept = (bytes.len() <= MAX_LENGTH && self.caches.ledger().blocks.is_delegated(node)).then(|| bytes.clone());
         let call = FileCall::Write { opening, offset, bytes };
         let sync = Durability::of(asked.flags)
             .call_after(opening, durability)
@@ -111,18 +106,12 @@ impl View {
             other => reply.error(replies::error(other)),
         };
         self.run(move |view| {
-            let mut changing = view.begin_change(node);
             match (!is_of_mapping)
                 .then(|| view.offset_use(caller, asked.handle, true))
                 .flatten()
             {
                 Some(used) => view.call_at_offset((caller, Some(rights)), (used, asked.offset), call, done),
-                None => view.call(caller, Some(rights), call, |view, result| {
-                    if let (Ok(FileAnswer::Number(length)), Some(bytes)) = (&result, &kept) {
-                        changing.end(bytes.get(..*length as usize).map(|it| (offset, it)));
-                    }
-                    done(view, result);
-                }),
+                None => view.call(caller, Some(rights), call, done),
             }
         });
     }

@@ -43,7 +43,6 @@ impl CallContext<'_> {
             _ => Err(Errno::NXIO),
         };
         let opening = self.table.add_opening(self.holder, self.user(), node, file?)?;
-        self.admit_opening(opening);
         let may_cache = Grant::may_have_content(OFlags::from_bits_retain(flags));
         // A mapping of a cached handle takes no permit. LMDB maps its data for reading, beside its lock table.
         let may_cache = may_cache && !self.permits.claims.has_one_beside(&held.file);
@@ -92,7 +91,6 @@ impl CallContext<'_> {
         let attributes = self.enter(&directory, path)?;
         let opening = self.table.add_opening(self.holder, self.user(), attributes.node, file);
         let opening = opening.inspect_err(|_| self.table.forget(self.holder, &[(attributes.node, 1)]))?;
-        self.admit_opening(opening);
         Ok((attributes, opening))
     }
 
@@ -112,7 +110,6 @@ impl CallContext<'_> {
         let OpenFile {
             file,
             rhythm,
-            node,
             writes_through,
             ..
         } = &*self.table.held_opening(self.holder, opening)?;
@@ -126,21 +123,13 @@ impl CallContext<'_> {
                 buffer
             }
         };
-        let write = || {
-            self.as_caller(|| match offset {
-                None => io::pwritev2(file, &[IoSlice::new(bytes)], OWN_OFFSET, ReadWriteFlags::APPEND),
-                Some(OWN_OFFSET) => io::write(file, bytes),
-                // The program has cleared O_APPEND, or the page is of a mapping.
-                Some(offset) if flags.contains(OFlags::APPEND) => write_at(file, bytes, offset, flags),
-                Some(offset) => io::pwrite(file, bytes, offset),
-            })
-        };
-        let written = match self.coherence.filter(|_| offset != Some(OWN_OFFSET)) {
-            Some(coherence) => coherence
-                .delegations
-                .write((self.holder, *node), file, offset, bytes.len(), write),
-            None => write(),
-        };
+        let written = self.as_caller(|| match offset {
+            None => io::pwritev2(file, &[IoSlice::new(bytes)], OWN_OFFSET, ReadWriteFlags::APPEND),
+            Some(OWN_OFFSET) => io::write(file, bytes),
+            // The program has cleared O_APPEND, or the page is of a mapping.
+            Some(offset) if flags.contains(OFlags::APPEND) => write_at(file, bytes, offset, flags),
+            Some(offset) => io::pwrite(file, bytes, offset),
+        });
         if writes_through.load(Ordering::Relaxed) {
             fs::fdatasync(file)?;
         } else if lock(rhythm).wrote() {

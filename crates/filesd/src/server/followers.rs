@@ -136,11 +136,6 @@ impl Followers {
         *known = interest.max(*known);
     }
 
-    /// How many parties a watch serves.
-    pub fn count_parties(&self, watch: i32) -> usize {
-        self.watches.get(&watch).map_or(0, |it| it.nodes.len())
-    }
-
     /// Ends a watch, and tells all its followers.
     pub fn fire(&mut self, watch: i32) {
         let ended = self.watches.remove(&watch).unwrap_or_default();

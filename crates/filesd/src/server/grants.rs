@@ -1,6 +1,5 @@
 //! Decides what a client may cache. A node is watched before its state is read, so no change falls between the two.
 
-use super::delegations::Delegations;
 use super::followers::Interest;
 use super::leases::Leases;
 use super::nodes::path_of;
@@ -29,8 +28,7 @@ const INSTALLED: [&[u8]; 7] = [b"bin", b"include", b"lib", b"lib64", b"libexec",
 
 /// What keeps the caches of other nodes right.
 pub(crate) struct Coherence {
-    pub watches: Arc<Watches>,
-    pub(super) delegations: Arc<Delegations>,
+    pub watches: Watches,
     leases: Leases,
     /// See [`NodeAttributes::mounts`].
     pub(super) mounts: AtomicU64,
@@ -51,10 +49,8 @@ impl Coherence {
     /// `breaks` has the signal of leases.
     pub(super) fn start(root: &OwnedFd, breaks: SignalFd) -> io::Result<Arc<Coherence>> {
         let mounts = fs::openat(root, "proc/1/mountinfo", OFlags::CLOEXEC, Mode::empty())?;
-        let watches = Arc::new(Watches::new()?);
         let this = Arc::new(Coherence {
-            delegations: Delegations::new(watches.clone()),
-            watches,
+            watches: Watches::new()?,
             leases: Leases::default(),
             mounts: AtomicU64::new(0),
             began: since_1970(fs::statx(root, "proc", AtFlags::empty(), StatxFlags::CTIME)?.stx_ctime),
@@ -184,15 +180,6 @@ impl CallContext<'_> {
             self.grant_content(opening),
         );
         self.attributes(node).map(|found| NodeAttributes { grant, ..found })
-    }
-
-    /// The caller's node has got an opening. See [`Delegations::admit`].
-    pub(super) fn admit_opening(&self, number: u64) {
-        if let (Some(coherence), Ok(opening)) = (self.coherence, self.table.opening(number)) {
-            coherence
-                .delegations
-                .admit(Some((self.holder, opening.node)), &opening.file);
-        }
     }
 
     pub(super) fn digest(&self, opening: u64) -> Result<FileAnswer> {

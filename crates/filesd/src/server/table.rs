@@ -10,7 +10,6 @@ mod tops;
 pub use inheritance::Holds;
 
 use super::rhythm::Rhythm;
-use super::turns::ClientInode;
 use dunlin_files::local::Inode;
 use dunlin_files::wire::{FIRST_SCAFFOLD, ROOT};
 use dunlin_sys::description_locks::marks::Mark;
@@ -22,7 +21,7 @@ use rustix::io::{Errno, Result};
 use rustix::process::{Resource, getrlimit};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 /// A user other than root may cause one in so many of the descriptors that the service can have.
@@ -60,8 +59,6 @@ pub(crate) struct OpenFile {
     /// Keeps writers out while a client reads from its cache. It comes with the version of the content.
     pub lease: Mutex<Option<(Arc<Lease>, u64)>>,
     pub rhythm: Mutex<Rhythm>,
-    /// Whether the daemon has taken the description for a process of this node.
-    pub is_reclaimed: AtomicBool,
     /// Whether each write must reach its file server at once, because its program opens the file through another client.
     pub writes_through: AtomicBool,
 }
@@ -74,7 +71,6 @@ impl OpenFile {
             offset: Mutex::default(),
             lease: Mutex::default(),
             rhythm: Mutex::default(),
-            is_reclaimed: AtomicBool::new(false),
             writes_through: AtomicBool::new(false),
         }
     }
@@ -344,20 +340,6 @@ impl Table {
             .get(&number)
             .filter(|entry| entry.holds.contains_key(&holder));
         entry.map(|entry| entry.value.clone()).ok_or(Errno::IO)
-    }
-
-    /// The openings of a party's file that anybody else can use.
-    pub(super) fn openings_of_others(&self, (holder, node): ClientInode) -> Vec<Arc<OpenFile>> {
-        let inner = lock(&self.inner);
-        let file_of = |node| inner.nodes.get(&node).map(|it| it.value.key.file);
-        let is_own = |it: &Entry<OpenFile>| {
-            it.value.node == node && it.holds.keys().eq([&holder]) && !it.value.is_reclaimed.load(Ordering::SeqCst)
-        };
-        let others = inner
-            .openings
-            .values()
-            .filter(|it| file_of(it.value.node) == file_of(node) && !is_own(it));
-        others.map(|it| it.value.clone()).collect()
     }
 
     pub(super) fn records(&self, of: RecordsOf) -> Option<Arc<OwnedFd>> {

@@ -78,25 +78,6 @@ impl Watches {
         Some(watch)
     }
 
-    /// Runs `write` for a party of a file's watch. It causes no event unless the watch has another party.
-    pub(super) fn muted<T>(&self, watch: i32, path: &str, write: impl FnOnce() -> T) -> T {
-        self.set_events(watch, path, OF_FILE - WatchFlags::MODIFY);
-        let result = write();
-        self.set_events(watch, path, OF_FILE);
-        result
-    }
-
-    /// A second party has restored the events when it was added.
-    fn set_events(&self, watch: i32, path: &str, events: WatchFlags) {
-        let mut state = self.collected();
-        if state.count_parties(watch) == 1 {
-            let set = inotify::add_watch(&self.inotify, path, OF_ALL | events);
-            if set != Ok(watch) {
-                self.change(&mut state, |state| self.fire(state, set.into_iter().chain([watch])));
-            }
-        }
-    }
-
     /// See [`Followers::expect`].
     pub(super) fn expect(&self, holder: u64, at: &EntryName) {
         self.collected().expect(holder, at.clone());
@@ -134,14 +115,9 @@ impl Watches {
 
     /// Waits until the followers have dropped all that has changed so far. It does not wait for the holder `except`.
     pub fn settle(&self, except: Option<u64>) {
-        self.settle_those(|holder| Some(holder) != except);
-    }
-
-    /// The same for some holders.
-    pub(super) fn settle_those(&self, is_one: impl Fn(u64) -> bool) {
         let state = self.decided();
         let mut due = state.stamps();
-        due.retain(|(holder, _)| is_one(*holder));
+        due.retain(|(holder, _)| Some(*holder) != except);
         let is_early = |state: &mut Followers| due.iter().any(|(holder, stamp)| state.is_behind(*holder, *stamp));
         drop(self.changed.wait_while(state, is_early).ignore_poison());
     }

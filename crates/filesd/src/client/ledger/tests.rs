@@ -111,23 +111,3 @@ fn a_walk_that_may_have_met_an_old_name_is_checked_once() {
     tell(&mut ledger, 0, &[]);
     assert_eq!(ledger.known_to(200, false), None);
 }
-
-#[test]
-fn a_delegation_outlasts_no_change_no_follower_and_no_handle() {
-    let ends: [fn(&mut Ledger); 3] = [
-        |it| _ = tell(it, 1, &[FILE]),
-        |it| _ = it.end(),
-        |it| _ = it.close(FILE, 1),
-    ];
-    for end in ends {
-        let mut ledger = following();
-        ledger.open_direct(FILE, 1, true);
-        ledger.open_direct(FILE, 2, true);
-        ledger.accept_delegation(FILE, 1, stamp(0));
-        assert!(ledger.blocks.is_delegated(FILE));
-        end(&mut ledger);
-        assert!(!ledger.blocks.is_delegated(FILE));
-        ledger.accept_delegation(FILE, 1, stamp(0));
-        assert!(!ledger.blocks.is_delegated(FILE), "the answer was overtaken");
-    }
-}
