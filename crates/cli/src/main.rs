@@ -20,6 +20,7 @@ mod images;
 mod kernel;
 mod lab;
 mod limits;
+mod log;
 mod manual;
 mod membership;
 mod mode;

@@ -12,7 +12,6 @@ use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::ids::{Pid, Slot};
 use std::error::Error;
 use std::path::PathBuf;
-use tracing_subscriber::EnvFilter;
 
 /// `dunlin node`.
 #[derive(Debug, Args)]
@@ -44,7 +43,7 @@ pub fn node(args: NodeArgs) -> Outcome {
         dunlin_lab::cgroup::join(group)?;
         rustix::process::setsid().map_err(|e| Failed::new(FAILED, format!("leaving the session: {e}")))?;
     }
-    start_log();
+    crate::log::start();
     let file = ConfigFile::load(&args.config).map_err(|e| Failed::new(FAILED, error_text(&e)))?;
     // If the node is no member, the daemon says so itself.
     let of_cluster = review::of_cluster(&file).unwrap_or_default();
@@ -79,7 +78,7 @@ pub const SERVICES: [(&str, Service); 2] = [
 
 /// Runs a service in this control group.
 pub fn service(run: Service, cgroup: Option<std::ffi::OsString>) -> Outcome {
-    start_log();
+    crate::log::start();
     // systemd signals all processes of a unit at once, and programs need their files to end. A service ends with init.
     dunlin_sys::termination::ignore();
     let cgroup = cgroup.map(|nest| dunlin_nest::cgroup::plain(nest.as_ref()));
@@ -142,23 +141,6 @@ fn programs_of(config: &NodeConfig) -> Result<Vec<Pid>, Failed> {
             ),
         )),
     }
-}
-
-/// Starts the log of a role. `RUST_LOG` filters it, by level and by room: `info,dunlin_network=debug`. See
-/// <https://docs.rs/tracing-subscriber/latest/tracing_subscriber/filter/struct.EnvFilter.html>.
-fn start_log() {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info"));
-    let started = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(false)
-        // It would report a full disk by eprintln!, which panics on that disk.
-        .log_internal_errors(false)
-        .with_writer(std::io::stderr)
-        .try_init();
-    if let Err(error) = started {
-        eprintln!("dunlin: there will be no log: {error}");
-    }
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), "started");
 }
 
 /// The text of an error and of its causes, without repetitions.
