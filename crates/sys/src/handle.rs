@@ -2,9 +2,7 @@
 //! name_to_handle_at(2).
 
 use crate::{Errno, check};
-use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use std::path::PathBuf;
 
 /// The handle of a file. Its bytes contain the inode's number and generation.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,23 +47,6 @@ pub fn open(mount: BorrowedFd<'_>, handle: &Handle) -> Result<OwnedFd, Errno> {
     let fd = check(unsafe { libc::syscall(libc::SYS_open_by_handle_at, mount.as_raw_fd(), &raw const raw, how) })?;
     // SAFETY: as above.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
-}
-
-/// The paths of the files with these handles, in the mount of a directory (O_PATH). The directory is not opened, which a watch
-/// would report. The kernel shows "/" for a file that has no name in that mount.
-pub fn paths(directory: BorrowedFd<'_>, handles: &[&Handle]) -> io::Result<Vec<PathBuf>> {
-    let find = || -> io::Result<Vec<PathBuf>> {
-        // SAFETY: it takes a number, and gives this thread a working directory of its own.
-        check(unsafe { libc::unshare(libc::CLONE_FS) }.into())?;
-        rustix::process::fchdir(directory)?;
-        let files = handles.iter().filter_map(|handle| open(rustix::fs::CWD, handle).ok());
-        let path = |file: OwnedFd| std::fs::read_link(format!("/proc/thread-self/fd/{}", file.as_raw_fd())).ok();
-        Ok(files.filter_map(path).collect())
-    };
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, find)?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
 }
 
 fn name_to_handle(file: BorrowedFd<'_>, flags: i32) -> Result<Handle, Errno> {

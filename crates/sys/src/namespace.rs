@@ -171,11 +171,10 @@ pub fn new_ipc() -> io::Result<OwnedFd> {
 
 fn new_namespace(flag: i32, name: &'static str) -> io::Result<OwnedFd> {
     // A thread of its own enters the new namespace and ends, so the caller stays where it is.
-    let made = std::thread::spawn(move || {
+    crate::threads::scoped("new namespace", move || {
         unshare(flag)?;
         std::fs::File::open(format!("/proc/thread-self/ns/{name}")).map(OwnedFd::from)
-    });
-    made.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 /// The cookie of the calling thread's network namespace, by which BPF programs identify it.
@@ -232,19 +231,13 @@ pub fn in_namespace<T: Send>(
     kind: LinkNameSpaceType,
     act: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {
-    std::thread::scope(|scope| {
-        let work = move || {
-            if kind == LinkNameSpaceType::Mount {
-                // Without this, the root and working directory of the other threads would change, too.
-                unshare_directories()?;
-            }
-            rustix::thread::move_into_link_name_space(namespace, Some(kind))?;
-            act()
-        };
-        let worker = std::thread::Builder::new()
-            .name("in namespace".into())
-            .spawn_scoped(scope, work)?;
-        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    crate::threads::scoped("in namespace", move || {
+        if kind == LinkNameSpaceType::Mount {
+            // Without this, the root and working directory of the other threads would change, too.
+            unshare_directories()?;
+        }
+        rustix::thread::move_into_link_name_space(namespace, Some(kind))?;
+        act()
     })
 }
 

@@ -182,11 +182,8 @@ impl Options {
 ///
 /// If no thread can be started, or if `work` panics.
 pub fn as_tracer<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    std::thread::scope(|scope| {
-        let tracer = std::thread::Builder::new().name(name.into());
-        let done = tracer.spawn_scoped(scope, work)?.join();
-        done.map_err(|_| io::Error::other(format!("the thread {name} has panicked; see the log")))
-    })
+    let done = crate::threads::scoped_catching(name, work)?;
+    done.map_err(|_| io::Error::other(format!("the thread {name} has panicked; see the log")))
 }
 
 /// The name for [`as_tracer`] of a tracer that keeps its thread only for a few calls. [`Running::seize`] waits for it.

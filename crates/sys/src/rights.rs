@@ -64,10 +64,7 @@ impl Rights {
 
     /// Runs `act` on a thread of its own, which has [assumed](Rights::assume) these rights.
     pub fn run<T: Send>(&self, act: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, || self.assume().map(|()| act())?)?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        crate::threads::scoped("as user", || self.assume().map(|()| act())?)
     }
 
     /// Whether this group is among the group IDs.

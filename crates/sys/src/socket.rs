@@ -95,10 +95,7 @@ pub fn leave_network() -> io::Result<()> {
 
 /// Runs `work` on another thread, in such a namespace. That lasts as long as the sockets which are made there.
 pub fn in_new_network<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, || leave_network().and_then(|()| work()))?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    crate::threads::scoped("new network", || leave_network().and_then(|()| work()))
 }
 
 /// Reads an option into `into` and returns its length in bytes.

@@ -1,7 +1,35 @@
-//! Starts threads.
+//! Starts threads, and tells whether one is stalled.
 
+use crate::mutex::lock;
+use crate::nr;
+use crate::procfs::ProcDir;
+use std::cell::OnceCell;
 use std::io;
+use std::sync::atomic::AtomicI32;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex};
 use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+/// In these calls a thread waits on purpose: for another thread, a peer, a child or a timer.
+const INTENDED_WAITS: [i64; 12] = [
+    nr::FUTEX,
+    nr::POLL,
+    nr::PPOLL,
+    nr::EPOLL_PWAIT,
+    nr::CLOCK_NANOSLEEP,
+    nr::RESTART_SYSCALL,
+    nr::WAIT4,
+    nr::WAITID,
+    nr::RECVFROM,
+    nr::RECVMSG,
+    nr::SENDTO,
+    nr::SENDMSG,
+];
+
+thread_local! {
+    static MONITOR: OnceCell<Arc<Monitor>> = const { OnceCell::new() };
+}
 
 /// Runs `work` on a new thread with this name.
 ///
@@ -9,4 +37,61 @@ use std::thread::{Builder, JoinHandle};
 pub fn spawn<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
     let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     Builder::new().name(name.into()).spawn(work)
+}
+
+/// Runs `work` on a new thread and waits for it. So `work` may change its credentials, directories or namespaces for good.
+pub fn scoped<T: Send>(name: &str, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    scoped_catching(name, work)?.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Like [`scoped`], but returns a panic.
+pub(crate) fn scoped_catching<T: Send>(
+    name: &str,
+    work: impl FnOnce() -> T + Send,
+) -> io::Result<std::thread::Result<T>> {
+    let monitor = MONITOR.with(|own| own.get().cloned());
+    let work: Box<dyn FnOnce() -> T + Send + '_> = Box::new(|| {
+        monitor.iter().for_each(Monitor::follow_caller);
+        work()
+    });
+    let done = std::thread::scope(|scope| {
+        let thread = Builder::new().name(name.into()).spawn_scoped(scope, work);
+        thread.map(|thread| thread.join())
+    });
+    monitor.iter().for_each(Monitor::follow_caller);
+    done
+}
+
+/// Observes one thread of this process, or the [`scoped`] thread for which it waits.
+#[derive(Default)]
+pub(crate) struct Monitor {
+    tid: AtomicI32,
+    /// The `schedstat` of the sleeping thread, and when it was first seen.
+    sleep: Mutex<Option<(String, Instant)>>,
+}
+
+impl Monitor {
+    /// The monitor of the calling thread.
+    pub fn own() -> Arc<Monitor> {
+        let monitor = MONITOR.with(|own| own.get_or_init(Arc::default).clone());
+        monitor.follow_caller();
+        monitor
+    }
+
+    pub fn follow_caller(self: &Arc<Self>) {
+        self.tid.store(rustix::thread::gettid().as_raw_nonzero().get(), SeqCst);
+        MONITOR.with(|own| drop(own.set(self.clone())));
+    }
+
+    /// For how long the calls of this method have found the thread in one sleep, other than an intended wait.
+    pub fn stalled_for(&self) -> Duration {
+        let thread = ProcDir::thread(std::process::id() as i32, self.tid.load(SeqCst));
+        let call = thread.call().filter(|(number, _)| !INTENDED_WAITS.contains(number));
+        let now = call.and_then(|_| thread.text("schedstat").ok());
+        let mut sleep = lock(&self.sleep);
+        if sleep.as_ref().map(|(before, _)| before) != now.as_ref() {
+            *sleep = now.map(|now| (now, Instant::now()));
+        }
+        sleep.as_ref().map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
 }

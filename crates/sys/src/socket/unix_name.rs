@@ -100,11 +100,7 @@ pub fn path_of(address: SocketAddrAny) -> Option<Vec<u8>> {
 
 /// Runs a function in a thread that may end with another root directory.
 pub fn in_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    std::thread::scope(|scope| {
-        let worker = std::thread::Builder::new().name("bind".into());
-        let worker = worker.spawn_scoped(scope, work)?;
-        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    crate::threads::scoped("bind", work)
 }
 
 /// Makes the directories of a name below the one in `made`, adds them to it, and binds the name there.

@@ -44,10 +44,7 @@ impl Call {
             chroot(".")?;
             Ok(rights.lend(|| rustix::fs::openat2(cwd?, path, AS_PATH | flags, Mode::empty(), resolve))??)
         };
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, find)?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        dunlin_sys::threads::scoped("find file", find)
     }
 
     /// Reads page by page, because the one after the path may not be mapped.

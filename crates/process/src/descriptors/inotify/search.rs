@@ -4,14 +4,14 @@
 //! among the open files of the process, and then breadth first from its working directory and the mount points.
 
 use crate::files::{DELETED, mount_points, proc_fd};
-use dunlin_sys::handle;
+use dunlin_sys::handle::{self, Handle};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::special::Mark;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, StatxFlags, makedev, open, openat2, statx};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -70,7 +70,7 @@ impl<'a> Search<'a, '_> {
                 continue;
             };
             let handles = Vec::from_iter(self.left.values().copied().filter_map(|mark| mark.handle.as_ref()));
-            for path in handle::paths(mount.as_fd(), &handles).unwrap_or_default() {
+            for path in paths_of(mount.as_fd(), &handles).unwrap_or_default() {
                 if let Some(named) = self.open(&path) {
                     self.offer(&named)?;
                 }
@@ -161,4 +161,17 @@ impl<'a> Search<'a, '_> {
         let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
         (device == self.device || self.mounts.contains_key(&stat.stx_mnt_id)).then_some((stat.stx_ino, device))
     }
+}
+
+/// The paths of the files with these handles, in the mount of a directory (O_PATH). The directory is not opened, which a watch
+/// would report. The kernel shows "/" for a file that has no name in that mount.
+fn paths_of(directory: BorrowedFd<'_>, handles: &[&Handle]) -> io::Result<Vec<PathBuf>> {
+    let find = || -> io::Result<Vec<PathBuf>> {
+        dunlin_sys::namespace::unshare_directories()?;
+        rustix::process::fchdir(directory)?;
+        let files = handles.iter().filter_map(|it| handle::open(rustix::fs::CWD, it).ok());
+        let path = |file: OwnedFd| std::fs::read_link(proc_fd(&file)).ok();
+        Ok(files.filter_map(path).collect())
+    };
+    dunlin_sys::threads::scoped("handles", find)
 }
