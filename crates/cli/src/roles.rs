@@ -44,6 +44,11 @@ pub fn node(args: NodeArgs) -> Outcome {
         rustix::process::setsid().map_err(|e| Failed::new(FAILED, format!("leaving the session: {e}")))?;
     }
     crate::log::start();
+    if args.shut_down.is_none()
+        && let Err(error) = dunlin_sys::stall::closer::start(report_stalled_end)
+    {
+        tracing::warn!(%error, "a user will be able to hold up the end of this daemon");
+    }
     let file = ConfigFile::load(&args.config).map_err(|e| Failed::new(FAILED, error_text(&e)))?;
     // If the node is no member, the daemon says so itself.
     let of_cluster = review::of_cluster(&file).unwrap_or_default();
@@ -66,6 +71,17 @@ pub fn node(args: NodeArgs) -> Outcome {
     };
     ran.map_err(|e| Failed::new(FAILED, error_text(&e)))?;
     Ok(0)
+}
+
+/// systemd waits for the last thread of its main process. So an orphan takes that role, and fails at once.
+fn report_stalled_end() {
+    tracing::warn!("the daemon has ended, but a thread of it still waits for a file server or a pipe");
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        let script = "(while [ -e /proc/$$ ]; do sleep 0.1; done; systemd-notify --pid=parent; exit 1) &";
+        if let Err(error) = std::process::Command::new("/bin/sh").args(["-c", script]).status() {
+            tracing::warn!(%error, "systemd does not learn that the daemon has ended");
+        }
+    }
 }
 
 type Service = fn(Option<&std::path::Path>) -> std::io::Result<()>;

@@ -59,6 +59,7 @@ pub mod sigwait;
 pub mod sockdiag;
 pub mod socket;
 pub mod spawn;
+pub mod stall;
 pub mod stat_shim;
 pub mod steer;
 pub mod surrogate;

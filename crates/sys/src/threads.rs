@@ -1,31 +1,12 @@
-//! Starts threads, and tells whether one is stalled.
+//! Starts threads.
 
-use crate::mutex::lock;
-use crate::nr;
-use crate::procfs::ProcDir;
 use std::cell::OnceCell;
 use std::io;
 use std::sync::atomic::AtomicI32;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::thread::{Builder, JoinHandle};
-use std::time::{Duration, Instant};
-
-/// In these calls a thread waits on purpose: for another thread, a peer, a child or a timer.
-const INTENDED_WAITS: [i64; 12] = [
-    nr::FUTEX,
-    nr::POLL,
-    nr::PPOLL,
-    nr::EPOLL_PWAIT,
-    nr::CLOCK_NANOSLEEP,
-    nr::RESTART_SYSCALL,
-    nr::WAIT4,
-    nr::WAITID,
-    nr::RECVFROM,
-    nr::RECVMSG,
-    nr::SENDTO,
-    nr::SENDMSG,
-];
+use std::time::Instant;
 
 thread_local! {
     static MONITOR: OnceCell<Arc<Monitor>> = const { OnceCell::new() };
@@ -65,9 +46,9 @@ pub(crate) fn scoped_catching<T: Send>(
 /// Observes one thread of this process, or the [`scoped`] thread for which it waits.
 #[derive(Default)]
 pub(crate) struct Monitor {
-    tid: AtomicI32,
+    pub tid: AtomicI32,
     /// The `schedstat` of the sleeping thread, and when it was first seen.
-    sleep: Mutex<Option<(String, Instant)>>,
+    pub sleep: Mutex<Option<(String, Instant)>>,
 }
 
 impl Monitor {
@@ -81,17 +62,5 @@ impl Monitor {
     pub fn follow_caller(self: &Arc<Self>) {
         self.tid.store(rustix::thread::gettid().as_raw_nonzero().get(), SeqCst);
         MONITOR.with(|own| drop(own.set(self.clone())));
-    }
-
-    /// For how long the calls of this method have found the thread in one sleep, other than an intended wait.
-    pub fn stalled_for(&self) -> Duration {
-        let thread = ProcDir::thread(std::process::id() as i32, self.tid.load(SeqCst));
-        let call = thread.call().filter(|(number, _)| !INTENDED_WAITS.contains(number));
-        let now = call.and_then(|_| thread.text("schedstat").ok());
-        let mut sleep = lock(&self.sleep);
-        if sleep.as_ref().map(|(before, _)| before) != now.as_ref() {
-            *sleep = now.map(|now| (now, Instant::now()));
-        }
-        sleep.as_ref().map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 }

@@ -2,6 +2,8 @@
 
 use super::Lab;
 use crate::processes::Identity;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::stall::closer;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,7 +17,7 @@ impl Lab {
         Identity::of(pid.unwrap_or_else(|| panic!("{}: {text}", file.display()))).filter(|daemon| daemon.is_alive())
     }
 
-    /// Sends a signal to a node's daemon. After SIGKILL, waits until the daemon has ended.
+    /// Sends a signal to a node's daemon. After SIGKILL, waits until the daemon has ended and its descriptors are closed.
     #[track_caller]
     pub fn signal_daemon(&self, node: &str, signal: i32) {
         let file = self.layout.node_dir(node).join("daemon.pid");
@@ -25,9 +27,17 @@ impl Lab {
         let daemon = Identity::of(pid).unwrap_or_else(|| panic!("{node} has no daemon"));
         let process = rustix::process::Pid::from_raw(pid).expect("a PID");
         let signal = rustix::process::Signal::from_named_raw(signal).expect("a signal");
+        let children = ProcDir::process(pid).children_of_thread(pid).unwrap_or_default();
+        let is_closer = |child: &i32| {
+            ProcDir::process(*child)
+                .stat()
+                .is_ok_and(|it| it.comm == closer::NAME.to_bytes())
+        };
+        let closer = children.into_iter().find(is_closer).and_then(Identity::of);
         rustix::process::kill_process(process, signal).unwrap_or_else(|e| panic!("daemon {pid}: {e}"));
         if signal == rustix::process::Signal::KILL {
             daemon.until_ended();
+            closer.into_iter().for_each(Identity::until_ended);
         }
     }
 

@@ -1,11 +1,12 @@
 //! The daemon's state directory, and the threads that accept connections on its two sockets.
 //!
-//! The kernel releases the directory's lock when the daemon ends, whatever has killed it. A socket has at most
+//! The directory's lock is released after all other descriptors, however the daemon ends. A socket has at most
 //! [`MAX_CONNECTIONS`] connections at a time.
 
 use super::{DaemonError, io_error};
 use crate::control::{Visit, Visitors};
 use dunlin_peers::{Peers, Place};
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::stat::Stat;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::fs::FlockOperation;
@@ -28,6 +29,8 @@ const MAX_CONNECTIONS: usize = 4096;
 /// How long to wait for the lock of a daemon that was killed, and how often to try.
 const DYING_WITHIN: Duration = Duration::from_secs(2);
 const DYING_LOOK: Duration = Duration::from_millis(2);
+/// The same while the [closer](dunlin_sys::stall::closer) of a dead daemon is at work.
+const CLOSED_WITHIN: Duration = Duration::from_secs(30);
 /// How often a daemon looks whether its address has come.
 const ADDRESS_LOOK: Duration = Duration::from_millis(200);
 
@@ -56,7 +59,7 @@ pub fn await_address(address: SocketAddr) -> Result<TcpListener, DaemonError> {
 /// A state directory that this daemon has locked.
 pub struct StateDir {
     path: PathBuf,
-    _lock: File,
+    lock: File,
 }
 
 impl StateDir {
@@ -77,19 +80,20 @@ impl StateDir {
         // The file may be from an older version, which let others open it.
         let closed = lock.set_permissions(Permissions::from_mode(0o600));
         closed.map_err(io_error(format!("{shown}/daemon.lock")))?;
-        let deadline = Instant::now() + DYING_WITHIN;
+        let began = Instant::now();
+        let may_end = || began.elapsed() < DYING_WITHIN || began.elapsed() < CLOSED_WITHIN && !has_daemon(path);
         loop {
             match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,
                 // The last daemon may have been killed, and a thread of it may still be in the kernel.
-                Err(Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(DYING_LOOK),
+                Err(Errno::WOULDBLOCK) if may_end() => thread::sleep(DYING_LOOK),
                 Err(Errno::WOULDBLOCK) => return Err(DaemonError::Busy { state_dir: path.into() }),
                 Err(e) => return Err(io_error(format!("{shown}/daemon.lock"))(e.into())),
             }
         }
         let place = StateDir {
             path: path.to_owned(),
-            _lock: lock,
+            lock,
         };
         place.write_pidfile().map_err(io_error(format!("{shown}/daemon.pid")))?;
         Ok(place)
@@ -111,8 +115,9 @@ impl StateDir {
         bind().map_err(io_error(path.display().to_string()))
     }
 
-    /// Removes the control socket and the pidfile.
+    /// Removes the control socket and the pidfile. The lock stays until this process ends.
     pub fn leave(self) {
+        std::mem::forget(self.lock);
         for name in ["control.sock", "daemon.pid"] {
             if let Err(e) = fs::remove_file(self.path.join(name))
                 && e.kind() != io::ErrorKind::NotFound
@@ -129,6 +134,13 @@ impl StateDir {
         let mut file = File::create(self.path.join("daemon.pid"))?;
         writeln!(file, "{} {start}", std::process::id())
     }
+}
+
+/// Whether the pidfile names a process that is not ending.
+fn has_daemon(state_dir: &Path) -> bool {
+    let text = fs::read_to_string(state_dir.join("daemon.pid")).unwrap_or_default();
+    let pid = text.split(' ').next().and_then(|pid| pid.parse().ok());
+    pid.is_some_and(|pid| !ProcDir::process(pid).is_exiting())
 }
 
 /// A thread that accepts the connections of one socket.
