@@ -60,7 +60,8 @@ impl WriteBack {
     pub fn finish(&self, root: BorrowedFd<'_>, all: &[Holding<'_>]) -> Result<(), Box<Obstacle>> {
         mapped::settle(all)?;
         let files = Arc::from(held(all)?);
-        deadline::each(&files, FILES_PATIENCE, write_back).map_err(|(file, error)| {
+        let user_of = |file: &Held| ProcDir::process(file.host).status().map_or(u32::MAX, |it| it.uids[0]);
+        deadline::each(&files, FILES_PATIENCE, user_of, write_back).map_err(|(file, error)| {
             let (why, hint) = match error.kind() {
                 io::ErrorKind::TimedOut => (
                     format!("its file server has not answered within {FILES_PATIENCE:?} of the freeze"),

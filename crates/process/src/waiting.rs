@@ -2,14 +2,18 @@
 
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, Waiter, parse_waiters};
 use dunlin_sys::procfs::{ProcDir, parse_call, special};
+use dunlin_sys::stall::{Subject, Task};
 use dunlin_sys::{nr, vmcopy};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::Duration;
 
 /// POLLIN and POLLRDNORM. Epoll uses the same bits.
 const READABLE: u64 = 0x41;
 /// The most entries that are read of an array in the process.
 const MAX_ENTRIES: u64 = 4096;
+/// One thread looks at the futexes of all users.
+const READ_FUTEXES: Task = Task::per_call("futex list", Duration::from_millis(100));
 
 /// How a process waits for input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +36,11 @@ pub fn for_futexes(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
         nr::FUTEX_WAITV => {
             // Up to 128 of `struct futex_waitv`: the value, the address, and flags.
             let mut list = vec![0; 24 * (second as u32).min(128) as usize];
-            vmcopy::read(&vmcopy::open_mem(process).ok()?, address, &mut list).ok()?;
+            let read = move || {
+                vmcopy::read(&vmcopy::open_mem(process).ok()?, address, &mut list).ok()?;
+                Some(list)
+            };
+            let list = READ_FUTEXES.run(Subject::Process(process), read).ok()??;
             let wait = |entry: &[u8]| {
                 Some((
                     u64::from_ne_bytes(*entry[8..].first_chunk()?),

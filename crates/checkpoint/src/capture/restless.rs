@@ -13,6 +13,10 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{self, Mapping, VmFlags};
 use std::collections::BTreeSet;
 use std::io;
+use std::time::{Duration, Instant};
+
+/// No further thread is paused after this time. Each can take seconds to stop.
+const PAUSE_WITHIN: Duration = Duration::from_secs(5);
 
 type Listing = Vec<(Mapping, VmFlags)>;
 
@@ -41,7 +45,12 @@ pub(super) fn read<T>(
         has_run && disturbed(pid, pid.0, &thread).is_none()
     };
     // A thread that cannot be paused may have ended. Otherwise the move is attempted again.
-    let threads = dir.threads()?.into_iter().filter(runs);
+    let deadline = Instant::now() + PAUSE_WITHIN;
+    let threads = dir
+        .threads()?
+        .into_iter()
+        .filter(runs)
+        .take_while(|_| Instant::now() < deadline);
     let pauses = Vec::from_iter(threads.filter_map(|tid| Pause::begin(tid).ok()));
     let found = (|| {
         let listing = match is_large {

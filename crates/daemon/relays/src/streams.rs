@@ -132,7 +132,7 @@ impl Streams {
             .stream_of_pipe(inode)
             .or_else(|| self.relays.stream_of(inode))?;
         // A named pipe may have the same inode number.
-        (rustix::fs::fstatfs(fd).ok()?.f_type == PIPEFS_MAGIC).then_some(stream)
+        (Some(stat.st_dev) == pipe_device()).then_some(stream)
     }
 
     /// Opens an end of a stream's pipe, with a description of its own. If the stream has ended, the other end is closed.
@@ -191,8 +191,14 @@ impl Streams {
     }
 }
 
-/// The type of the file system of unnamed pipes. See statfs(2).
-const PIPEFS_MAGIC: i64 = 0x5049_5045;
+/// The device of all unnamed pipes. fstatfs(2) would ask the FUSE server of a named one.
+fn pipe_device() -> Option<u64> {
+    static DEVICE: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
+    if DEVICE.get().is_none() {
+        let _ = DEVICE.set(fstat(io::pipe().ok()?.0).ok()?.st_dev);
+    }
+    DEVICE.get().copied()
+}
 
 /// What a process does with a standard stream that is a pipe.
 pub fn role_of(stream: StreamKind) -> Role {

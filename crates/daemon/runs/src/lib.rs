@@ -33,6 +33,7 @@ use dunlin_proto::control::{ExitStatus, Reply, WindowSize};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stall::{StallError, Subject, Task};
 use logs::{Logs, Piece};
 use outbox::{Drain, Outbox};
 use pipes::{News, Pipes};
@@ -48,6 +49,8 @@ pub use revival::NestMark;
 
 /// The size limit of one piece of a stream.
 pub const PIECE_BYTES: usize = 64 << 10;
+/// What a program has left in the background can hold the lock of its pipes.
+const END_RUN: Task = Task::within("end of run", Duration::from_secs(2));
 
 /// What the standard streams of a run are connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -324,8 +327,18 @@ impl Runs {
 
     /// Tells the caller that the run's first process has ended, after everything that it wrote. The run is over when no
     /// process uses its streams.
-    pub fn ended(&self, pid: Pid, status: ExitStatus) {
+    pub fn ended(self: &Arc<Self>, pid: Pid, status: ExitStatus) {
         let Some(run) = self.of(pid) else { return };
+        let (this, theirs) = (self.clone(), run.clone());
+        match END_RUN.run(Subject::Object(run.id.nonce), move || {
+            this.tell_end(theirs, pid, status)
+        }) {
+            Ok(()) | Err(StallError::Late | StallError::Refused) => {}
+            Err(StallError::NoThread(_)) => self.tell_end(run, pid, status),
+        }
+    }
+
+    fn tell_end(&self, run: Arc<Run>, pid: Pid, status: ExitStatus) {
         if let Some(console) = self.consoles.of(run.id) {
             log("passing on the last output of a terminal", console.drain());
         }
@@ -449,7 +462,10 @@ impl Runs {
     /// Reads no more output, because the daemon ends. Waits until what was read has gone out, at most for `within`.
     pub fn finish(&self, within: Duration) {
         let runs: Vec<_> = lock(&self.runs).values().cloned().collect();
-        runs.iter().for_each(|run| run.pipes.stop());
+        let all = runs
+            .iter()
+            .map(|run| (Subject::OfUser(run.owner.uid, run.id.nonce), run.clone()));
+        Task::within("stop output", within).each(all, |run| run.pipes.stop());
         let deadline = Instant::now() + within;
         for run in runs {
             run.pipes

@@ -12,6 +12,7 @@ use dunlin_peers::timers;
 use dunlin_proto::control::Reply;
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stall::{StallError, Subject, Task};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -19,6 +20,8 @@ use std::time::Duration;
 
 /// How long other nodes may take to open their relays, after a reboot of this one.
 const RELAYS_WITHIN: Duration = Duration::from_secs(30);
+/// A run is restored later if its program holds the lock of a pipe.
+const RESTORE: Task = Task::per_call("restore runs", Duration::from_secs(2));
 
 /// Takes the output of a run whose owner is not known, and who therefore cannot get a log.
 struct Discard;
@@ -32,12 +35,19 @@ impl Drain for Discard {
 impl Runs {
     /// Restores all runs and consoles. Returns the first processes of the runs. Some of them may have ended meanwhile,
     /// and the caller has to call [`Runs::ended`] for those.
-    pub fn restore(&self) -> io::Result<Vec<Pid>> {
-        for entry in self.kept.all()? {
+    pub fn restore(self: &Arc<Self>) -> io::Result<Vec<Pid>> {
+        let (this, subjects) = (self.clone(), (0..).map(Subject::Object));
+        let restore = move |entry: Entry<RunRecord>| {
             let key = entry.key.clone();
-            if let Err(e) = self.restore_run(entry) {
+            this.restore_run(entry).or_else(|e| {
                 tracing::warn!("what was kept of run {key} is of no use: {e}");
-                self.kept.forget(key)?;
+                this.kept.forget(key)
+            })
+        };
+        for result in RESTORE.each(subjects.zip(self.kept.all()?), restore) {
+            match result {
+                Err(StallError::Late) => tracing::warn!("a run is restored when its pipes are unlocked"),
+                result => result??,
             }
         }
         self.consoles.restore()?;

@@ -25,6 +25,7 @@ use dunlin_sys::procfs::machine::TICK_NS;
 use dunlin_sys::procfs::socket_inode;
 use dunlin_sys::procfs::stat::Stat;
 use dunlin_sys::procfs::status::Status;
+use dunlin_sys::stall::{Subject, Task};
 use load::Meter;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, Statx, StatxFlags, statx};
 use rustix::io::Errno;
@@ -43,6 +44,8 @@ use std::time::Duration;
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The limit for the command line that is shown.
 const MAX_COMMAND_BYTES: usize = 4096;
+/// A program can hold the lock of its memory while it waits for a page.
+const READ_COMMAND: Task = Task::per_call("command lines", Duration::from_millis(500));
 /// How many descriptors of a process `dunlin ps` looks at.
 const MAX_DESCRIPTORS: usize = 4096;
 
@@ -329,7 +332,7 @@ pub fn rows(
     let (users, name) = (user_names(), peers.name(peers.own()));
     // Before its exec, a new program is still a copy of init with init's command line.
     let init = proc.command(Pid(1))?;
-    let mut rows = Vec::new();
+    let (mut rows, mut unread) = (Vec::new(), Vec::new());
     let programs = programs(proc, hidden)?;
     let loads = meter.map(|meter| meter.measure(proc, &programs)).transpose()?;
     for pid in programs {
@@ -341,11 +344,12 @@ pub fn rows(
             Some(r) if !elsewhere.is_empty() => r.command.clone(),
             // It was just forked by a process with pages on other nodes, so its own memory may be incomplete too.
             _ if from_parent => format!("[{}]", status.name),
-            Some(_) | None => proc.command(pid)?.unwrap_or_else(|| format!("[{}]", status.name)),
+            Some(_) | None => {
+                let may_be_init = resident.is_none() && status.ppid == 1;
+                unread.push((Subject::OfUser(status.uids[0], pid.0 as u64), (pid, may_be_init)));
+                format!("[{}]", status.name)
+            }
         };
-        if resident.is_none() && status.ppid == 1 && init.as_ref() == Some(&command) {
-            continue;
-        }
         rows.push(ProcessRow {
             pid,
             ppid: Pid(status.ppid),
@@ -379,6 +383,16 @@ pub fn rows(
         });
     }
     rows.sort_by_key(|row| row.pid);
+    let proc = NestProc(proc.0.try_clone()?);
+    let read = move |(pid, may_be_init)| (pid, may_be_init, proc.command(pid));
+    for (pid, may_be_init, command) in READ_COMMAND.each(unread, read).into_iter().flatten() {
+        if let (Ok(index), Some(command)) = (rows.binary_search_by_key(&pid, |row| row.pid), command?) {
+            match may_be_init && init.as_ref() == Some(&command) {
+                true => drop(rows.remove(index)),
+                false => rows[index].command = command,
+            }
+        }
+    }
     Ok(rows)
 }
 

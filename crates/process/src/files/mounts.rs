@@ -1,18 +1,15 @@
 //! The mounts of a nest, and work on whole mounts that must not wait for a dead server.
 
 use crate::files::relative;
-use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
+use dunlin_sys::stall::{Subject, Task};
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, makedev, openat2, statx};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::Mutex;
-use std::sync::mpsc::channel;
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A file system that is mounted by NFS.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,9 +73,6 @@ impl NfsMount {
     }
 }
 
-/// The threads that have missed their deadline, by device. A server that is down gets one thread, not one for each move.
-static OVERDUE: Mutex<BTreeMap<u64, JoinHandle<()>>> = Mutex::new(BTreeMap::new());
-
 /// Runs `work` on the top directory of each mount, all at once. Each mount has its own patience. The result for one that
 /// takes longer is [`io::ErrorKind::TimedOut`].
 pub fn on_each(
@@ -86,28 +80,13 @@ pub fn on_each(
     mounts: &[(&NfsMount, Duration)],
     work: fn(&OwnedFd) -> io::Result<()>,
 ) -> Vec<io::Result<()>> {
-    let began = Instant::now();
     let start = |(mount, patience): &(&NfsMount, Duration)| -> io::Result<_> {
-        let mut overdue = lock(&OVERDUE);
-        overdue.retain(|_, thread| !thread.is_finished());
-        if overdue.contains_key(&mount.device) {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        let (own, root, (done, result)) = ((*mount).clone(), root.try_clone_to_owned()?, channel());
-        let run = move || drop(done.send(own.open(&root).and_then(|top| work(&top))));
-        let thread = dunlin_sys::threads::spawn("nfs", run)?;
-        Ok((mount.device, *patience, thread, result))
+        let (own, root) = ((*mount).clone(), root.try_clone_to_owned()?);
+        let run = move || own.open(&root).and_then(|top| work(&top));
+        Ok(Task::within("nfs", *patience).start(Subject::Object(mount.device), run)?)
     };
     let started: Vec<_> = mounts.iter().map(start).collect();
-    let results = started.into_iter().map(|started| {
-        let (device, patience, thread, result) = started?;
-        let left = patience.saturating_sub(began.elapsed());
-        result.recv_timeout(left).unwrap_or_else(|_| {
-            lock(&OVERDUE).insert(device, thread);
-            Err(io::ErrorKind::TimedOut.into())
-        })
-    });
-    results.collect()
+    started.into_iter().map(|worker| worker?.wait()?).collect()
 }
 
 #[cfg(test)]

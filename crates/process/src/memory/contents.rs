@@ -2,8 +2,8 @@
 //!
 //! All of it is sent with the plan, while the program runs. The freeze sends only what has changed since.
 
-use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::memory_available;
+use dunlin_sys::stall::Turns;
 use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, fcntl_getfl, fcntl_setfl, seek};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
-use std::sync::Mutex;
+use std::thread::{self, ThreadId};
 
 /// A part of a file between two holes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,8 +61,8 @@ pub fn read(file: impl AsFd, length: u64) -> io::Result<Option<Vec<Extent>>> {
 /// Like [`read`], for a file of any size that this node has room to copy.
 pub(crate) fn read_large(file: impl AsFd, length: u64) -> io::Result<Option<Vec<Extent>>> {
     /// Two moves must not count on the same free memory.
-    static READING: Mutex<()> = Mutex::new(());
-    let _reading = lock(&READING);
+    static READING: Turns<ThreadId> = Turns::new();
+    let _reading = READING.take(thread::current().id())?;
     let machine = rustix::system::sysinfo();
     let reserve = machine.totalram * u64::from(machine.mem_unit) / 4;
     // A file that is first seen in the freeze is copied three times.

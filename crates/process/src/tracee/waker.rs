@@ -12,6 +12,7 @@ use super::{ended, known_sleeps, restart, woken};
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Running, Stop, TraceError};
+use dunlin_sys::stall::{StallError, Subject, Task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Condvar, Mutex, Once};
 use std::time::{Duration, Instant};
@@ -20,9 +21,12 @@ use std::time::{Duration, Instant};
 const RETRY_PAUSE: Duration = Duration::from_millis(2);
 /// The most attempts for one call.
 const MAX_TRIES: u32 = 500;
-/// How long an attempt waits for an escort to give way. The calls and claims of all other processes wait meanwhile.
+/// How long an attempt waits for an escort to give way. The calls of all other processes wait meanwhile.
 const ESCORT_PATIENCE: Duration = Duration::from_millis(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a thread that does not stop holds up the calls of other processes.
+const PATIENCE: Duration = Duration::from_millis(100);
+const END_CALL: Task = Task::within("dunlin-waker", PATIENCE);
 
 /// A call to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,15 +43,17 @@ struct Due {
 struct Schedule {
     due: BTreeSet<Due>,
     claimed: BTreeMap<i32, u32>,
+    /// The calls whose threads this module traces.
+    acting: BTreeSet<Due>,
 }
 
 static SCHEDULE: Mutex<Schedule> = Mutex::new(Schedule {
     due: BTreeSet::new(),
     claimed: BTreeMap::new(),
+    acting: BTreeSet::new(),
 });
 static SCHEDULE_CHANGED: Condvar = Condvar::new();
-/// Held while this module traces a thread.
-static ACTING: Mutex<()> = Mutex::new(());
+static HAS_ACTED: Condvar = Condvar::new();
 static START: Once = Once::new();
 
 /// Keeps this module from tracing a process while it exists.
@@ -56,8 +62,10 @@ pub struct Claim(i32);
 
 /// Claims a process that the caller is about to trace. When this returns, this module traces none of its threads.
 pub fn claim(process: i32) -> Claim {
-    *lock(&SCHEDULE).claimed.entry(process).or_default() += 1;
-    drop(lock(&ACTING));
+    let mut schedule = lock(&SCHEDULE);
+    *schedule.claimed.entry(process).or_default() += 1;
+    let is_traced = |schedule: &mut Schedule| schedule.acting.iter().any(|it| [it.process, it.tid].contains(&process));
+    drop(HAS_ACTED.wait_while(schedule, is_traced));
     Claim(process)
 }
 
@@ -95,26 +103,49 @@ pub(crate) fn schedule(process: i32, tid: i32, ends_ns: u64) {
 fn work() {
     loop {
         let due = next();
-        let acting = lock(&ACTING);
-        let again = if lock(&SCHEDULE).claimed.contains_key(&due.process) {
+        let Some(acting) = Acting::begin(due) else {
             // Wait for the end of the claim, however long it takes. This does not count as an attempt.
-            Some(0)
-        } else {
-            match end(&due) {
-                Ok(true) => None,
-                Ok(false) => Some(due.tries + 1),
-                Err(TraceError::Gone { .. }) => None,
-                Err(error) => {
-                    tracing::debug!(tid = due.tid, %error, "a timed call is not ended");
-                    None
-                }
-            }
+            retry(due, 0, RETRY_PAUSE);
+            continue;
         };
-        drop(acting);
-        if let Some(tries) = again.filter(|tries| *tries < MAX_TRIES) {
-            let at_ns = known_sleeps::monotonic_ns() + RETRY_PAUSE.as_nanos() as u64;
-            lock(&SCHEDULE).due.insert(Due { at_ns, tries, ..due });
+        match END_CALL.run(Subject::Process(due.tid), move || acting.attempt()) {
+            Ok(()) | Err(StallError::Late) => {}
+            Err(StallError::Refused | StallError::NoThread(_)) => retry(due, due.tries + 1, PATIENCE),
         }
+    }
+}
+
+/// Makes the claims of a process wait.
+struct Acting(Due);
+
+impl Acting {
+    /// `None` if the process is claimed.
+    fn begin(due: Due) -> Option<Acting> {
+        let mut schedule = lock(&SCHEDULE);
+        (!schedule.claimed.contains_key(&due.process) && schedule.acting.insert(due)).then(|| Acting(due))
+    }
+
+    fn attempt(self) {
+        match end(&self.0) {
+            Ok(true) | Err(TraceError::Gone { .. }) => {}
+            Ok(false) => retry(self.0, self.0.tries + 1, RETRY_PAUSE),
+            Err(error) => tracing::debug!(tid = self.0.tid, %error, "a timed call is not ended"),
+        }
+    }
+}
+
+impl Drop for Acting {
+    fn drop(&mut self) {
+        lock(&SCHEDULE).acting.remove(&self.0);
+        HAS_ACTED.notify_all();
+    }
+}
+
+fn retry(due: Due, tries: u32, pause: Duration) {
+    if tries < MAX_TRIES {
+        let at_ns = known_sleeps::monotonic_ns() + pause.as_nanos() as u64;
+        lock(&SCHEDULE).due.insert(Due { at_ns, tries, ..due });
+        SCHEDULE_CHANGED.notify_one();
     }
 }
 

@@ -175,11 +175,11 @@ impl Partners {
         self.is_program(pid).then_some((pid, self.nest.host_pid(pid).ok()??))
     }
 
-    /// A new child of init has the pipes of all runs until its execve(2). That call sets the command line last.
+    /// A new child of init has the pipes of all runs until its execve(2). That call places the environment last.
     fn has_started(&self, host: i32) -> bool {
         let program = |host| identify(ProcDir::process(host).path("exe"));
         program(host) != program(self.nest.init_pid())
-            && ProcDir::process(host).bytes("cmdline").is_ok_and(|it| !it.is_empty())
+            && ProcDir::process(host).stat().is_ok_and(|it| it.layout.env_end != 0)
     }
 
     /// The processes that have neither a parent nor a run of their own.

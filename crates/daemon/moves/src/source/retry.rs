@@ -9,18 +9,23 @@
 use crate::asker::Asker;
 use crate::attempts::Attempts;
 use crate::hints;
-use crate::outcome::{MoveOutcome, Report};
+use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::source::Mover;
 use crate::source::outgoing::Outgoing;
 use crate::source::progress::MoveHistory;
 use dunlin_peers::failure::failure;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
+use dunlin_sys::ptrace::as_tracer;
+use dunlin_sys::stall::{Subject, Task};
 use dunlin_tasks::processes::program;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
 
 /// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it.
 const AHEAD: u32 = 2;
+/// A move touches all files, memory and pipes of its processes. A drain must not wait for one that stalls.
+const MOVE: Task = Task::per_call("move attempts", Duration::from_secs(20));
 
 impl Mover {
     /// Starts to move a process that is here. The receiver gets reports of the progress, and the outcome as the last
@@ -36,92 +41,93 @@ impl Mover {
 
     fn begin_attempts(
         self: &Arc<Self>,
-        mut request: MoveRequest,
+        request: MoveRequest,
         asker: Asker,
         is_trial: bool,
     ) -> std::io::Result<Receiver<Report>> {
         let (sender, receiver) = channel();
-        let mover = self.clone();
-        let name = format!("moves-{}", request.pid);
-        std::thread::Builder::new().name(name).spawn(move || {
-            request.tree |= mover.preflight.needs_tree(request.pid);
-            if let Some(to) = mover.peers.slot_of(&request.to).filter(|_| !is_trial) {
-                mover.preflight.send_image(request.pid, to, asker);
-            }
-            let mut history = MoveHistory::new(program(&mover.nest, request.pid), is_trial);
-            if let Some(choice) = request.is_auto.then(|| mover.choose_mode(&request, asker)).flatten() {
-                (request.mode, history.mode_reason) = (choice.mode, Some(choice.reason));
-                history.is_for_forks = choice.is_for_forks;
-            }
-            let mut attempts = Attempts::new(request.tree);
-            loop {
-                let (sent_before, was_keeperless) = (history.sent_ahead, history.is_keeperless);
-                // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
-                let attempt = std::thread::scope(|scope| {
-                    let (mover, request) = (mover.clone(), request.clone());
-                    let name = format!("move-{}", request.pid);
-                    let thread = std::thread::Builder::new().name(name);
-                    let (still, sender) = (attempts.hold_still(&request), &sender);
-                    let history = &mut history;
-                    let run = move || Outgoing::run(mover, request, history, still, asker, sender);
-                    let attempt = thread.spawn_scoped(scope, run);
-                    attempt.map(|attempt| attempt.join())
-                });
-                let outcome = match attempt {
-                    Ok(Ok(Ok(()))) => return,
-                    Ok(Ok(Err(outcome))) => outcome,
-                    Ok(Err(_)) | Err(_) => {
-                        let message = format!(
-                            "the move of process {} did not end well: see the daemon's log",
-                            request.pid
-                        );
-                        MoveOutcome::Failed(failure(FailureKind::Other, message, None))
-                    }
-                };
-                if history.is_keeperless && !was_keeperless {
-                    tracing::info!(pid = %request.pid, why = ?history.mode_reason, "all memory goes before the commit");
-                    (request.mode, request.is_auto) = (MoveMode::Precopy, false);
-                    attempts = Attempts::new(request.tree);
-                    continue;
-                }
-                history.was_hindered |=
-                    matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.is_passing));
-                let next = attempts.next(&outcome);
-                let has_sent = history.sent_ahead > sent_before;
-                if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
-                    if !has_sent || history.sent_ahead >= AHEAD {
-                        tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
-                        request.mode = MoveMode::Demand;
-                        history.mode_reason = Some("its memory could not be sent ahead".into());
-                    }
-                    // The time for sending does not count.
-                    attempts = Attempts::new(request.tree);
-                    continue;
-                }
-                let is_restless =
-                    next.is_none() && is_restless(&request, &outcome, has_sent || attempts.found_no_gap());
-                if is_restless && !attempts.hold_still(&request) {
-                    tracing::info!(pid = %request.pid, "a tree that changes all the time is held still");
-                    if !history.is_keeperless {
-                        request.mode = MoveMode::Demand;
-                        history.mode_reason = Some("its tree changes all the time".into());
-                    }
-                    attempts = Attempts::held(&request);
-                    continue;
-                }
-                let Some(pause) = next else {
-                    let outcome = match outcome {
-                        MoveOutcome::Refused(obstacles) => MoveOutcome::Refused(hints::fit(obstacles, request.tree)),
-                        MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => outcome,
-                    };
-                    let _ = sender.send(Report::Outcome(outcome));
-                    return;
-                };
-                tracing::debug!(pid = %request.pid, ?outcome, "a move is attempted again");
-                std::thread::sleep(pause);
+        let (mover, pid) = (self.clone(), request.pid);
+        dunlin_sys::threads::spawn(&format!("moves-{pid}"), move || {
+            let (host, reporter) = (mover.nest.host_pid(pid).ok().flatten(), sender.clone());
+            let attempts = move || mover.make_attempts(request, asker, is_trial, &reporter);
+            if let Err(error) = MOVE.run(host.map_or(Subject::Object(0), Subject::Process), attempts) {
+                let message = format!("the move of process {pid} is stalled: {error}");
+                let hint = "see whether its FUSE and NFS servers answer; a move that has begun goes on when they do";
+                let _ = sender.send(Report::Outcome(failure(FailureKind::Other, message, Some(hint)).into()));
             }
         })?;
         Ok(receiver)
+    }
+
+    fn make_attempts(self: &Arc<Self>, mut request: MoveRequest, asker: Asker, is_trial: bool, sender: &Reporter) {
+        request.tree |= self.preflight.needs_tree(request.pid);
+        if let Some(to) = self.peers.slot_of(&request.to).filter(|_| !is_trial) {
+            self.preflight.send_image(request.pid, to, asker);
+        }
+        let mut history = MoveHistory::new(program(&self.nest, request.pid), is_trial);
+        if let Some(choice) = request.is_auto.then(|| self.choose_mode(&request, asker)).flatten() {
+            (request.mode, history.mode_reason) = (choice.mode, Some(choice.reason));
+            history.is_for_forks = choice.is_for_forks;
+        }
+        let mut attempts = Attempts::new(request.tree);
+        loop {
+            let (sent_before, was_keeperless) = (history.sent_ahead, history.is_keeperless);
+            // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
+            let still = attempts.hold_still(&request);
+            let attempt = as_tracer(&format!("move-{}", request.pid), || {
+                Outgoing::run(self.clone(), request.clone(), &mut history, still, asker, sender)
+            });
+            let outcome = match attempt {
+                Ok(Ok(())) => return,
+                Ok(Err(outcome)) => outcome,
+                Err(_) => {
+                    let message = format!(
+                        "the move of process {} did not end well: see the daemon's log",
+                        request.pid
+                    );
+                    MoveOutcome::Failed(failure(FailureKind::Other, message, None))
+                }
+            };
+            if history.is_keeperless && !was_keeperless {
+                tracing::info!(pid = %request.pid, why = ?history.mode_reason, "all memory goes before the commit");
+                (request.mode, request.is_auto) = (MoveMode::Precopy, false);
+                attempts = Attempts::new(request.tree);
+                continue;
+            }
+            history.was_hindered |= matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.is_passing));
+            let next = attempts.next(&outcome);
+            let has_sent = history.sent_ahead > sent_before;
+            if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
+                if !has_sent || history.sent_ahead >= AHEAD {
+                    tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
+                    request.mode = MoveMode::Demand;
+                    history.mode_reason = Some("its memory could not be sent ahead".into());
+                }
+                // The time for sending does not count.
+                attempts = Attempts::new(request.tree);
+                continue;
+            }
+            let is_restless = next.is_none() && is_restless(&request, &outcome, has_sent || attempts.found_no_gap());
+            if is_restless && !attempts.hold_still(&request) {
+                tracing::info!(pid = %request.pid, "a tree that changes all the time is held still");
+                if !history.is_keeperless {
+                    request.mode = MoveMode::Demand;
+                    history.mode_reason = Some("its tree changes all the time".into());
+                }
+                attempts = Attempts::held(&request);
+                continue;
+            }
+            let Some(pause) = next else {
+                let outcome = match outcome {
+                    MoveOutcome::Refused(obstacles) => MoveOutcome::Refused(hints::fit(obstacles, request.tree)),
+                    MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => outcome,
+                };
+                let _ = sender.send(Report::Outcome(outcome));
+                return;
+            };
+            tracing::debug!(pid = %request.pid, ?outcome, "a move is attempted again");
+            std::thread::sleep(pause);
+        }
     }
 }
 

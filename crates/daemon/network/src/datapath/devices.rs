@@ -303,7 +303,11 @@ fn ip(commands: &str) -> io::Result<()> {
             .map(|line| format!("{}\n", line.trim_start_matches(family).trim_start()))
             .collect();
         if !batch.is_empty() {
-            run(family, &batch)?;
+            // The execve(2) of a child would flush each file of FUSE that the daemon has open.
+            dunlin_sys::threads::scoped("ip", || {
+                dunlin_sys::namespace::leave_descriptors()?;
+                run(family, &batch)
+            })?;
         }
     }
     Ok(())

@@ -5,9 +5,9 @@ use dunlin_peers::consensus::is_name;
 use dunlin_peers::members::{MembersError, Membership};
 use dunlin_process::files::is_local;
 use dunlin_proto::ids::Slot;
+use dunlin_sys::stall::{Subject, Task};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 /// How long a file system may take to find a directory. With a dead NFS server, it never does.
@@ -141,14 +141,12 @@ fn shared(file: &ConfigFile) -> impl Iterator<Item = Finding> {
 
 /// Whether a directory is on a file system that no other machine can have. `None` if the path is no directory.
 fn local_directory(path: &Path) -> io::Result<Option<bool>> {
-    let ((sender, found), path) = (channel(), path.to_owned());
+    let path = path.to_owned();
     let look = move || {
         let is_local = is_local(rustix::fs::statfs(&path)?.f_type);
         Ok(std::fs::metadata(&path)?.is_dir().then_some(is_local))
     };
-    let look = move || drop(sender.send(look()));
-    dunlin_sys::threads::spawn("find shared", look)?;
-    found.recv_timeout(FIND_WITHIN).map_err(|_| io::ErrorKind::TimedOut)?
+    Task::within("find shared", FIND_WITHIN).run(Subject::Object(dunlin_sys::random()), look)?
 }
 
 fn limits(file: &ConfigFile) -> impl Iterator<Item = Finding> {

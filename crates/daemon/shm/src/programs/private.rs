@@ -3,8 +3,8 @@
 //! Every program makes private mappings of files, so the filter notifies only those of a [marked](dunlin_sys::shared::mark)
 //! process. A process is marked when it gets a descriptor of a segment. A regular look finds what that has missed.
 
-use super::Programs;
 use super::attaching::is_attached;
+use super::{Programs, open_files};
 use dunlin_peers::timers;
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
@@ -12,6 +12,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::escort::other_tracer;
+use dunlin_sys::stall::{Subject, Task};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,6 +21,8 @@ use std::time::{Duration, Instant};
 const PAUSE_FACTOR: u32 = 50;
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// Marking and attaching read the memory of a process.
+const VISIT: Task = Task::per_call("private maps", Duration::from_secs(1));
 
 /// Begins a look if one is due. It has a thread of its own, because a process can be slow to stop.
 pub fn look(programs: &Arc<Programs>) {
@@ -27,7 +30,7 @@ pub fn look(programs: &Arc<Programs>) {
     let has_files = programs.table.find(|it| matches!(it.memory, Memory::File(_))).is_some();
     let mut next = lock(&programs.next_look);
     let look = move || {
-        this.mark_holders(|file| this.table.shared(file).is_some());
+        mark_holders(&this);
         attach_unseen(&this);
         let pause = (began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
         *lock(&this.next_look) = Some(Instant::now() + pause);
@@ -37,7 +40,21 @@ pub fn look(programs: &Arc<Programs>) {
     }
 }
 
-fn attach_unseen(programs: &Programs) {
+/// Marks the processes that have a segment open.
+fn mark_holders(programs: &Arc<Programs>) {
+    let all = programs
+        .all()
+        .into_iter()
+        .map(|(_, host)| (Subject::Process(host), host));
+    let programs = programs.clone();
+    VISIT.each(all, move |host| {
+        open_files(host).any(|(_, file)| programs.table.shared(file).is_some())
+            && !is_traced(host)
+            && programs.mark(host)
+    });
+}
+
+fn attach_unseen(programs: &Arc<Programs>) {
     let mut found: BTreeMap<Memory, BTreeMap<(Pid, i32), u64>> = BTreeMap::new();
     for process in programs.all() {
         for place in programs.places(process.1).iter().filter(|it| !it.is_shared) {
@@ -51,7 +68,9 @@ fn attach_unseen(programs: &Programs) {
             && all.values().sum::<u64>() != state.private_bytes
         {
             for &(pid, host) in all.keys() {
-                if let Err(error) = attach_private(programs, pid, host, record.memory) {
+                let (programs, memory) = (programs.clone(), record.memory);
+                let attach = move || attach_private(&programs, pid, host, memory);
+                if let Ok(Err(error)) = VISIT.run(Subject::Process(host), attach) {
                     tracing::debug!(%pid, %error, "a private mapping of a segment is not attached yet");
                 }
             }

@@ -8,7 +8,8 @@ use dunlin_process::tracee::pause::Pause;
 use dunlin_process::waiting;
 use dunlin_sys::inspect::thread_time;
 use dunlin_sys::procfs::{ProcDir, maps};
-use dunlin_sys::ptrace::{BRIEF_TRACER, as_tracer};
+use dunlin_sys::ptrace::BRIEF_TRACER;
+use dunlin_sys::stall::{Subject, Task};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -21,6 +22,8 @@ const PAUSE_FACTOR: u32 = 20;
 const LIST_EVERY: Duration = Duration::from_millis(250);
 /// The file service reports at most one recall a second. So the scans must go on for longer than that.
 const CALM_AFTER: Duration = Duration::from_secs(2);
+const LOOK: Task = Task::within(BRIEF_TRACER, MAX_PAUSE);
+const LIST: Task = Task::per_call("list mappers", MAX_PAUSE);
 
 /// The device and the inode of a file.
 type File = (u64, u64);
@@ -73,7 +76,9 @@ impl Sleeper {
         let is_due = self.seen != recalls && self.looked_at.elapsed() >= self.pause;
         if is_due {
             // This fails while a move or a debugger traces the thread.
-            let has_looked = as_tracer(BRIEF_TRACER, || Pause::begin(tid).is_ok_and(|it| it.end().is_ok()));
+            let has_looked = LOOK.run(Subject::Process(tid), move || {
+                Pause::begin(tid).is_ok_and(|it| it.end().is_ok())
+            });
             self.seen = recalls.filter(|_| has_looked.unwrap_or(false));
             (self.looked_at, self.pause) = (Instant::now(), MAX_PAUSE.min(self.pause * 2));
         }
@@ -82,7 +87,8 @@ impl Sleeper {
 }
 
 fn list(init: i32, recalls: &Recalls) -> Vec<Mapper> {
-    let mapper = |(_, host)| {
+    let recalls = recalls.clone();
+    let mapper = move |host| {
         let all = maps::parse(&ProcDir::process(host).bytes("maps").ok()?).ok()?;
         let shared = all.iter().filter(|it| it.shared);
         let places = shared.map(|it| {
@@ -94,7 +100,10 @@ fn list(init: i32, recalls: &Recalls) -> Vec<Mapper> {
         let places = Vec::from_iter(places.filter(|(_, file)| recalls.contains_key(file)));
         (!places.is_empty()).then_some((host, places))
     };
-    descendants_of(init).into_iter().filter_map(mapper).collect()
+    let all = descendants_of(init)
+        .into_iter()
+        .map(|(_, host)| (Subject::Process(host), host));
+    LIST.each(all, mapper).into_iter().flatten().flatten().collect()
 }
 
 /// The TID of each sleeper, with the address and the file of its word.
