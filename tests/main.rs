@@ -64,6 +64,7 @@ mod servers;
 mod services;
 mod shared_memory;
 mod sockets;
+mod stalls;
 mod strangers;
 mod streams;
 mod support;
