@@ -24,6 +24,7 @@ mod mount_points;
 mod offsets;
 mod pages;
 mod permits;
+mod readers;
 pub(crate) mod replies;
 mod sockets;
 mod spares;
@@ -46,8 +47,8 @@ use rustix::io::{Errno, Result};
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
 use std::time::Instant;
 
 /// How many threads read the kernel's requests for each device. One of them never waits for the server.
@@ -55,16 +56,21 @@ const READERS: usize = 4;
 
 /// The files of one other node, or of a volume.
 pub(crate) struct View {
+    this: Weak<View>,
     set: FileSet,
     daemon: Arc<Daemon>,
     pub lanes: Lanes,
     /// How many readers wait for the server.
     busy: AtomicUsize,
+    /// How many devices have their [`readers`].
+    sessions: AtomicUsize,
+    /// Whether a request has come since the last check for idleness.
+    was_used: AtomicBool,
     state: Mutex<State>,
     caches: Caches,
     boundaries: Arc<boundaries::Boundaries>,
     copies: copies::LocalCopies,
-    /// Wakes the threads of [`upkeep`].
+    /// Wakes the thread of [`upkeep`].
     has_upkeep: Condvar,
     locks: locks::Locks,
     files: Mutex<permits::OpenFiles>,
@@ -111,12 +117,15 @@ struct Handle {
 impl View {
     /// Answers the kernel on this FUSE device, until its file system is gone. `root` is the nest's root directory.
     pub fn start(set: FileSet, daemon: Arc<Daemon>, device: OwnedFd, root: OwnedFd) -> io::Result<Arc<View>> {
-        let view = Arc::new(View {
+        let view = Arc::new_cyclic(|this| View {
+            this: this.clone(),
             set,
             lanes: Lanes::new(set, daemon.clone()),
             boundaries: boundaries::Boundaries::new(set, daemon.clone()),
             daemon,
             busy: AtomicUsize::new(0),
+            sessions: AtomicUsize::new(0),
+            was_used: AtomicBool::new(false),
             state: Mutex::default(),
             caches: Caches::new(ledger::Ledger::new(matches!(set, FileSet::Volume(_)))),
             copies: copies::LocalCopies::new(root),
@@ -125,39 +134,7 @@ impl View {
             files: Mutex::default(),
         });
         view.connect(device, 0)?;
-        let [kept, caching] = [(); 2].map(|()| view.clone());
-        dunlin_files::spawn("upkeep", move || kept.keep_up());
-        dunlin_files::spawn("follower", move || caching.keep_caches());
         Ok(view)
-    }
-
-    /// See [`Order::ServeDevice`](dunlin_files::control::Order::ServeDevice). The view ends with its first device, which has the number 0.
-    pub fn connect(self: &Arc<Self>, device: OwnedFd, number: u64) -> io::Result<()> {
-        let session = self.caches.devices().add(|index| {
-            let (mut config, inbox) = (fuser::Config::default(), inbox::Inbox::new(device.try_clone()?));
-            config.n_threads = Some(READERS);
-            let kernel = kernel::Kernel(self.clone(), index);
-            let session = fuser::Session::from_fd(kernel, device, fuser::SessionACL::All, config)?;
-            let notifier = session.notifier();
-            Ok((
-                devices::Device {
-                    number,
-                    notifier,
-                    inbox,
-                },
-                session,
-            ))
-        })?;
-        let view = self.clone();
-        dunlin_files::spawn("view", move || {
-            if let Err(error) = session.run() {
-                tracing::error!(set = ?view.set, %error, "these files are not shown any more");
-            }
-            if number == 0 {
-                view.end_upkeep();
-            }
-        });
-        Ok(())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -253,6 +230,7 @@ impl View {
 
     /// Runs `work` on this reader, unless no other would be left to read.
     fn run(self: &Arc<Self>, work: impl FnOnce(&View) + Send + 'static) {
+        self.was_used.store(true, Ordering::Relaxed);
         if self.busy.fetch_add(1, Ordering::Relaxed) < READERS - 1 {
             work(self);
         } else {

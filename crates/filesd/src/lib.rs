@@ -11,6 +11,7 @@ mod client;
 mod daemon;
 mod outlet;
 mod pids;
+mod reactor;
 mod server;
 pub mod service;
 pub mod shm;

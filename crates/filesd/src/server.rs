@@ -1,6 +1,6 @@
 //! Carries out the calls of other nodes on this node's files.
 //!
-//! Each connection has a thread. A call names one component of a path, and follows no link. So it cannot leave the nest's
+//! Each busy connection has a thread. A call names one component of a path, and follows no link. So it cannot leave the nest's
 //! root directory.
 
 mod authors;
@@ -38,6 +38,7 @@ pub(crate) use turnstile::Passage;
 
 use crate::daemon::Daemon;
 use crate::outlet::Outlet;
+use crate::standby::{self, LINGER};
 use covers::Covers;
 use dunlin_files::barrier::Flag;
 use dunlin_files::errno;
@@ -55,13 +56,14 @@ use grants::Coherence;
 use guards::Guards;
 use offsets::Offsets;
 use permits::Permits;
+use rustix::event::PollFlags;
 use rustix::io::{Errno, Result};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use table::Table;
 use watches::Watches;
 
@@ -179,10 +181,8 @@ impl Server {
         lock(&self.sessions).get(&node).map(|it| it.holder)
     }
 
-    /// Answers a client until the connection ends.
-    pub fn serve(&self, from: Slot, mut channel: Channel) -> io::Result<()> {
-        // The umask of this thread is that of the caller.
-        dunlin_sys::namespace::unshare_directories()?;
+    /// Answers a client until the connection ends. It returns early if that is idle, and another thread goes on later.
+    pub fn serve(self: Arc<Self>, from: Slot, mut channel: Channel) -> io::Result<()> {
         channel.set_read_timeout(Some(PATIENCE))?;
         channel.set_write_timeout(Some(PATIENCE))?;
         let greeting: Greeting = frame::read_within(&mut channel, MAX_FRAME)?;
@@ -191,10 +191,22 @@ impl Server {
             let watches = self.watches().ok_or(io::ErrorKind::Unsupported)?;
             return watches.serve(session.holder, channel, || self.room());
         }
+        self.answer_calls(from, session, channel)
+    }
+
+    fn answer_calls(self: Arc<Self>, from: Slot, session: Arc<Session>, mut channel: Channel) -> io::Result<()> {
+        // The umask of this thread is that of the caller.
+        dunlin_sys::namespace::unshare_directories()?;
         loop {
             while !channel.is_readable() {
-                let mut socket = [rustix::event::PollFd::new(&channel, rustix::event::PollFlags::IN)];
-                rustix::io::retry_on_intr(|| rustix::event::poll(&mut socket, None))?;
+                if !dunlin_sys::poll::until(&channel, PollFlags::IN, Instant::now() + LINGER)? {
+                    standby::on_input(channel, "server", move |channel| {
+                        if let Err(error) = self.answer_calls(from, session, channel) {
+                            tracing::debug!(node = %from, %error, "a connection has ended");
+                        }
+                    });
+                    return Ok(());
+                }
             }
             let request: FileRequest = frame::read_within(&mut channel, MAX_FRAME)?;
             let is_harmless = matches!(request.call, FileCall::Forget(..) | FileCall::Close(_));

@@ -80,6 +80,8 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     let breaks = SignalFd::new(&[leases::SIGNAL])?;
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).
     net::listen(&socket, i32::MAX)?;
+    dunlin_sys::blocked_readers::prepare()?;
+    crate::standby::start()?;
     let (identity, daemon) = (Identity::temporary()?, Arc::<Daemon>::default());
     crate::pids::use_nest(&root)?;
     let offsets = Flag::new()?;
@@ -176,7 +178,7 @@ impl Service {
                 dunlin_files::spawn("server", move || {
                     let volume = |id| service.volume(id).map_err(io::Error::from);
                     let served = match traffic {
-                        Traffic::Calls(FileSet::Root(_)) => service.server.serve(node, channel),
+                        Traffic::Calls(FileSet::Root(_)) => service.server.clone().serve(node, channel),
                         Traffic::Calls(FileSet::Volume(id)) => crate::volumes::answer(volume(id).ok(), node, channel),
                         Traffic::Copy(id) => volume(id).and_then(|it| it.receive(node, channel)),
                     };

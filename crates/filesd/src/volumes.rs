@@ -222,35 +222,26 @@ impl Volume {
     fn new_server(self: &Arc<Self>) -> io::Result<Arc<Server>> {
         let server = self.root.for_volume(self.directory()?, self.was_plain)?;
         if self.was_plain {
-            let (this, server) = (self.clone(), Arc::downgrade(&server));
-            dunlin_files::spawn("outsiders", move || this.allow_caches_later(&server));
+            self.allow_caches_later(Arc::downgrade(&server), Duration::ZERO);
         }
         Ok(server)
     }
 
-    /// Waits until no program uses the files past this server. Each look lists all files, so the pauses grow.
-    fn allow_caches_later(&self, server: &Weak<Server>) {
-        let is_present = |state: &State| {
-            state
-                .server
-                .as_ref()
-                .is_some_and(|it| Arc::as_ptr(it) == server.as_ptr())
-        };
-        let mut pause = Duration::ZERO;
-        while is_present(&lock_after(&self.state, &self.changed, pause, is_present)) {
-            let files = self.disk.tree().scan(|_| Ok(true));
-            if files
-                .and_then(|it| outsiders::check(&it, &self.root, &self.daemon))
-                .is_ok()
-            {
-                return server
-                    .upgrade()
-                    .iter()
-                    .filter_map(|it| it.own_cache())
-                    .for_each(|it| it.allow());
+    /// Lets the owner cache once no program uses the files past this server. Each look lists all files, so the pauses grow.
+    fn allow_caches_later(self: &Arc<Self>, server: Weak<Server>, pause: Duration) {
+        let this = Arc::downgrade(self);
+        crate::standby::after(pause, "outsiders", move || {
+            let Some(this) = this.upgrade() else { return };
+            let present = lock(&this.state).server.clone();
+            let Some(present) = present.filter(|it| Arc::as_ptr(it) == server.as_ptr()) else {
+                return;
+            };
+            let files = this.disk.tree().scan(|_| Ok(true));
+            match files.and_then(|it| outsiders::check(&it, &this.root, &this.daemon)) {
+                Ok(()) => present.own_cache().into_iter().for_each(|it| it.allow()),
+                Err(_) => this.allow_caches_later(server, (pause * 2).max(Duration::from_secs(1))),
             }
-            pause = (pause * 2).max(Duration::from_secs(1));
-        }
+        });
     }
 
     pub fn cede(&self, seen: Standing, epoch: u64) -> io::Result<()> {

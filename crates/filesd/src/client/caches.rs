@@ -1,12 +1,13 @@
 //! Lets the kernel cache what the server grants, and has it drop what has changed.
 //!
 //! Attributes are dropped at once. That stops every path and every read at this service. A name needs the lock of its
-//! directory, which a request may hold that waits for the server. So names have a thread of their own.
+//! directory, which a request may hold that waits for the server. So names have a thread of their own, while any are stale.
 
 use super::callers::await_replies_taken;
 use super::devices::Devices;
 use super::ledger::{Ledger, Stale, TAKEN_WITHIN};
 use crate::server::Period;
+use crate::standby;
 use dunlin_files::wire::{Changes, EntryName, Grant, HEARTBEAT, TERM};
 use dunlin_proto::frame;
 use dunlin_sys::mutex::lock;
@@ -33,6 +34,8 @@ pub(super) struct Caches {
 struct KernelCaches {
     ledger: Mutex<Ledger>,
     devices: Devices,
+    /// The queue of the jobs, while no thread has it.
+    unattended: Mutex<Option<Receiver<Job>>>,
 }
 
 /// Names to be dropped, and who is told when that is done.
@@ -40,11 +43,22 @@ type Job = (Vec<Stale>, Sender<()>);
 
 impl Caches {
     pub fn new(ledger: Ledger) -> Caches {
-        let (ledger, devices) = (Mutex::new(ledger), Devices::default());
-        let (kernel, (jobs, queue)) = (Arc::new(KernelCaches { ledger, devices }), channel());
-        let shared = kernel.clone();
-        dunlin_files::spawn("names", move || shared.work(&queue));
+        let (jobs, queue) = channel();
+        let kernel = Arc::new(KernelCaches {
+            ledger: Mutex::new(ledger),
+            devices: Devices::default(),
+            unattended: Mutex::new(Some(queue)),
+        });
         Caches { kernel, jobs }
+    }
+
+    fn submit(&self, job: Job) {
+        let mut unattended = lock(&self.kernel.unattended);
+        let _ = self.jobs.send(job);
+        if let Some(queue) = unattended.take() {
+            let kernel = self.kernel.clone();
+            standby::now("names", move || kernel.work(queue));
+        }
     }
 
     pub fn devices(&self) -> &Devices {
@@ -114,7 +128,7 @@ impl Caches {
             names: vec![at.name],
             is_recent: false,
         });
-        let _ = self.jobs.send((stale.collect(), channel().0));
+        self.submit((stale.collect(), channel().0));
     }
 
     /// Caches until `until`, or until the room is used up, and then drops everything. `greeted` is a time before the
@@ -129,7 +143,7 @@ impl Caches {
     }
 
     /// The same for the owner of a volume. Its end takes a bounded time, because its grants expire.
-    pub fn follow_own(&self, period: &Period<'_>, until: Instant) {
+    pub fn follow_own(&self, period: &Period<'_>, goes_on: impl Fn() -> bool) {
         let (stamp, nodes, room) = (period.stamp, Vec::new(), OWN_ROOM);
         self.ledger().receive(&Changes {
             stamp,
@@ -137,7 +151,7 @@ impl Caches {
             touched: Vec::new(),
             room,
         });
-        while period.lasts(HEARTBEAT) && Instant::now() < until && !self.ledger().is_full() {}
+        while period.lasts(HEARTBEAT) && goes_on() && !self.ledger().is_full() {}
         let mut ledger = self.ledger();
         let (mut stale, takers) = (ledger.end(), ledger.takers());
         let deadline = Instant::now() + TAKEN_WITHIN;
@@ -181,7 +195,7 @@ impl Caches {
         for one in stale.iter().filter(|it| it.attributes) {
             self.kernel.drop_attributes(one.node);
         }
-        let _ = self.jobs.send((stale, tell));
+        self.submit((stale, tell));
         done
     }
 }
@@ -214,7 +228,7 @@ impl KernelCaches {
         }
     }
 
-    fn work(&self, jobs: &Receiver<Job>) {
+    fn work(&self, jobs: Receiver<Job>) {
         let mut repeats: BTreeMap<Instant, Vec<Stale>> = BTreeMap::new();
         loop {
             while let Some(due) = repeats.first_entry().filter(|it| *it.key() <= Instant::now()) {
@@ -225,23 +239,33 @@ impl KernelCaches {
                     self.drop_attributes(one.node);
                 }
             }
-            let next = repeats.keys().next();
-            match jobs.recv_timeout(next.map_or(Duration::MAX, |due| due.saturating_duration_since(Instant::now()))) {
-                Ok((mut stale, done)) => {
-                    self.expire_all(&stale);
-                    let listed = lock(&self.ledger).listings.take_stale();
-                    for directory in listed {
-                        self.notify(directory, |it| it.inval_inode(INodeNo(directory), 0, 0));
-                    }
-                    let _ = done.send(());
-                    stale.retain(|it| it.is_recent);
-                    for after in REPEATS.into_iter().filter(|_| !stale.is_empty()) {
-                        let due = repeats.entry(Instant::now() + after);
-                        due.or_default().extend_from_slice(&stale);
-                    }
+            let next = repeats
+                .keys()
+                .next()
+                .map(|due| due.saturating_duration_since(Instant::now()));
+            // While a file view caches, each heartbeat brings a job.
+            let (mut stale, done) = match jobs.recv_timeout(next.unwrap_or(2 * HEARTBEAT)) {
+                Ok(job) => job,
+                Err(RecvTimeoutError::Timeout) if next.is_some() => continue,
+                Err(_) => {
+                    let mut unattended = lock(&self.unattended);
+                    let Ok(job) = jobs.try_recv() else {
+                        *unattended = Some(jobs);
+                        return;
+                    };
+                    job
                 }
-                Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return,
+            };
+            self.expire_all(&stale);
+            let listed = lock(&self.ledger).listings.take_stale();
+            for directory in listed {
+                self.notify(directory, |it| it.inval_inode(INodeNo(directory), 0, 0));
+            }
+            let _ = done.send(());
+            stale.retain(|it| it.is_recent);
+            for after in REPEATS.into_iter().filter(|_| !stale.is_empty()) {
+                let due = repeats.entry(Instant::now() + after);
+                due.or_default().extend_from_slice(&stale);
             }
         }
     }

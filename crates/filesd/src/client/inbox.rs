@@ -3,13 +3,17 @@
 //! Before Linux 6.16, FUSE writes back a copy of a dirty page. The page itself is clean at once, so an invalidation does not
 //! wait for a write that the kernel has begun earlier.
 
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
+/// The thread that starts the readers. They have its name until they run, and then "fuser-N".
+pub(super) const SESSION_THREAD: &str = "fuser";
 const PAUSE: Duration = Duration::from_micros(50);
 
 static WRITES_COPIES: LazyLock<bool> = LazyLock::new(|| {
@@ -20,8 +24,8 @@ static WRITES_COPIES: LazyLock<bool> = LazyLock::new(|| {
 
 pub(super) struct Inbox {
     pub device: Arc<OwnedFd>,
-    /// The TIDs of the threads that read the device, among those of other views.
-    readers: OnceLock<Vec<i32>>,
+    /// By TID: whether a thread reads this device, or that of another view.
+    is_reader: Mutex<HashMap<i32, bool>>,
     arriving: AtomicUsize,
 }
 
@@ -29,7 +33,7 @@ impl Inbox {
     pub fn new(device: OwnedFd) -> Inbox {
         Inbox {
             device: device.into(),
-            readers: OnceLock::new(),
+            is_reader: Mutex::default(),
             arriving: AtomicUsize::new(0),
         }
     }
@@ -42,29 +46,38 @@ impl Inbox {
         noted
     }
 
+    /// New readers are about to start. They may get the TIDs of threads that have ended.
+    pub fn forget_readers(&self) {
+        lock(&self.is_reader).clear();
+    }
+
+    fn readers(&self, own: i32) -> Vec<i32> {
+        // A listing can skip a thread if another one ends meanwhile.
+        let all: HashSet<i32> = (0..2)
+            .flat_map(|_| ProcDir::own().threads().unwrap_or_default())
+            .collect();
+        let has_name = |tid: &i32| {
+            ProcDir::thread(own, *tid)
+                .text("comm")
+                .is_ok_and(|it| it.starts_with(SESSION_THREAD))
+        };
+        let mut known = lock(&self.is_reader);
+        known.retain(|tid, _| all.contains(tid));
+        all.into_iter()
+            .filter(|tid| *known.entry(*tid).or_insert_with_key(has_name))
+            .collect()
+    }
+
     pub fn await_queued(&self) {
         if !*WRITES_COPIES {
             return;
         }
         let own = std::process::id() as i32;
-        let readers = self.readers.get_or_init(|| {
-            let is_reader = |tid: &i32| {
-                ProcDir::thread(own, *tid)
-                    .text("comm")
-                    .is_ok_and(|it| it.starts_with("fuser-"))
-            };
-            ProcDir::own()
-                .threads()
-                .into_iter()
-                .flatten()
-                .filter(is_reader)
-                .collect()
-        });
         let ready = || dunlin_sys::socket::readiness(self.device.as_fd());
         pause_while(|| ready().is_ok_and(|it| it as u16 & PollFlags::IN.bits() != 0));
         // A reader that sleeps has no request, or is in its handler.
         let this = rustix::thread::gettid().as_raw_nonzero().get();
-        for reader in readers.iter().filter(|tid| **tid != this) {
+        for reader in self.readers(own).iter().filter(|tid| **tid != this) {
             pause_while(|| matches!(ProcDir::thread(own, *reader).state(), Ok(Some('R'))));
         }
         pause_while(|| self.arriving.load(Ordering::SeqCst) > 0);

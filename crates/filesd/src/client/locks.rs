@@ -315,6 +315,10 @@ impl View {
 }
 
 impl Locks {
+    pub fn has_waiters(&self) -> bool {
+        !lock(&self.state).waiting.is_empty()
+    }
+
     /// Returns whether there was anything to wait for.
     fn await_closes(&self) -> bool {
         let mut has_waited = false;

@@ -1,13 +1,15 @@
 //! The periodic work of a view. Each node that the kernel remembers costs the server a descriptor, and keeps the blocks of
 //! a deleted file. So a view caches for one *period* at a time, and then has the kernel drop what no process uses.
 
+use super::View;
 use super::holds::Holds;
-use super::{State, View};
+use crate::standby;
 use dunlin_files::control::{FileSet, Wish};
 use dunlin_files::wire::{FileAnswer, FileCall, NodeAttributes};
-use dunlin_sys::mutex::{IgnorePoison, lock_after};
+use dunlin_sys::mutex::lock_after;
 use rustix::io::{Errno, Result};
 use std::collections::HashSet;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const PERIOD: Duration = Duration::from_secs(30);
@@ -29,9 +31,18 @@ pub(super) struct Upkeep {
     /// When the names are dropped next.
     prune_at: Option<Instant>,
     forgotten: Vec<(u64, u64)>,
-    /// Whether a request has come outside a period.
-    wants_caches: bool,
+    /// Whether a thread has a period, or is about to begin one.
+    has_follower: bool,
+    /// Whether a thread is in [`View::keep_up`], and whether a timer will start one.
+    has_thread: bool,
+    has_timer: bool,
     is_unmounted: bool,
+}
+
+impl Upkeep {
+    fn is_due(&self) -> bool {
+        self.prune_at.is_some_and(|at| at <= Instant::now())
+    }
 }
 
 impl View {
@@ -47,7 +58,7 @@ impl View {
         }
         if upkeep.held.insert(found.node) && upkeep.held.len() > upkeep.room.max(LEAST_ROOM) {
             upkeep.prune_at = Some(Instant::now());
-            self.has_upkeep.notify_all();
+            self.wake_upkeep(upkeep);
         }
     }
 
@@ -56,7 +67,7 @@ impl View {
         let upkeep = &mut self.state().upkeep;
         if upkeep.prune_at.is_none() {
             upkeep.prune_at = Some(Instant::now() + PRUNE_AFTER);
-            self.has_upkeep.notify_all();
+            self.wake_upkeep(upkeep);
         }
     }
 
@@ -75,7 +86,7 @@ impl View {
             state.upkeep.held.remove(&node);
             state.upkeep.forgotten.push((node, times));
             if state.upkeep.forgotten.len() == 1 {
-                self.has_upkeep.notify_all();
+                self.wake_upkeep(&mut state.upkeep);
             }
         }
     }
@@ -90,54 +101,77 @@ impl View {
 
     /// Begins a period, if there is none.
     pub(super) fn want_caches(&self) {
-        if !self.caches.ledger().follows() && !std::mem::replace(&mut self.state().upkeep.wants_caches, true) {
-            self.has_upkeep.notify_all();
+        if !self.caches.ledger().follows() && !std::mem::replace(&mut self.state().upkeep.has_follower, true) {
+            self.start_after(Duration::ZERO, "follower", View::have_period);
         }
     }
 
     pub(super) fn end_upkeep(&self) {
         self.state().upkeep.is_unmounted = true;
-        self.has_upkeep.notify_all();
     }
 
-    /// Returns `false` once the view is unmounted.
-    fn await_upkeep(&self, is_due: impl Fn(&Upkeep) -> bool) -> bool {
-        let is_idle = |state: &mut State| !is_due(&state.upkeep) && !state.upkeep.is_unmounted;
-        let state = self.has_upkeep.wait_while(self.state(), is_idle).ignore_poison();
-        !state.upkeep.is_unmounted
+    fn start_after(&self, pause: Duration, name: &'static str, work: fn(&View)) {
+        let view = self.this.clone();
+        standby::after(pause, name, move || view.upgrade().iter().for_each(|view| work(view)));
     }
 
-    /// Has a period whenever the kernel makes requests.
-    pub(super) fn keep_caches(&self) {
-        while self.await_upkeep(|upkeep| upkeep.wants_caches) {
-            let began = Instant::now();
-            if let FileSet::Volume(_) = self.set {
-                let server = self.lanes.own_volume().and_then(|it| it.server(Duration::ZERO).ok());
-                if let Some(period) = server.as_ref().and_then(|it| it.own_cache()?.begin(FOLLOW_EVERY)) {
-                    self.caches.follow_own(&period, began + PERIOD);
-                }
-            } else if let Some((channel, greeted)) = self.lanes.connect_follower() {
-                let has_room = |room| self.state().upkeep.room = room as usize;
-                self.caches.follow(channel, greeted, greeted + PERIOD, has_room);
-                self.prune_later();
-                if greeted.elapsed() > PERIOD {
-                    self.state().upkeep.prune_at = Some(Instant::now());
-                    self.has_upkeep.notify_all();
-                }
-            }
-            std::thread::sleep(FOLLOW_EVERY.saturating_sub(began.elapsed()));
-            self.state().upkeep.wants_caches = false;
+    fn wake_upkeep(&self, upkeep: &mut Upkeep) {
+        match std::mem::replace(&mut upkeep.has_thread, true) {
+            true => self.has_upkeep.notify_all(),
+            false => self.start_after(Duration::ZERO, "upkeep", View::keep_up),
         }
     }
 
+    /// Whether [`View::keep_up`] goes on. If not, it is started again in time.
+    fn needs_upkeep(&self) -> bool {
+        let upkeep = &mut self.state().upkeep;
+        if upkeep.is_unmounted {
+            return false;
+        }
+        let left = upkeep.prune_at.map(|at| at.saturating_duration_since(Instant::now()));
+        // Nothing tells when a survey or a spare becomes unused. A volume has neither.
+        let polls = matches!(self.set, FileSet::Root(_));
+        upkeep.has_thread = !upkeep.forgotten.is_empty() || left.is_some_and(|left| polls || left <= FORGET_AFTER);
+        if let Some(left) = left.filter(|_| !upkeep.has_thread && !upkeep.has_timer) {
+            upkeep.has_timer = true;
+            self.start_after(left, "upkeep", |view| {
+                let upkeep = &mut view.state().upkeep;
+                upkeep.has_timer = false;
+                view.wake_upkeep(upkeep);
+            });
+        }
+        upkeep.has_thread
+    }
+
+    fn have_period(&self) {
+        let began = Instant::now();
+        if let FileSet::Volume(_) = self.set {
+            let server = self.lanes.own_volume().and_then(|it| it.server(Duration::ZERO).ok());
+            if let Some(period) = server.as_ref().and_then(|it| it.own_cache()?.begin(FOLLOW_EVERY)) {
+                let goes_on = || began.elapsed() < PERIOD && self.sessions.load(Ordering::Relaxed) > 0;
+                self.caches.follow_own(&period, goes_on);
+            }
+        } else if let Some((channel, greeted)) = self.lanes.connect_follower() {
+            let has_room = |room| self.state().upkeep.room = room as usize;
+            self.caches.follow(channel, greeted, greeted + PERIOD, has_room);
+            self.prune_later();
+            if greeted.elapsed() > PERIOD {
+                let upkeep = &mut self.state().upkeep;
+                upkeep.prune_at = Some(Instant::now());
+                self.wake_upkeep(upkeep);
+            }
+        }
+        std::thread::sleep(FOLLOW_EVERY.saturating_sub(began.elapsed()));
+        self.state().upkeep.has_follower = false;
+    }
+
     /// Has unused nodes closed at the server. The kernel would keep them until it is short of memory.
-    pub(super) fn keep_up(&self) {
+    fn keep_up(&self) {
         const AT_ONCE: usize = 16 << 10;
-        let is_due = |upkeep: &Upkeep| upkeep.prune_at.is_some_and(|at| at <= Instant::now());
-        while self.await_upkeep(|upkeep| upkeep.prune_at.is_some() || !upkeep.forgotten.is_empty()) {
-            let mut state = lock_after(&self.state, &self.has_upkeep, FORGET_AFTER, |it| !is_due(&it.upkeep));
+        while self.needs_upkeep() {
+            let mut state = lock_after(&self.state, &self.has_upkeep, FORGET_AFTER, |it| !it.upkeep.is_due());
             let upkeep = &mut state.upkeep;
-            if is_due(upkeep) {
+            if upkeep.is_due() {
                 upkeep.held.clear();
                 // Without a daemon, it is due again soon.
                 upkeep.prune_at = (!self.daemon.wish(Wish::Prune(self.set))).then(|| Instant::now() + FORGET_AFTER);
