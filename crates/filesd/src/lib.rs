@@ -17,6 +17,7 @@ pub mod service;
 pub mod shm;
 #[cfg(test)]
 mod simulation;
+mod standby;
 pub mod volumes;
 
 use dunlin_transport::Channel;

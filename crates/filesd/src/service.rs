@@ -19,6 +19,7 @@ use dunlin_files::errno;
 use dunlin_files::local::Inode;
 use dunlin_files::wire::{FileAnswer, FileCall, ROOT, VERSION};
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::confinement::{Profile, confine};
 use dunlin_sys::leases;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::sigwait::SignalFd;
@@ -80,6 +81,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     let breaks = SignalFd::new(&[leases::SIGNAL])?;
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).
     net::listen(&socket, i32::MAX)?;
+    confine(Profile::FileService)?;
     dunlin_sys::blocked_readers::prepare()?;
     crate::standby::start()?;
     let (identity, daemon) = (Identity::temporary()?, Arc::<Daemon>::default());

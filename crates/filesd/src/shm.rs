@@ -5,6 +5,7 @@ mod line;
 mod server;
 
 use dunlin_files::shm::store::Store;
+use dunlin_sys::confinement::{Profile, confine};
 use kernel::Kernel;
 use line::Line;
 use rustix::event::PollFlags;
@@ -19,6 +20,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     let Some([device, store, state_dir, init]) = dunlin_files::process::detach(c"dunlin-shm", cgroup)? else {
         return Ok(());
     };
+    confine(Profile::ShmService)?;
     rustix::process::umask(Mode::empty());
     let server = Arc::new(Server::new(Store(store), Line::new(state_dir))?);
     let mut config = fuser::Config::default();

@@ -1,6 +1,8 @@
 //! Tests of the system call wrappers on the real kernel, as root.
 
+mod blocked_readers;
 mod callers;
+mod confinement;
 mod lending;
 mod networks;
 mod script;
