@@ -7,6 +7,7 @@ mod faults;
 mod following;
 mod protections;
 mod refusals;
+mod service;
 
 use crate::support::agent::{Agent, agent_spec};
 use crate::support::commands::{must, rows, start};
