@@ -17,7 +17,6 @@ pub mod service;
 pub mod shm;
 #[cfg(test)]
 mod simulation;
-mod standby;
 pub mod volumes;
 
 use dunlin_transport::Channel;

@@ -38,7 +38,7 @@ pub(crate) use turnstile::Passage;
 
 use crate::daemon::Daemon;
 use crate::outlet::Outlet;
-use crate::standby::{self, LINGER};
+use crate::reactor::{self, LINGER};
 use covers::Covers;
 use dunlin_files::barrier::Flag;
 use dunlin_files::errno;
@@ -200,7 +200,7 @@ impl Server {
         loop {
             while !channel.is_readable() {
                 if !dunlin_sys::poll::until(&channel, PollFlags::IN, Instant::now() + LINGER)? {
-                    standby::on_input(channel, "server", move |channel| {
+                    reactor::on_input(channel, "server", move |channel| {
                         if let Err(error) = self.answer_calls(from, session, channel) {
                             tracing::debug!(node = %from, %error, "a connection has ended");
                         }

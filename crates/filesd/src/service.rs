@@ -83,7 +83,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     net::listen(&socket, i32::MAX)?;
     confine(Profile::FileService)?;
     dunlin_sys::blocked_readers::prepare()?;
-    crate::standby::start()?;
+    crate::reactor::start()?;
     let (identity, daemon) = (Identity::temporary()?, Arc::<Daemon>::default());
     crate::pids::use_nest(&root)?;
     let offsets = Flag::new()?;

@@ -230,7 +230,7 @@ impl Volume {
     /// Lets the owner cache once no program uses the files past this server. Each look lists all files, so the pauses grow.
     fn allow_caches_later(self: &Arc<Self>, server: Weak<Server>, pause: Duration) {
         let this = Arc::downgrade(self);
-        crate::standby::after(pause, "outsiders", move || {
+        crate::reactor::after(pause, "outsiders", move || {
             let Some(this) = this.upgrade() else { return };
             let present = lock(&this.state).server.clone();
             let Some(present) = present.filter(|it| Arc::as_ptr(it) == server.as_ptr()) else {

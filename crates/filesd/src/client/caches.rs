@@ -6,8 +6,8 @@
 use super::callers::await_replies_taken;
 use super::devices::Devices;
 use super::ledger::{Ledger, Stale, TAKEN_WITHIN};
+use crate::reactor;
 use crate::server::Period;
-use crate::standby;
 use dunlin_files::wire::{Changes, EntryName, Grant, HEARTBEAT, TERM};
 use dunlin_proto::frame;
 use dunlin_sys::mutex::lock;
@@ -57,7 +57,7 @@ impl Caches {
         let _ = self.jobs.send(job);
         if let Some(queue) = unattended.take() {
             let kernel = self.kernel.clone();
-            standby::now("names", move || kernel.work(queue));
+            reactor::now("names", move || kernel.work(queue));
         }
     }
 

@@ -7,7 +7,7 @@ use super::devices::Device;
 use super::inbox::{Inbox, SESSION_THREAD};
 use super::kernel::Kernel;
 use super::{READERS, View};
-use crate::standby::{self, LINGER, RETRY_AFTER};
+use crate::reactor::{self, LINGER, RETRY_AFTER};
 use dunlin_files::control::FileSet;
 use dunlin_files::wire::ROOT;
 use dunlin_sys::blocked_readers::{end_reads, redirect};
@@ -65,8 +65,8 @@ impl View {
             ))
         })?;
         match self.set {
-            FileSet::Root(_) => standby::now(SESSION_THREAD, move || readers.run()),
-            FileSet::Volume(_) => standby::on_input(readers, SESSION_THREAD, Readers::run),
+            FileSet::Root(_) => reactor::now(SESSION_THREAD, move || readers.run()),
+            FileSet::Volume(_) => reactor::on_input(readers, SESSION_THREAD, Readers::run),
         }
         Ok(())
     }
@@ -104,7 +104,7 @@ impl Readers {
             std::thread::sleep(RETRY_AFTER);
         }
         self.view.sessions.fetch_sub(1, Ordering::Relaxed);
-        standby::on_input(self, SESSION_THREAD, Readers::run);
+        reactor::on_input(self, SESSION_THREAD, Readers::run);
     }
 
     /// Returns when the volume is idle, or the file system is gone.
@@ -129,7 +129,7 @@ impl Readers {
 }
 
 fn end_when_idle(session: Weak<Running>) {
-    standby::after(LINGER, "idle check", move || {
+    reactor::after(LINGER, "idle check", move || {
         let Some(running) = session.upgrade() else { return };
         // Only the session that has read a request passes on its FUSE_INTERRUPT.
         let may_end = || !running.view.locks.has_waiters();

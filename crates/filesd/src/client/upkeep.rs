@@ -3,7 +3,7 @@
 
 use super::View;
 use super::holds::Holds;
-use crate::standby;
+use crate::reactor;
 use dunlin_files::control::{FileSet, Wish};
 use dunlin_files::wire::{FileAnswer, FileCall, NodeAttributes};
 use dunlin_sys::mutex::lock_after;
@@ -112,7 +112,7 @@ impl View {
 
     fn start_after(&self, pause: Duration, name: &'static str, work: fn(&View)) {
         let view = self.this.clone();
-        standby::after(pause, name, move || view.upgrade().iter().for_each(|view| work(view)));
+        reactor::after(pause, name, move || view.upgrade().iter().for_each(|view| work(view)));
     }
 
     fn wake_upkeep(&self, upkeep: &mut Upkeep) {

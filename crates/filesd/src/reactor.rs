@@ -19,9 +19,9 @@ pub const LINGER: Duration = Duration::from_secs(2);
 pub const RETRY_AFTER: Duration = Duration::from_millis(100);
 const EVENTS_AT_ONCE: usize = 64;
 
-static STANDBY: OnceLock<Standby> = OnceLock::new();
+static REACTOR: OnceLock<Reactor> = OnceLock::new();
 
-struct Standby {
+struct Reactor {
     epoll: OwnedFd,
     /// An eventfd that tells of a new deadline.
     bell: OwnedFd,
@@ -45,8 +45,8 @@ pub fn start() -> io::Result<()> {
     // Each write is an edge, so nobody has to read it.
     epoll::add(&epoll, &bell, EventData::new_u64(0), EventFlags::IN | EventFlags::ET)?;
     let jobs = Mutex::default();
-    let standby = STANDBY.get_or_init(|| Standby { epoll, bell, jobs });
-    dunlin_sys::threads::spawn("standby", move || standby.run()).map(drop)
+    let reactor = REACTOR.get_or_init(|| Reactor { epoll, bell, jobs });
+    dunlin_sys::threads::spawn("reactor", move || reactor.run()).map(drop)
 }
 
 pub fn now(name: &'static str, work: impl FnOnce() + Send + 'static) {
@@ -54,29 +54,29 @@ pub fn now(name: &'static str, work: impl FnOnce() + Send + 'static) {
 }
 
 pub fn after(pause: Duration, name: &'static str, work: impl FnOnce() + Send + 'static) {
-    standby().add_timed(pause, (name, Box::new(work)));
+    reactor().add_timed(pause, (name, Box::new(work)));
 }
 
 /// Runs `work` when `source` has input or an error. It runs earlier if the kernel cannot watch that.
 pub fn on_input<T: AsFd + Send + 'static>(source: T, name: &'static str, work: impl FnOnce(T) + Send + 'static) {
-    let standby = standby();
-    let mut jobs = lock(&standby.jobs);
+    let reactor = reactor();
+    let mut jobs = lock(&reactor.jobs);
     let (number, once) = (jobs.next_number(), EventFlags::IN | EventFlags::ONESHOT);
-    let watched = epoll::add(&standby.epoll, &source, EventData::new_u64(number), once);
+    let watched = epoll::add(&reactor.epoll, &source, EventData::new_u64(number), once);
     let work = Box::new(move || {
-        let _ = epoll::delete(&standby.epoll, &source);
+        let _ = epoll::delete(&reactor.epoll, &source);
         work(source);
     });
     if watched.is_ok() {
         jobs.awaiting_input.insert(number, (name, work));
     } else {
         drop(jobs);
-        standby.add_timed(RETRY_AFTER, (name, work));
+        reactor.add_timed(RETRY_AFTER, (name, work));
     }
 }
 
-fn standby() -> &'static Standby {
-    STANDBY.get().expect("the service starts it first")
+fn reactor() -> &'static Reactor {
+    REACTOR.get().expect("the service starts it first")
 }
 
 impl Jobs {
@@ -86,7 +86,7 @@ impl Jobs {
     }
 }
 
-impl Standby {
+impl Reactor {
     fn add_timed(&self, pause: Duration, job: Job) {
         let mut jobs = lock(&self.jobs);
         let key = (Instant::now() + pause, jobs.next_number());
