@@ -3,7 +3,7 @@
 use crate::Target;
 use crate::exit::{self, Failed, Outcome};
 use crate::moving::refused;
-use crate::text::{plain, plain_message};
+use crate::text::{plain, plain_message, plain_problem};
 use dunlin_proto::control::{MoveMode, Reply, Request};
 
 /// What happens before a drain ends, in words.
@@ -58,6 +58,7 @@ pub fn follow(
         undo,
         mode,
         takes_notes: true,
+        takes_warnings: true,
         leaves_files,
     };
     let mut has_warned = leaves_files;
@@ -77,6 +78,8 @@ pub fn follow(
                 "process {pid} runs on {to} now ({mode}); {remaining} left on {node}"
             )))
         }
+        Reply::Warning(warning) => each(Step::Warning(format!("warning: {}", plain_problem(&warning)))),
+        // A daemon of release 0.2.0 has drained the node, or has passed the request on.
         Reply::Note(note) if note.starts_with("warning: ") => each(Step::Warning(plain_message(&note))),
         Reply::Note(note) => each(Step::Note(plain(&note))),
         other => Err(exit::unexpected(other)),

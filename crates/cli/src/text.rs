@@ -3,6 +3,7 @@
 //! Control characters can be commands to a terminal, or begin a line that seems to be ours. The bidirectional controls of
 //! Unicode turn the words after them around, also in a browser.
 
+use dunlin_proto::problem::Problem;
 use std::fmt::Write as _;
 use time::{OffsetDateTime, UtcOffset};
 
@@ -18,7 +19,13 @@ pub fn plain(text: &str) -> String {
     text.replace(is_active, "?")
 }
 
-/// Like [`plain`], for a message that may end in hints. Those keep their lines.
+/// Like [`plain`], with a second line for the hint.
+pub fn plain_problem(problem: &Problem) -> String {
+    let (what, hint) = (plain(&problem.what), problem.hint.as_deref().map(plain));
+    format!("{:#}", Problem { what, hint })
+}
+
+/// The same for a daemon of release 0.2.0, which puts some hints into the text of its messages.
 pub fn plain_message(text: &str) -> String {
     Vec::from_iter(text.split("\nhint: ").map(plain)).join("\nhint: ")
 }

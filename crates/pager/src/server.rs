@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::Shutdown;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 /// Called when the last client has released an image. The store no longer has the image then.
@@ -52,7 +52,7 @@ pub struct NewImage {
 }
 
 /// The state of one image.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ImageStatus {
     /// The id by which clients ask for it.
     pub id: ImageId,
@@ -98,6 +98,8 @@ pub enum ServeError {
 #[derive(Clone, Default)]
 pub struct ImageStore {
     images: Arc<Mutex<BTreeMap<ImageId, Held>>>,
+    /// Notified when an image has gone.
+    removed: Arc<Condvar>,
     /// Images of an earlier daemon that are still to be registered. Their clients must not take them for released.
     coming: Arc<Mutex<BTreeSet<ImageId>>>,
     /// How many bytes were sent for faults. The bulk of all images gives way to them.
@@ -209,7 +211,9 @@ impl ImageStore {
     /// whether the image existed.
     pub fn remove(&self, id: ImageId) -> bool {
         self.will_not_come(id);
-        lock(&self.images).remove(&id).is_some()
+        let held = lock(&self.images).remove(&id);
+        self.removed.notify_all();
+        held.is_some()
     }
 
     /// The process of an image runs elsewhere. From now on, the image can be [in doubt](Self::doubtful).
@@ -243,6 +247,7 @@ impl ImageStore {
         if images.get_mut(&doubtful.id).is_some_and(is_same) {
             let held = images.remove(&doubtful.id).expect("it was there");
             drop(images);
+            self.removed.notify_all();
             held.span
                 .in_scope(|| tracing::info!(id = ?doubtful.id, "no node needs this image any more"));
             (held.on_unused)(doubtful.id);
@@ -266,8 +271,17 @@ impl ImageStore {
         if clients.is_empty() && !*had_clients {
             let held = images.remove(&id).expect("it was there");
             drop(images);
+            self.removed.notify_all();
             (held.on_unused)(id);
         }
+    }
+
+    /// Blocks until there is no image, at most for `within`.
+    pub fn wait_until_empty(&self, within: Duration) {
+        drop(
+            self.removed
+                .wait_timeout_while(lock(&self.images), within, |images| !images.is_empty()),
+        );
     }
 
     /// The state of every image.

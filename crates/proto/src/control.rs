@@ -13,6 +13,7 @@ mod segments;
 use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
 use crate::load::{Balancing, CpuLoad, NodeRow, Verdict};
+use crate::problem::Problem;
 use crate::register::Restart;
 use crate::volumes::{VolumeRequest, VolumeRow};
 use serde::{Deserialize, Serialize};
@@ -83,6 +84,9 @@ pub enum Request {
         /// Whether the caller takes `Note` too.
         #[serde(default)]
         takes_notes: bool,
+        /// Whether it takes `Warning`. Release 0.2.0 gets a `Note` that begins with `warning: `.
+        #[serde(default)]
+        takes_warnings: bool,
         /// Whether a program also goes if it has written files that stay.
         #[serde(default)]
         leaves_files: bool,
@@ -369,6 +373,8 @@ pub enum Reply {
     Health(Vec<HealthRow>),
     /// A remark for people about a command that goes on.
     Note(String),
+    /// What matters to whoever switches a drained node off.
+    Warning(Problem),
     /// How the cluster votes.
     Voting {
         /// The names of the witnesses.
@@ -444,6 +450,7 @@ impl Reply {
             | Reply::InputTaken { .. }
             | Reply::Progress(_)
             | Reply::Note(_)
+            | Reply::Warning(_)
             | Reply::Left { .. } => false,
             Reply::Exited(_)
             | Reply::Processes { .. }

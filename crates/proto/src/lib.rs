@@ -15,6 +15,7 @@ pub mod load;
 pub mod members;
 pub mod pages;
 pub mod peer;
+pub mod problem;
 pub mod register;
 pub mod relocation;
 pub mod stream;

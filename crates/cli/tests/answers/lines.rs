@@ -87,6 +87,7 @@ fn options_mean_the_same_before_and_after_the_arguments() {
         undo,
         mode,
         takes_notes: true,
+        takes_warnings: true,
     };
     for (verb, arguments, options, request) in [
         ("move", "129 n2", "--tree --mode hybrid --wait resumed SOCKET", moving),

@@ -31,7 +31,6 @@ use crate::relatives::Relatives;
 use crate::requests::{Examine, GetClocks};
 use crate::router::Router;
 use crate::transfer::Transfers;
-use dunlin_ipc::custody::Custody;
 use dunlin_nest::{Nest, Response};
 use dunlin_pager::spaces::Pager;
 use dunlin_peers::config::NodeConfig;
@@ -57,7 +56,6 @@ use dunlin_tasks::surrogates::tasks::Surrogates;
 use dunlin_transport::Channel;
 use std::os::fd::AsFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Takes in the processes that other nodes move here.
 pub struct Destination {
@@ -66,7 +64,7 @@ pub struct Destination {
     nest: Nest,
     peers: Arc<Peers>,
     quotas: Arc<Quotas>,
-    custody: Arc<Custody>,
+    tasks: Arc<Tasks>,
     exits: Arc<Exits>,
     hidden: Arc<HiddenTasks>,
     residents: Arc<Residents>,
@@ -91,15 +89,11 @@ pub struct Destination {
     parts: Arc<Parts>,
     ahead: Ahead,
     transfers: Transfers,
-    /// Whether this node takes no processes in.
-    is_closed: AtomicBool,
-    /// How many calls of [`Destination::admit_during`] are under way.
-    admissions: AtomicUsize,
 }
 
 impl Destination {
     pub(super) fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         needs: &Needs,
         router: Arc<Router>,
         commits: Arc<Commits>,
@@ -112,7 +106,7 @@ impl Destination {
             config: tasks.config.clone(),
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
-            custody: needs.custody.clone(),
+            tasks: tasks.clone(),
             quotas: tasks.quotas.clone(),
             exits: tasks.exits.clone(),
             hidden: tasks.hidden.clone(),
@@ -138,8 +132,6 @@ impl Destination {
             parts,
             ahead: Ahead::default(),
             transfers: Transfers::default(),
-            is_closed: AtomicBool::default(),
-            admissions: AtomicUsize::default(),
         });
         let weak = Arc::downgrade(&this);
         this.router.accept_by(Box::new(move |id, home, proposal| {
@@ -193,28 +185,5 @@ impl Destination {
             tracing::warn!(%error, "a call of a traced process could not be answered");
         }
         true
-    }
-
-    /// Has this node refuse all processes that want to come, or take them again.
-    pub fn close(&self, is_closed: bool) {
-        self.is_closed.store(is_closed, Ordering::Relaxed);
-    }
-
-    /// Lets moves come to a closed node during `work`.
-    pub fn admit_during<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.admissions.fetch_add(1, Ordering::Relaxed);
-        let result = work();
-        self.admissions.fetch_sub(1, Ordering::Relaxed);
-        result
-    }
-
-    /// Whether this node refuses all processes that want to come.
-    pub fn is_closed(&self) -> bool {
-        self.stays_closed() || !self.custody.has_own()
-    }
-
-    /// Whether it would do so even with its IPC objects.
-    pub fn stays_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Relaxed)
     }
 }

@@ -20,6 +20,7 @@ mod hints;
 mod kept_images;
 mod lasting;
 mod leftovers;
+mod lifecycle;
 mod links;
 pub mod machine;
 pub mod memory;
@@ -38,34 +39,33 @@ mod source;
 mod threads;
 mod transfer;
 mod upkeep;
+mod written;
 
 pub use asker::Asker;
 pub use asker::of_another_user;
-pub use commits::Commits;
+pub(crate) use commits::Commits;
 pub use destination::Destination;
 pub use files::SharedFiles;
+pub use lifecycle::MovesSubsystem;
 pub use outcome::{MoveOutcome, Report, Reporter};
 pub use preflight::Preflight;
-pub use recovery::Recovery;
 pub use router::Router;
 pub use source::Mover;
 pub(crate) use upkeep::TICK;
+pub use written::WrittenFiles;
 
 use crate::ends::ExitForwarder;
 use crate::memory::Arrivals;
 use crate::memory::Keepers;
 use crate::relatives::Relatives;
-use dunlin_ipc::custody::Custody;
 use dunlin_nest::Nest;
 use dunlin_network::datapath::Datapath;
-use dunlin_peers::RequestHandlers;
 use dunlin_relays::Relays;
 use dunlin_relays::streams::{Streams, Terminals};
 use dunlin_runs::catalog::Catalog;
 use dunlin_shm::SharedMemory;
 use dunlin_storage::roots::FileRoots;
 use dunlin_storage::volumes::Volumes;
-use dunlin_tasks::Tasks;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -75,10 +75,8 @@ const NEST_FILTERS: usize = 1;
 /// The largest number of descriptors that the daemon has open for each process of a move.
 const FILES_PER_PROCESS: usize = 8;
 
-/// What moves need of the daemon, beside the [`Tasks`]. Only constructors see this struct.
-pub struct Needs {
-    /// Tells whether the IPC objects of this node are here.
-    pub custody: Arc<Custody>,
+/// What moves need of the daemon, beside the [`dunlin_tasks::Tasks`]. Only constructors see this struct.
+pub(crate) struct Needs {
     /// The file roots of processes.
     pub roots: Arc<FileRoots>,
     /// The directories that follow programs.
@@ -105,75 +103,6 @@ pub struct Needs {
     pub ends: Arc<ExitForwarder>,
     /// Has the deputy's adjustments applied when their processes end.
     pub watch_deputy: Arc<dyn Fn() -> io::Result<()> + Send + Sync>,
-}
-
-/// What this module adds to a daemon. Each user takes what it needs, and none keeps this struct.
-pub struct Built {
-    /// Moves processes away.
-    pub mover: Arc<Mover>,
-    /// Takes processes in.
-    pub destination: Arc<Destination>,
-    /// Finds obstacles.
-    pub preflight: Arc<Preflight>,
-    /// Carries the messages of moves and of the home.
-    pub router: Arc<Router>,
-    /// Knows which moves are committed.
-    pub commits: Arc<Commits>,
-    /// Knows which files the nodes share.
-    pub files: Arc<SharedFiles>,
-    /// Continues the moves of an earlier daemon.
-    pub recovery: Arc<Recovery>,
-}
-
-/// Builds the parts that move processes, and registers their requests. They send nothing before [`Recovery::recover`].
-pub fn build(tasks: &Tasks, needs: &Needs, handlers: &mut RequestHandlers) -> Built {
-    let router = Router::new(tasks, needs);
-    let commits = Commits::new(tasks, router.clone());
-    let files = SharedFiles::new(tasks, needs.roots.clone());
-    let parts = Arc::new(parts::Parts::new(tasks, needs, &router));
-    let preflight = Preflight::new(tasks, needs, files.clone());
-    let leftovers = leftovers::Leftovers::new(tasks, needs);
-    let upkeep = upkeep::Upkeep::new(tasks, needs, router.clone(), commits.clone(), parts.clone());
-    let destination = Destination::new(
-        tasks,
-        needs,
-        router.clone(),
-        commits.clone(),
-        files.clone(),
-        leftovers.clone(),
-        parts.clone(),
-    );
-    commits.serve_peers(handlers);
-    files.serve_peers(handlers);
-    parts.serve_peers(handlers);
-    destination.serve_peers(handlers);
-    let mover = Mover::new(
-        tasks,
-        needs,
-        (router.clone(), commits.clone()),
-        files.clone(),
-        preflight.clone(),
-        upkeep.clone(),
-        parts,
-    );
-    let recovery = Recovery::new(
-        tasks,
-        needs,
-        router.clone(),
-        leftovers,
-        mover.clone(),
-        destination.clone(),
-        upkeep,
-    );
-    Built {
-        mover,
-        destination,
-        preflight,
-        router,
-        commits,
-        files,
-        recovery,
-    }
 }
 
 /// Opens a namespace of the nest, by its name in /proc.

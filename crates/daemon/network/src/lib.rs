@@ -7,6 +7,9 @@
 //! - [`names`] maintains `/etc/hosts` and `/etc/resolv.conf` in the nest.
 
 pub mod datapath;
+mod lifecycle;
 pub mod names;
 pub mod ports;
 pub mod sockets;
+
+pub use lifecycle::NetworkSubsystem;

@@ -7,31 +7,28 @@
 //! Nodes tell each other their loads and the cluster's setting: each second, each node tells one other, chosen at random.
 
 mod driver;
-mod emptying;
 mod loads;
-pub(crate) mod mark;
 mod news;
 mod placement;
+mod processes;
 mod sampling;
 mod talks;
 mod units;
 mod verdicts;
 
-pub use emptying::{Progress, Scope};
-pub(crate) use units::first_of;
+pub use loads::decisive;
+pub use units::{Unit, first_of};
 
 use dunlin_cluster::balance::Balancer;
-use dunlin_moves::{Destination, Mover, Preflight};
+use dunlin_moves::{Mover, Preflight};
 use dunlin_nest::Nest;
 use dunlin_network::datapath::Datapath;
-use dunlin_pager::server::ImageStore;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::{Events, unix_ms};
 use dunlin_peers::{Peers, RequestHandlers};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::Balancing;
 use dunlin_runs::locator::Locator;
-use dunlin_shm::SharedMemory;
 use dunlin_storage::roots::FileRoots;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
@@ -53,6 +50,7 @@ const KEY: &str = "node";
 
 /// The part of a daemon that balances.
 pub struct Balance {
+    tasks: Arc<Tasks>,
     config: Arc<NodeConfig>,
     nest: Nest,
     peers: Arc<Peers>,
@@ -60,14 +58,11 @@ pub struct Balance {
     hidden: Arc<HiddenTasks>,
     residents: Arc<Residents>,
     locator: Arc<Locator>,
-    images: ImageStore,
-    segments: Arc<SharedMemory>,
     datapath: Datapath,
     proc: NestProc,
     meter: Arc<Meter>,
     mover: Arc<Mover>,
     preflight: Arc<Preflight>,
-    destination: Arc<Destination>,
     roots: Arc<FileRoots>,
     machine: Mutex<Balancer>,
     setting: Mutex<Setting>,
@@ -84,17 +79,15 @@ pub struct Balance {
 impl Balance {
     /// Continues with the settings of the last daemon. Decides nothing before [`Balance::begin`].
     pub fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         locator: Arc<Locator>,
-        segments: Arc<SharedMemory>,
         datapath: Datapath,
-        (mover, preflight): (Arc<Mover>, Arc<Preflight>),
-        destination: Arc<Destination>,
+        mover: Arc<Mover>,
+        preflight: Arc<Preflight>,
         roots: Arc<FileRoots>,
     ) -> io::Result<Arc<Balance>> {
         let config = tasks.config.clone();
         let setting = tasks.nest.shelf::<Setting>().get(KEY)?;
-        destination.close(mark::read(&config)?);
         let proc = NestProc::open(tasks.nest.root())?;
         let mut seed = [0; 8];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
@@ -107,6 +100,7 @@ impl Balance {
             histories: Mutex::default(),
             verdicts: Verdicts::new(config.name.clone()),
             started: Instant::now(),
+            tasks: tasks.clone(),
             config,
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
@@ -114,14 +108,11 @@ impl Balance {
             hidden: tasks.hidden.clone(),
             residents: tasks.residents.clone(),
             locator,
-            images: tasks.images.clone(),
-            segments,
             datapath,
             proc,
             meter: tasks.meter.clone(),
             mover,
             preflight,
-            destination,
             roots,
             me: me.clone(),
         }))

@@ -81,14 +81,12 @@ fn failed(error: io::Error) -> Failure {
 }
 
 impl Containers {
-    /// Registers the requests of other nodes.
     pub fn new(
         tasks: &Tasks,
         (catalog, roots): (Arc<Catalog>, Arc<FileRoots>),
         volumes: Arc<Volumes>,
-        handlers: &mut RequestHandlers,
     ) -> Arc<Containers> {
-        let this = Arc::new(Containers {
+        Arc::new(Containers {
             config: tasks.config.clone(),
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
@@ -100,9 +98,12 @@ impl Containers {
             volumes,
             making: Mutex::default(),
             filter: Mutex::default(),
-        });
-        handlers.add(&this, |this, _, ClearContainers(only)| this.clear(only).map_err(failed));
-        this
+        })
+    }
+
+    /// Registers the requests of other nodes.
+    pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |this, _, ClearContainers(only)| this.clear(only).map_err(failed));
     }
 
     /// Where this node keeps images.

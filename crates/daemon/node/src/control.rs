@@ -5,23 +5,17 @@
 //! is. Every connection gets a last reply, also when the command fails.
 
 mod balancing;
-mod belongings;
 mod bounds;
 mod commands;
-pub(crate) mod dependencies;
-pub(crate) mod draining;
-mod forwarding;
 pub mod gateway;
 mod health;
 mod membership;
 pub(crate) mod moving;
-mod recall;
 pub(crate) mod remote_run;
 mod run;
 mod typing;
 mod visitors;
 mod volumes;
-mod written;
 
 pub use commands::{forwarded, serve_peers};
 pub use visitors::{Visit, Visitors};
@@ -68,11 +62,11 @@ fn begin(node: &Arc<Node>, identity: Starter, mut spec: RunSpec, stream: &UnixSt
     }
     let place = match spec.container {
         Some(Container::Of(first)) => volumes::node_of(node, first)?,
-        _ => node.balance.place(&spec)?,
+        _ => node.policy.balance.place(&spec)?,
     };
-    dunlin_tasks::processes::quotas::check_start(&node.peers, place, spec.limits)?;
-    spec.volumes = node.volumes.define(&spec.volumes, &identity)?;
-    node.containers.make(&mut spec, &identity)?;
+    dunlin_tasks::processes::quotas::check_start(&node.tasks.peers, place, spec.limits)?;
+    spec.volumes = node.storage.volumes.define(&spec.volumes, &identity)?;
+    node.policy.containers.make(&mut spec, &identity)?;
     if place != node.slot() {
         return remote_run::start(node, identity, spec, stream, place);
     }

@@ -1,7 +1,6 @@
 //! Starts programs in the nest, for `dunlin run` and for services, and notes the ends of their runs.
 
 use crate::containers::Containers;
-use dunlin_moves::Destination;
 use dunlin_moves::machine::hidden_features;
 use dunlin_nest::{Bounds, Grouping, Nest, SpawnError, SpawnSpec};
 use dunlin_peers::config::NodeConfig;
@@ -62,6 +61,7 @@ pub type Listener = (Box<dyn Drain>, Box<dyn FnOnce() + Send>);
 
 /// Starts the runs of this node.
 pub struct Launcher {
+    tasks: Arc<Tasks>,
     config: Arc<NodeConfig>,
     nest: Nest,
     exits: Arc<Exits>,
@@ -70,20 +70,19 @@ pub struct Launcher {
     catalog: Arc<Catalog>,
     volumes: Arc<Volumes>,
     containers: Arc<Containers>,
-    destination: Arc<Destination>,
 }
 
 impl Launcher {
     /// Starts nothing yet.
     pub fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         runs: Arc<Runs>,
         catalog: Arc<Catalog>,
         volumes: Arc<Volumes>,
         containers: Arc<Containers>,
-        destination: Arc<Destination>,
     ) -> Arc<Launcher> {
         Arc::new(Launcher {
+            tasks: tasks.clone(),
             config: tasks.config.clone(),
             nest: tasks.nest.clone(),
             exits: tasks.exits.clone(),
@@ -92,13 +91,12 @@ impl Launcher {
             catalog,
             volumes,
             containers,
-            destination,
         })
     }
 
     /// Fails if this node is drained.
     pub fn check_open(&self) -> Result<(), Failure> {
-        if !self.destination.is_closed() {
+        if !self.tasks.intake.is_closed() {
             return Ok(());
         }
         let message = format!("node {} is drained, and starts no programs", self.config.name);

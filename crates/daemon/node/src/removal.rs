@@ -43,7 +43,7 @@ const FILES: [&str; 10] = [
 const LASTING_FILES: [&str; 5] = [
     "last-pid",
     "nest",
-    crate::balance::mark::FILE,
+    crate::drain::mark::FILE,
     events::FILES[0],
     events::FILES[1],
 ];

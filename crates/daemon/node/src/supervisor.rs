@@ -21,6 +21,7 @@ use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Members;
 use dunlin_proto::peer::Caller;
 use dunlin_proto::register::{Instance, Restart, Service};
+use dunlin_runs::RunsSubsystem;
 use dunlin_runs::catalog::Catalog;
 use dunlin_runs::locator::Locator;
 use dunlin_storage::roots::FileRoots;
@@ -68,18 +69,18 @@ impl Supervisor {
     /// Decides nothing before [`Supervisor::begin`].
     pub fn new(
         tasks: &Tasks,
-        consensus: Arc<Consensus>,
-        (catalog, locator): (Arc<Catalog>, Arc<Locator>),
+        runs: &RunsSubsystem,
         launcher: Arc<Launcher>,
-        (roots, files): (Arc<FileRoots>, Arc<SharedFiles>),
+        roots: Arc<FileRoots>,
+        files: Arc<SharedFiles>,
     ) -> Arc<Supervisor> {
         Arc::new(Supervisor {
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
             events: tasks.events.clone(),
-            consensus,
-            catalog,
-            locator,
+            consensus: tasks.consensus.clone(),
+            catalog: runs.catalog.clone(),
+            locator: runs.locator.clone(),
             launcher,
             roots,
             files,

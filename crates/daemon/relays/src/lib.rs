@@ -17,6 +17,7 @@ mod census;
 mod events;
 mod export;
 mod fifos;
+mod lifecycle;
 mod loopback;
 pub mod messages;
 mod named;
@@ -32,6 +33,7 @@ pub mod streams;
 mod transfer;
 mod watches;
 
+pub use lifecycle::RelaysSubsystem;
 pub use named::acceptor::HeldAcceptors;
 
 use dunlin_cluster::relay::{Directions, Exchange};

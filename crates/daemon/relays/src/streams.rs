@@ -13,16 +13,13 @@ use crate::messages::OpenStream;
 use dunlin_peers::failure::failure;
 use dunlin_peers::{Peers, RequestHandlers};
 use dunlin_process::relaying::{Inode, Role};
-use dunlin_process::terminal;
 use dunlin_proto::control::{FailureKind, RunRow};
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::stream::{StreamKind, StreamRef};
 use dunlin_runs::catalog::Catalog;
-use dunlin_runs::consoles::Consoles;
 use dunlin_runs::logs::{Logs, Reader};
-use dunlin_runs::{NestMark, Runs};
+use dunlin_runs::{Runs, RunsSubsystem};
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::NestProc;
 use requests::SettleRun;
 use rustix::fs::{FileType, fstat};
 use rustix::pipe::{PipeFlags, pipe_with};
@@ -46,35 +43,16 @@ pub struct Streams {
     relays: Arc<Relays>,
 }
 
-/// What runs add to a daemon.
-pub struct Built {
-    /// The output of detached runs.
-    pub logs: Arc<Logs>,
-    /// The runs of this node.
-    pub runs: Arc<Runs>,
-    /// The pipes of all runs.
-    pub streams: Arc<Streams>,
-    /// The terminals of all runs.
-    pub terminals: Arc<Terminals>,
-}
-
-/// Builds these parts, and registers their requests. They are empty until [`Runs::restore`].
-pub fn build(
-    tasks: &Tasks,
-    relays: Arc<Relays>,
-    catalog: Arc<Catalog>,
-    handlers: &mut RequestHandlers,
-) -> io::Result<Built> {
-    let (nest, peers) = (tasks.nest.clone(), tasks.peers.clone());
-    let (logs, mark) = (Logs::open(&tasks.config.log_dir)?, NestMark::of(nest.init_pid())?);
-    let (store, proc) = (Arc::new(nest.clone()), NestProc::open(nest.root())?);
-    let consoles = Consoles::new(
-        Box::new(move || terminal::open_master(nest.root())),
-        proc,
-        store.clone(),
-    );
-    let runs = Runs::new(peers.own(), mark, store, consoles.clone(), logs.clone());
-    let of_pipes = Arc::downgrade(&runs);
+/// Connects the pipes and the terminals of runs with the relays.
+pub(crate) fn build(tasks: &Arc<Tasks>, runs: &RunsSubsystem, relays: Arc<Relays>) -> (Arc<Streams>, Arc<Terminals>) {
+    let RunsSubsystem {
+        runs,
+        logs,
+        catalog,
+        consoles,
+        ..
+    } = runs;
+    let of_pipes = Arc::downgrade(runs);
     relays.make_room_by(Box::new(move |inode| {
         if let Some(runs) = of_pipes.upgrade()
             && let Some(stream) = runs.stream_of(inode)
@@ -83,25 +61,18 @@ pub fn build(
         }
     }));
     let streams = Arc::new(Streams {
-        peers,
+        peers: tasks.peers.clone(),
         runs: runs.clone(),
         logs: logs.clone(),
-        catalog,
+        catalog: catalog.clone(),
         relays: relays.clone(),
     });
-    let terminals = Terminals::new(tasks, runs.clone(), streams.clone(), relays, consoles);
-    streams.serve_peers(handlers);
-    terminals.serve_peers(handlers);
-    Ok(Built {
-        logs,
-        runs,
-        streams,
-        terminals,
-    })
+    let terminals = Terminals::new(tasks, runs.clone(), streams.clone(), relays, consoles.clone());
+    (streams, terminals)
 }
 
 impl Streams {
-    fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+    pub(crate) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         self.serve_logs(handlers);
         self.serve_handover(handlers);
         handlers.add(self, |streams, from, request: OpenStream| {

@@ -11,6 +11,7 @@
 
 pub mod catalog;
 pub mod consoles;
+mod lifecycle;
 pub mod locator;
 pub mod logs;
 pub mod names;
@@ -45,6 +46,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+pub use lifecycle::RunsSubsystem;
 pub use revival::NestMark;
 
 /// The size limit of one piece of a stream.

@@ -15,12 +15,13 @@
 mod deaths;
 mod forecast;
 mod gate;
-pub mod handover;
+mod handover;
 mod joining;
+mod lifecycle;
 mod lifetime;
 mod names;
 mod nest_shm;
-pub mod notified;
+mod notified;
 mod programs;
 mod records;
 mod served;
@@ -29,6 +30,7 @@ mod union;
 mod upkeep;
 
 pub use forecast::WriteRate;
+pub use lifecycle::ShmSubsystem;
 pub use programs::obstacles::Candidate;
 pub use served::{GrowSegment, SetExtent};
 pub use union::{ListShm, ProbeShm, changes::ChangeShm};

@@ -5,7 +5,10 @@
 //! - [`volumes`] are directories that change their node along with their programs.
 //! - [`locks`] and [`syncs`] answer the calls on such files that FUSE does not pass on.
 
-pub mod locks;
+mod lifecycle;
+mod locks;
 pub mod roots;
-pub mod syncs;
+mod syncs;
 pub mod volumes;
+
+pub use lifecycle::StorageSubsystem;

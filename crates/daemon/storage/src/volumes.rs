@@ -79,19 +79,14 @@ fn failed(error: io::Error) -> Failure {
 }
 
 impl Volumes {
-    /// Does nothing before [`Volumes::begin`], but answer these requests.
-    pub fn new(
-        tasks: &Tasks,
-        consensus: Arc<Consensus>,
-        (catalog, roots): (Arc<Catalog>, Arc<FileRoots>),
-        handlers: &mut RequestHandlers,
-    ) -> Arc<Volumes> {
-        let this = Arc::new(Volumes {
+    /// Does nothing before [`Volumes::begin`].
+    pub(crate) fn new(tasks: &Tasks, catalog: Arc<Catalog>, roots: Arc<FileRoots>) -> Arc<Volumes> {
+        Arc::new(Volumes {
             config: tasks.config.clone(),
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
             events: tasks.events.clone(),
-            consensus,
+            consensus: tasks.consensus.clone(),
             catalog,
             roots,
             unmounted: Mutex::default(),
@@ -99,20 +94,22 @@ impl Volumes {
             attempts: Mutex::default(),
             voting: Mutex::default(),
             expecting: Mutex::default(),
-        });
-        handlers.add(&this, |this, _, ExamineVolume(id, root)| {
+        })
+    }
+
+    pub(crate) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |this, _, ExamineVolume(id, root)| {
             Ok(this.examine_here(id, root).err().map(|it| it.to_string()))
         });
-        handlers.add(&this, |this, _, MeasureVolume(id)| {
+        handlers.add(self, |this, _, MeasureVolume(id)| {
             match this.roots.tend(id, VolumeOrder::Measure).map_err(failed)? {
                 Fulfilled::Number(taken) => Ok(taken),
                 _ => Err(failed(io::ErrorKind::InvalidData.into())),
             }
         });
-        this.serve_commands(handlers);
-        this.serve_handovers(handlers);
-        this.serve_images(handlers);
-        this
+        self.serve_commands(handlers);
+        self.serve_handovers(handlers);
+        self.serve_images(handlers);
     }
 
     /// Mounts the volumes, and starts two threads. Calls wait for the one that follows the votes, so it does nothing else.

@@ -4,11 +4,15 @@
 //! - [`home`] records where each process is that was made here.
 //! - [`surrogates`] are the empty processes that keep the PID and the family of one that has moved away.
 //! - [`calls`] passes the system calls that dunlin intercepts to those who answer them.
+//! - [`lifecycle`] is the interface by which the daemon starts, informs and drains each subsystem.
 
 pub mod calls;
 pub mod home;
+mod intake;
+pub mod lifecycle;
 pub mod processes;
 pub mod surrogates;
 mod tasks;
 
+pub use intake::Intake;
 pub use tasks::Tasks;

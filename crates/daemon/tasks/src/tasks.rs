@@ -1,12 +1,13 @@
-//! [`Tasks`], from which the daemon builds its parts.
+//! [`Tasks`], the state that all subsystems share.
 
 use crate::home::Home;
 use crate::home::introductions::Introductions;
+use crate::intake::Intake;
 use crate::processes::NestProc;
 use crate::processes::exits::Exits;
 use crate::processes::load::Meter;
 use crate::processes::quotas::Quotas;
-use crate::processes::{Busy, SegmentsOf};
+use crate::processes::{Busy, LostPorts, SegmentsOf};
 use crate::surrogates::child_ends::ChildEnds;
 use crate::surrogates::event_queues::EventQueues;
 use crate::surrogates::job_control::JobControl;
@@ -15,17 +16,18 @@ use crate::surrogates::tasks::Surrogates;
 use dunlin_nest::Nest;
 use dunlin_pager::server::ImageStore;
 use dunlin_pager::spaces::Pager;
-use dunlin_peers::Peers;
 use dunlin_peers::config::NodeConfig;
+use dunlin_peers::consensus::{Consensus, HeartbeatThread};
 use dunlin_peers::events::Events;
+use dunlin_peers::exports::Exports;
+use dunlin_peers::{Peers, RequestHandlers};
 use dunlin_process::tracee::install::Installer;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::ids::{Modulus, Slot};
 use std::io;
 use std::sync::Arc;
 
-/// The lowest parts of a daemon, each of which several others use. A constructor takes those that it needs. No part
-/// keeps this struct.
+/// The processes of this node and its place in the cluster. It holds no subsystem, so any of them may keep it.
 pub struct Tasks {
     /// The configuration of this node.
     pub config: Arc<NodeConfig>,
@@ -35,6 +37,14 @@ pub struct Tasks {
     pub proc: Arc<NestProc>,
     /// The other nodes.
     pub peers: Arc<Peers>,
+    /// Has the voters change the members and the register.
+    pub consensus: Arc<Consensus>,
+    /// What this node keeps for the programs of others.
+    pub exports: Arc<Exports>,
+    /// Whether this node takes programs in.
+    pub intake: Intake,
+    /// The ports that programs here have lost to those of other nodes.
+    pub lost_ports: Arc<LostPorts>,
     /// What `dunlin events` lists.
     pub events: Arc<Events>,
     /// Reports the ends of watched processes.
@@ -79,11 +89,12 @@ impl Tasks {
         peers: Arc<Peers>,
         events: Arc<Events>,
         exits: Arc<Exits>,
-    ) -> io::Result<Tasks> {
+    ) -> io::Result<Arc<Tasks>> {
         let (here, modulus) = (Slot(config.slot), Modulus(config.modulus));
         let hidden = Arc::<HiddenTasks>::default();
         let installer = Arc::new(Installer::new(modulus, here));
-        Ok(Tasks {
+        let heartbeats = HeartbeatThread::Init(nest.clone());
+        Ok(Arc::new(Tasks {
             proc: Arc::new(NestProc::open(nest.root())?),
             surrogates: Arc::new(Surrogates::new(
                 nest.clone(),
@@ -94,6 +105,10 @@ impl Tasks {
             home: Arc::new(Home::recover(nest.clone(), modulus, here)?),
             quotas: Quotas::new(nest.clone(), hidden.clone()),
             child_ends: Arc::new(ChildEnds::new(&nest)),
+            consensus: Consensus::new(config.clone(), peers.clone(), heartbeats, events.clone())?,
+            exports: Exports::new(nest.clone(), peers.clone()),
+            intake: Intake::default(),
+            lost_ports: Arc::default(),
             config,
             nest,
             peers,
@@ -110,7 +125,14 @@ impl Tasks {
             pager: Pager::new(),
             event_queues: Arc::default(),
             images: ImageStore::new(),
-        })
+        }))
+    }
+
+    /// Registers the requests of other nodes.
+    pub fn serve(&self, handlers: &mut RequestHandlers) {
+        self.consensus.serve(handlers);
+        self.events.serve(handlers);
+        self.quotas.serve_peers(handlers);
     }
 
     /// Tells whether a task of the nest is being moved, or runs no program.

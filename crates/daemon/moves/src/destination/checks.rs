@@ -13,7 +13,6 @@ use dunlin_sys::cpu::Feature;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::memory_available;
 use std::io;
-use std::sync::atomic::Ordering;
 
 impl Destination {
     /// Checks whether these processes could be restored here, and returns what prevents it.
@@ -35,7 +34,7 @@ impl Destination {
         };
         let files = self.files.in_root(Some(&root));
         let mut obstacles = Vec::new();
-        if self.stays_closed() && self.admissions.load(Ordering::Relaxed) == 0 || !self.custody.has_own() {
+        if !self.tasks.intake.admits_moves() {
             obstacles.push(obstacle(
                 first.image.lineage.pid,
                 "node",

@@ -222,6 +222,7 @@ impl Failover {
             self.arrivals.end_if_incomplete(pid, &resident, |other| other == node);
         }
         self.relatives.sweep_soon();
+        self.introductions.note_loss(node);
     }
 
     /// The other nodes have called this one dead, and it returns. They have decided without it.

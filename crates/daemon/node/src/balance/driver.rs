@@ -64,7 +64,7 @@ impl Balance {
 
     pub(super) fn serve_offers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |balance, _, MayCome { offer, past, apart }| {
-            if balance.mode() == Balancing::Off || balance.destination.is_closed() {
+            if balance.mode() == Balancing::Off || balance.tasks.intake.is_closed() {
                 return Ok(None);
             }
             if let Some(group) = apart
@@ -197,7 +197,7 @@ impl Balance {
 
     /// Moves a process, or its tree if it is known that it cannot go alone. Returns when it runs on the other node. After a
     /// refusal, [`Balance::unit_of`] tells more. Without `mode`, one is chosen.
-    pub(super) fn move_unit(&self, pid: Pid, to: &str, mode: Option<MoveMode>) -> Result<MoveReport, Vec<Obstacle>> {
+    pub fn move_unit(&self, pid: Pid, to: &str, mode: Option<MoveMode>) -> Result<MoveReport, Vec<Obstacle>> {
         let (pid, tree) = match self.unit_of(pid) {
             Unit::Alone => (pid, false),
             Unit::Tree(root) => (root, true),

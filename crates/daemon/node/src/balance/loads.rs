@@ -32,7 +32,7 @@ impl Balance {
             memory_bytes: memory.total,
             available_bytes: memory.available,
             processes,
-            is_drained: self.destination.is_closed(),
+            is_drained: self.tasks.intake.is_closed(),
             counts: self.events.counts(),
         })
     }
@@ -49,7 +49,7 @@ impl Balance {
     }
 
     /// The loads of the other living nodes, and the names of those that did not answer.
-    pub(super) fn other_rows(&self) -> (Vec<NodeRow>, Vec<String>) {
+    pub fn other_rows(&self) -> (Vec<NodeRow>, Vec<String>) {
         self.peers.survey(&GetLoad)
     }
 
@@ -64,7 +64,7 @@ impl Balance {
 }
 
 /// A load in the form in which nodes decide by it.
-pub(super) fn decisive(row: &NodeRow) -> NodeLoad {
+pub fn decisive(row: &NodeRow) -> NodeLoad {
     NodeLoad {
         capacity: row.cpus,
         wanted: row.cpu.wanted,

@@ -28,7 +28,7 @@ const MAX_DEPTH: usize = 1000;
 
 /// What moves as one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Unit {
+pub enum Unit {
     /// The process alone.
     Alone,
     /// The tree of this process.
@@ -65,8 +65,8 @@ pub(super) struct History {
 
 impl Balance {
     /// A drained node is about to be switched off, so its programs must not take its files along.
-    pub(super) fn asker(&self) -> Asker {
-        if self.destination.is_closed() {
+    pub fn asker(&self) -> Asker {
+        if self.tasks.intake.is_closed() {
             Asker::Drain
         } else {
             Asker::Balancer
@@ -74,13 +74,13 @@ impl Balance {
     }
 
     /// What moves with this process. It moves alone until that was refused.
-    pub(super) fn unit_of(&self, pid: Pid) -> Unit {
+    pub fn unit_of(&self, pid: Pid) -> Unit {
         let known = lock(&self.units).refused.get(&pid).map(|(_, unit)| unit.clone());
         known.unwrap_or(Unit::Alone)
     }
 
     /// The obstacle that the user wants a process to stay, as of the last [`Balance::note_wishes`].
-    pub(super) fn wish_of(&self, pid: Pid) -> Option<Obstacle> {
+    pub fn wish_of(&self, pid: Pid) -> Option<Obstacle> {
         match self.unit_of(pid) {
             Unit::Stuck(all) => all.into_iter().find(|it| it.kind == WISH),
             Unit::Alone | Unit::Tree(_) => None,
@@ -88,12 +88,12 @@ impl Balance {
     }
 
     /// Has each process examined anew.
-    pub(super) fn forget_refusals(&self) {
+    pub fn forget_refusals(&self) {
         lock(&self.units).refused.clear();
     }
 
     /// Has those processes examined anew whose obstacles may all have passed.
-    pub(super) fn forget_passing(&self) {
+    pub fn forget_passing(&self) {
         let may_pass = |unit: &Unit| matches!(unit, Unit::Stuck(all) if all.iter().all(|it| it.is_passing));
         lock(&self.units).refused.retain(|_, (_, unit)| !may_pass(unit));
     }
@@ -131,7 +131,7 @@ impl Balance {
     }
 
     /// Notes what users want: which processes should stay, with their descendants, and which should be apart.
-    pub(super) fn note_wishes(&self, pids: &[Pid]) -> io::Result<()> {
+    pub fn note_wishes(&self, pids: &[Pid]) -> io::Result<()> {
         let mut labels = self.locator.labels();
         let apart = labels
             .iter()
@@ -165,12 +165,12 @@ impl Balance {
     }
 
     /// How many ancestors a process has on this node.
-    pub(super) fn depth(&self, pid: Pid) -> usize {
+    pub fn depth(&self, pid: Pid) -> usize {
         self.lineage(pid).count()
     }
 
     /// A process and its ancestors, as far as they are ordinary programs on this node.
-    pub(super) fn lineage(&self, pid: Pid) -> impl Iterator<Item = Pid> + '_ {
+    pub fn lineage(&self, pid: Pid) -> impl Iterator<Item = Pid> + '_ {
         let is_here = |pid: &Pid| *pid != Pid(1) && self.locator.here(*pid).is_ok_and(|here| here.is_some());
         let parent = move |pid: &Pid| {
             let life = self.proc.life(*pid).ok().flatten()?;
@@ -264,7 +264,7 @@ impl Balance {
 }
 
 /// The first obstacle as a clause.
-pub(crate) fn first_of(obstacles: &[Obstacle]) -> String {
+pub fn first_of(obstacles: &[Obstacle]) -> String {
     obstacles.first().map_or_else(String::new, ToString::to_string)
 }
 

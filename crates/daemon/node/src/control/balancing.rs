@@ -1,10 +1,7 @@
 //! `dunlin balance`, `dunlin why` and `dunlin drain`.
 
-use super::draining;
-use super::forwarding::pass_on;
-use super::moving::Tell;
-use super::written;
-use crate::balance::{Progress, Scope};
+use crate::drain::Progress;
+use crate::forwarding::{Tell, pass_on};
 use crate::node::Node;
 use dunlin_peers::failure::{failure, named_node, no_process};
 use dunlin_proto::control::{Failure, FailureKind, Reply, Request};
@@ -15,28 +12,28 @@ use dunlin_runs::locator::Place;
 pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
     match request {
         Request::Balance { set: None } => Ok(Reply::Balancing {
-            mode: node.balance.mode(),
+            mode: node.policy.balance.mode(),
             silent: vec![],
         }),
         Request::Balance { set: Some(mode) } => {
             only_root(caller, "balancing is set for all users")?;
-            let silent = node.balance.set_mode(*mode)?;
+            let silent = node.policy.balance.set_mode(*mode)?;
             Ok(Reply::Balancing { mode: *mode, silent })
         }
-        Request::WhyProcess { pid } => match node.locator.locate(*pid)? {
+        Request::WhyProcess { pid } => match node.runs.locator.locate(*pid)? {
             Place::Here(_) => here(node, caller, request, tell),
-            Place::At(slot) => pass_on(node, slot, caller, request, tell),
+            Place::At(slot) => pass_on(&node.tasks.peers, slot, caller, request, tell),
             Place::Ended { uid, .. } => {
-                node.locator.permit(caller, uid, *pid)?;
-                Ok(Reply::Verdicts(node.balance.verdicts_about(*pid)))
+                node.runs.locator.permit(caller, uid, *pid)?;
+                Ok(Reply::Verdicts(node.policy.balance.verdicts_about(*pid)))
             }
             Place::Nowhere => Err(no_process(*pid)),
         },
         Request::WhyNode { node: name } | Request::Drain { node: name, .. } => {
-            let slot = named_node(&node.peers, name)?;
+            let slot = named_node(&node.tasks.peers, name)?;
             match slot == node.slot() {
                 true => here(node, caller, request, tell),
-                false => pass_on(node, slot, caller, request, tell),
+                false => pass_on(&node.tasks.peers, slot, caller, request, tell),
             }
         }
         _ => Err(failure(FailureKind::Invalid, "not about balancing", None)),
@@ -47,11 +44,11 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
 pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
     match request {
         Request::WhyProcess { pid } => {
-            node.locator.permit_details(caller, *pid)?;
-            Ok(Reply::Verdicts(node.balance.verdicts_about(*pid)))
+            node.runs.locator.permit_details(caller, *pid)?;
+            Ok(Reply::Verdicts(node.policy.balance.verdicts_about(*pid)))
         }
         Request::WhyNode { .. } => {
-            let mut verdicts = node.balance.verdicts_here();
+            let mut verdicts = node.policy.balance.verdicts_here();
             // Those about programs name files of them.
             verdicts.retain(|verdict| caller.privileged || verdict.pid.is_none());
             Ok(Reply::Verdicts(verdicts))
@@ -60,30 +57,30 @@ pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> R
             undo,
             mode,
             takes_notes,
+            takes_warnings,
             leaves_files,
             ..
         } => {
             only_root(caller, "a node is drained for all users")?;
             if *undo {
-                return draining::undo(node).map(|()| Reply::Done);
+                return node.drain.undo().map(|()| Reply::Done);
             }
-            node.balance.close(true)?;
-            let files_left = |pid| (!leaves_files).then(|| written::files_left(node, pid))?;
-            let scope = Scope {
-                mode: *mode,
-                keeps_tree: Some(&files_left),
-                ..Scope::default()
-            };
             // The node is emptied even if the caller goes away.
-            let obstacles = draining::drain(node, scope, &mut |progress| match progress {
-                Progress::Left(leaver) => drop(tell(Reply::Left {
-                    pid: leaver.pid,
-                    to: leaver.to,
-                    remaining: leaver.remaining,
-                    mode: leaver.mode,
-                })),
-                Progress::Note(note) => drop(takes_notes.then(|| tell(Reply::Note(note)))),
-            })?;
+            let obstacles = node
+                .drain
+                .on_request(*mode, *leaves_files, &mut |progress| match progress {
+                    Progress::Left(leaver) => drop(tell(Reply::Left {
+                        pid: leaver.pid,
+                        to: leaver.to,
+                        remaining: leaver.remaining,
+                        mode: leaver.mode,
+                    })),
+                    Progress::Warning(warning) if *takes_warnings => drop(tell(Reply::Warning(warning))),
+                    Progress::Warning(warning) => {
+                        drop(takes_notes.then(|| tell(Reply::Note(format!("warning: {warning:#}")))))
+                    }
+                    Progress::Note(note) => drop(takes_notes.then(|| tell(Reply::Note(note)))),
+                })?;
             Ok(match obstacles.is_empty() {
                 true => Reply::Done,
                 false => Reply::Refused(obstacles),

@@ -4,10 +4,10 @@
 //! passed on again: if the process has moved meanwhile, that is an error.
 
 use crate::control::balancing;
-use crate::control::forwarding::pass_on;
 use crate::control::membership;
-use crate::control::moving::{self, Tell};
-use crate::control::{dependencies, gateway, health, typing};
+use crate::control::moving;
+use crate::control::{gateway, health, typing};
+use crate::forwarding::{Tell, move_out, pass_on};
 use crate::node::Node;
 use dunlin_cluster::views::voters;
 use dunlin_moves::{Asker, of_another_user};
@@ -43,6 +43,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
     let tell: Tell<'_> = &mut |reply| frame::write(&mut &*stream, &reply);
     let done = match request {
         Request::Ps { local: true, load } => node
+            .runs
             .locator
             .local_rows(*load)
             .map(|rows| Reply::Processes {
@@ -51,6 +52,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             })
             .map_err(nest_failure),
         Request::Ps { local: false, load } => node
+            .runs
             .locator
             .all_rows(*load)
             .map(|(rows, silent)| Reply::Processes {
@@ -59,6 +61,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             })
             .map_err(nest_failure),
         Request::Nodes => node
+            .policy
             .balance
             .rows()
             .map(|(rows, silent)| Reply::Nodes {
@@ -68,27 +71,28 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             })
             .map_err(nest_failure),
         Request::Voting => Ok(voting(node)),
-        Request::Unwatched => Ok(Reply::Unwatched(node.consensus.unwatched())),
+        Request::Unwatched => Ok(Reply::Unwatched(node.tasks.consensus.unwatched())),
         Request::Shared => Ok(Reply::Shared {
-            node: node.config.name.clone(),
-            directories: node.files.shared_paths().all(),
+            node: node.tasks.config.name.clone(),
+            directories: node.moves.files.shared_paths().all(),
         }),
-        Request::Paths => Ok(Reply::Paths(paths::all(&node.datapath, &node.peers))),
+        Request::Paths => Ok(Reply::Paths(paths::all(&node.network.datapath, &node.tasks.peers))),
         Request::SetOutside(wanted) => gateway::set(node, caller, wanted),
         Request::Status => node.status(true).map(Reply::Status).map_err(nest_failure),
         Request::Kill { pid, signal } => {
-            signals::send(&node.signals, *pid, Sent::bare(*signal, caller)).map(|()| Reply::Done)
+            signals::send(&node.runs.signals, *pid, Sent::bare(*signal, caller)).map(|()| Reply::Done)
         }
         Request::Wait { pid } => wait(node, *pid, caller, stream).map(Reply::Exited),
         Request::Logs { .. } => logs(node, caller, request, tell),
         Request::Type(keys) => typing::anywhere(node, caller, keys.clone(), || is_gone(stream)).map(|()| Reply::Done),
         Request::Ended => {
-            let (rows, silent) = node.catalog.gather_ended(caller);
+            let (rows, silent) = node.runs.catalog.gather_ended(caller);
             Ok(Reply::Ended { rows, silent })
         }
         Request::Stop { name } => {
-            let is_service = node.peers.members.table().register.services.contains_key(name);
-            node.supervisor
+            let is_service = node.tasks.peers.members.table().register.services.contains_key(name);
+            node.policy
+                .supervisor
                 .remove(name, caller)
                 .map(|pid| Reply::Stopping(is_service, pid))
         }
@@ -97,7 +101,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             move_anywhere(node, caller, request, tell)
         }
         Request::Gateway => gateway(node, caller, request, tell),
-        Request::Events { seen } => Ok(node.events.gather(&node.peers, seen.clone(), caller)),
+        Request::Events { seen } => Ok(node.tasks.events.gather(&node.tasks.peers, seen.clone(), caller)),
         Request::Balance { .. } | Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain { .. } => {
             balancing::local(node, caller, request, tell)
         }
@@ -152,7 +156,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
 }
 
 fn voting(node: &Node) -> Reply {
-    let members = node.peers.members.table();
+    let members = node.tasks.peers.members.table();
     Reply::Voting {
         witnesses: members.witnesses.iter().map(|witness| witness.name.clone()).collect(),
         deaths_are_noticed: voters(&members).len() > 1,
@@ -162,43 +166,49 @@ fn voting(node: &Node) -> Reply {
 fn gateway(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
     match gateway::holder(node)? {
         here if here == node.slot() => gateway::table(node),
-        other => pass_on(node, other, caller, request, tell),
+        other => pass_on(&node.tasks.peers, other, caller, request, tell),
     }
 }
 
 fn move_anywhere(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
     let (pid, _) = moved(node, request)?;
-    match node.locator.locate(pid)? {
+    match node.runs.locator.locate(pid)? {
         Place::Here(_) => move_here(node, caller, request, tell),
-        Place::At(slot) => pass_on(node, slot, caller, request, tell),
+        Place::At(slot) => pass_on(&node.tasks.peers, slot, caller, request, tell),
         Place::Ended { .. } | Place::Nowhere => Err(no_process(pid)),
     }
 }
 
 fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
     let (pid, to) = moved(node, request)?;
-    if node.locator.here(pid).map_err(nest_failure)?.is_none() {
-        let message = format!("process {pid} is not on node {}", node.config.name);
+    if node.runs.locator.here(pid).map_err(nest_failure)?.is_none() {
+        let message = format!("process {pid} is not on node {}", node.tasks.config.name);
         return Err(failure(
             FailureKind::Unreachable,
             message,
             Some("it may be moving just now; try again"),
         ));
     }
-    node.locator.permit_details(caller, pid)?;
+    node.runs.locator.permit_details(caller, pid)?;
     let user = |leaves_files| Asker::User { caller, leaves_files };
     let mut reply = match request {
-        Request::Move(request) => moving::move_out(node, user(request.leaves_files), request, tell),
+        Request::Move(request) => move_out(&node.moves.mover, user(request.leaves_files), request, tell),
         Request::CanMove { tree, leaves_files, .. } => moving::can_move(node, user(*leaves_files), pid, to, *tree),
         Request::TryMove {
             to, tree, leaves_files, ..
-        } => moving::try_move(node, user(*leaves_files), pid, named_node(&node.peers, to)?, *tree),
+        } => moving::try_move(
+            node,
+            user(*leaves_files),
+            pid,
+            named_node(&node.tasks.peers, to)?,
+            *tree,
+        ),
         _ => Err(failure(FailureKind::Invalid, "not a move", None)),
     }?;
     if let Reply::Refused(obstacles) | Reply::Verdict { obstacles, .. } = &mut reply {
         // An obstacle may be about a process of another user, whose files the caller must not learn.
         for obstacle in obstacles.iter_mut().filter(|one| **one != of_another_user(one.pid)) {
-            let permitted = node.locator.permit_details(caller, obstacle.pid);
+            let permitted = node.runs.locator.permit_details(caller, obstacle.pid);
             if permitted.is_err_and(|refusal| refusal.kind == FailureKind::Forbidden) {
                 obstacle.object = "of another user".into();
                 obstacle.why = "it keeps the process from moving".into();
@@ -217,7 +227,7 @@ fn moved(node: &Node, request: &Request) -> Result<(Pid, Option<Slot>), Failure>
         Request::TryMove { pid, to, .. } => (*pid, Some(to)),
         _ => return Err(failure(FailureKind::Invalid, "not a move", None)),
     };
-    Ok((pid, name.map(|name| named_node(&node.peers, name)).transpose()?))
+    Ok((pid, name.map(|name| named_node(&node.tasks.peers, name)).transpose()?))
 }
 
 fn logs(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
@@ -225,9 +235,9 @@ fn logs(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Resul
         return Err(failure(FailureKind::Invalid, "not about a log", None));
     };
     let home = node.modulus().home(pid).unwrap_or(node.slot());
-    let log = node.streams.find_log(pid, home)?;
-    node.locator.permit(caller, log.owner(), pid)?;
-    let read = node.streams.read_log(log, (follow, tail), &mut |bytes| {
+    let log = node.relays.streams.find_log(pid, home)?;
+    node.runs.locator.permit(caller, log.owner(), pid)?;
+    let read = node.relays.streams.read_log(log, (follow, tail), &mut |bytes| {
         tell(Reply::Output { stream: 1, bytes })
     });
     read.map(|()| Reply::Done)
@@ -258,17 +268,17 @@ enum Waited {
 /// Registers the requests of other nodes that this module answers.
 pub fn serve_peers(node: &Arc<Node>, handlers: &mut RequestHandlers) {
     handlers.add(node, |node, _, Wait { pid, by }| wait_here(node, pid, by));
-    dependencies::serve_peers(node, handlers);
     typing::serve_peers(node, handlers);
 }
 
 fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Result<ExitStatus, Failure> {
     let mut looks = 0;
     while !is_gone(stream) {
-        let place = node.locator.locate_despite_home(pid);
+        let place = node.runs.locator.locate_despite_home(pid);
         // The daemon that has seen its end may be gone.
         if matches!(place, Ok(Place::Nowhere) | Err(_))
             && let Some(end) = node
+                .runs
                 .catalog
                 .gather_ended(caller)
                 .0
@@ -282,12 +292,12 @@ fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Resu
             Place::Here(_) => wait_here(node, pid, caller)?,
             Place::At(slot) => {
                 let request = Wait { pid, by: caller };
-                let peers = &node.peers;
+                let peers = &node.tasks.peers;
                 let answer = peers.ask_within(slot, &request, WAIT_ANSWER_WITHIN);
                 answer.map_err(|e| unreachable(&e))?
             }
             Place::Ended { status, uid } => {
-                node.locator.permit(caller, uid, pid)?;
+                node.runs.locator.permit(caller, uid, pid)?;
                 ended(node, pid, status)
             }
             Place::Nowhere => return Err(no_process(pid)),
@@ -308,17 +318,17 @@ fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Resu
 
 /// Waits for the end of a process that should be here, at most for [`WAIT_WITHIN`].
 fn wait_here(node: &Arc<Node>, pid: Pid, by: Caller) -> Result<Waited, Failure> {
-    let Some(pidfd) = node.locator.here(pid).map_err(nest_failure)? else {
-        let Some(end) = node.exits.ended(pid) else {
+    let Some(pidfd) = node.runs.locator.here(pid).map_err(nest_failure)? else {
+        let Some(end) = node.tasks.exits.ended(pid) else {
             return Ok(Waited::NotHere);
         };
-        node.locator.permit(by, end.uid, pid)?;
+        node.runs.locator.permit(by, end.uid, pid)?;
         return Ok(ended(node, pid, end.status));
     };
-    if let Some((uid, _)) = node.proc.users(pid).map_err(nest_failure)? {
-        node.locator.permit(by, uid, pid)?;
+    if let Some((uid, _)) = node.tasks.proc.users(pid).map_err(nest_failure)? {
+        node.runs.locator.permit(by, uid, pid)?;
     }
-    let watch = node.locator.watch(pid, pidfd).map_err(nest_failure)?;
+    let watch = node.runs.locator.watch(pid, pidfd).map_err(nest_failure)?;
     Ok(match watch.wait(WAIT_WITHIN) {
         Seen::Running => Waited::Runs,
         Seen::Ended(status) => ended(node, pid, status),
@@ -328,7 +338,7 @@ fn wait_here(node: &Arc<Node>, pid: Pid, by: Caller) -> Result<Waited, Failure> 
 
 /// The answer for a process that has ended. The caller may look its run up next, so the catalog must know by then.
 fn ended(node: &Node, pid: Pid, status: ExitStatus) -> Waited {
-    node.catalog.await_end(pid);
+    node.runs.catalog.await_end(pid);
     Waited::Ended(status)
 }
 

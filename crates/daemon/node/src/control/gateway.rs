@@ -16,8 +16,8 @@ const MAX_ROWS: usize = 20_000;
 
 /// The node whose table is shown: the gateway. Without one, that is this node if clients come in at every node.
 pub fn holder(node: &Node) -> Result<Slot, Failure> {
-    let here = node.datapath.has_portals().then_some(node.slot());
-    node.datapath.gateway().or(here).ok_or_else(|| {
+    let here = node.network.datapath.has_portals().then_some(node.slot());
+    node.network.datapath.gateway().or(here).ok_or_else(|| {
         failure(
             FailureKind::Invalid,
             "this cluster has no gateway",
@@ -29,20 +29,25 @@ pub fn holder(node: &Node) -> Result<Slot, Failure> {
 /// Gives the cluster an outside address, or takes it away.
 pub fn set(node: &Node, caller: Caller, wanted: &OutsideRequest) -> Result<Reply, Failure> {
     only_root(caller, "the outside address leads to the programs of all users")?;
-    let peers = &node.peers;
+    let peers = &node.tasks.peers;
     for name in &wanted.gateways {
         named_node(peers, name)?;
     }
-    outside::set(&node.datapath, peers, wanted)?;
-    Ok(node.datapath.gateway().map_or(Reply::Done, |gateway| Reply::Gateway {
-        node: peers.name(gateway),
-        outside: addresses(node),
-        rows: Vec::new(),
-    }))
+    outside::set(&node.network.datapath, peers, wanted)?;
+    Ok(node
+        .network
+        .datapath
+        .gateway()
+        .map_or(Reply::Done, |gateway| Reply::Gateway {
+            node: peers.name(gateway),
+            outside: addresses(node),
+            rows: Vec::new(),
+        }))
 }
 
 fn addresses(node: &Node) -> Vec<String> {
-    node.datapath
+    node.network
+        .datapath
         .outside_addresses()
         .iter()
         .map(ToString::to_string)
@@ -52,13 +57,14 @@ fn addresses(node: &Node) -> Vec<String> {
 /// The table of this node, as a reply.
 pub fn table(node: &Node) -> Result<Reply, Failure> {
     let mut entries = node
+        .network
         .datapath
         .entries()
         .map_err(|e| failure(FailureKind::Other, e.to_string(), None))?;
     entries.sort_by_key(|entry| entry.endpoint);
     entries.truncate(MAX_ROWS);
     Ok(Reply::Gateway {
-        node: node.config.name.clone(),
+        node: node.tasks.config.name.clone(),
         outside: addresses(node),
         rows: entries.into_iter().map(|entry| row(node, &entry)).collect(),
     })
@@ -73,7 +79,7 @@ fn row(node: &Node, entry: &Entry) -> GatewayRow {
         },
         port: entry.endpoint.port,
         peer: entry.endpoint.peer().map(|peer| peer.to_string()),
-        node: node.peers.name(entry.node),
+        node: node.tasks.peers.name(entry.node),
         held: entry.held,
         learned: entry.learned,
         epoch: entry.epoch,

@@ -17,8 +17,8 @@ fn row(topic: &str, text: impl Into<String>, hint: Option<&str>) -> HealthRow {
 
 /// The members that have no load to tell, ordered by name. `silent` names the nodes that did not answer for theirs.
 pub fn absent(node: &Node, silent: &[String]) -> Vec<AbsentRow> {
-    let table = node.peers.members.table();
-    let answering = (!table.witnesses.is_empty()).then(|| node.consensus.answering());
+    let table = node.tasks.peers.members.table();
+    let answering = (!table.witnesses.is_empty()).then(|| node.tasks.consensus.answering());
     let rows = table
         .all()
         .filter(|member| member.slot != node.slot())
@@ -48,7 +48,7 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
     rows.extend(disks(node, &absent));
     rows.push(deaths(node, &absent));
     rows.extend(gateway(node, &absent));
-    for path in paths::all(&node.datapath, &node.peers) {
+    for path in paths::all(&node.network.datapath, &node.tasks.peers) {
         rows.extend(
             path.failure
                 .map(|it| row("paths", it.message, Some(&it.hint.unwrap_or_default()))),
@@ -73,9 +73,9 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
 }
 
 fn members(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
-    let table = node.peers.members.table();
+    let table = node.tasks.peers.members.table();
     let missing = Vec::from_iter(absent.iter().filter(|it| it.state != Absence::Witness));
-    let drained = Vec::from_iter(table.register.drained.iter().map(|slot| node.peers.name(*slot)));
+    let drained = Vec::from_iter(table.register.drained.iter().map(|slot| node.tasks.peers.name(*slot)));
     let all = table.all().count();
     let mut text = format!("{} of {all} answer", all - missing.len());
     if !drained.is_empty() {
@@ -88,8 +88,8 @@ fn members(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
         };
         row("members", format!("{} is {}", it.name, it.state.word()), Some(&hint))
     });
-    let own = node.consensus.is_away().then(|| {
-        let text = format!("the others do not count on {}", node.config.name);
+    let own = node.tasks.consensus.is_away().then(|| {
+        let text = format!("the others do not count on {}", node.tasks.config.name);
         row(
             "members",
             text,
@@ -104,12 +104,12 @@ fn members(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
 }
 
 fn deaths(node: &Node, absent: &[AbsentRow]) -> HealthRow {
-    let table = node.peers.members.table();
-    let voters = Vec::from_iter(voters(&table).into_iter().map(|slot| node.peers.name(slot)));
+    let table = node.tasks.peers.members.table();
+    let voters = Vec::from_iter(voters(&table).into_iter().map(|slot| node.tasks.peers.name(slot)));
     let silent = absent
         .iter()
         .filter(|it| it.state == Absence::Silent && voters.contains(&it.name));
-    let (answering, unwatched) = (voters.len() - silent.count(), node.consensus.unwatched());
+    let (answering, unwatched) = (voters.len() - silent.count(), node.tasks.consensus.unwatched());
     if table.all().count() == 1 {
         row("deaths", "there is no other node", None)
     } else if voters.len() == 1 {
@@ -135,8 +135,14 @@ fn deaths(node: &Node, absent: &[AbsentRow]) -> HealthRow {
 }
 
 fn gateway(node: &Node, absent: &[AbsentRow]) -> Option<HealthRow> {
-    let addresses = Vec::from_iter(node.datapath.outside_addresses().iter().map(ToString::to_string));
-    let Some(name) = node.datapath.gateway().map(|slot| node.peers.name(slot)) else {
+    let addresses = Vec::from_iter(
+        node.network
+            .datapath
+            .outside_addresses()
+            .iter()
+            .map(ToString::to_string),
+    );
+    let Some(name) = node.network.datapath.gateway().map(|slot| node.tasks.peers.name(slot)) else {
         return Some(row("gateway", "the cluster has no outside address", None));
     };
     Some(match absent.iter().find(|it| it.name == name) {
@@ -149,10 +155,10 @@ fn gateway(node: &Node, absent: &[AbsentRow]) -> Option<HealthRow> {
 }
 
 fn disks(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
-    let table = node.peers.members.table();
+    let table = node.tasks.peers.members.table();
     let is_missing = |name: &str| absent.iter().any(|it| it.name == name && it.state != Absence::Witness);
     let asked = Vec::from_iter(table.all().filter(|it| !is_missing(&it.name)).map(|it| it.slot));
-    let faults = node.consensus.disk_faults(&asked);
+    let faults = node.tasks.consensus.disk_faults(&asked);
     let hint = "make room there, or mend that disk; `dunlin drain` takes programs and volumes off a node";
     faults
         .into_iter()
@@ -161,7 +167,7 @@ fn disks(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
 }
 
 fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
-    node.volumes.list(caller.uid).0.into_iter().map(|volume| {
+    node.storage.volumes.list(caller.uid).0.into_iter().map(|volume| {
         let (path, owner, hint) = (&volume.path, &volume.node, Some("`dunlin volumes` tells more"));
         match volume.faults.first() {
             Some((at, why)) => row("volumes", format!("{path} on {at}: {why}"), hint),
@@ -176,14 +182,14 @@ fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
 }
 
 fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
-    let table = node.peers.members.table();
+    let table = node.tasks.peers.members.table();
     let own = table
         .register
         .services
         .iter()
         .filter(|(_, it)| caller.privileged || it.uid == caller.uid);
     let instances = Vec::from_iter(own.clone().map(|(_, it)| it.instance));
-    let fates = node.supervisor.inquire(&instances, &table);
+    let fates = node.policy.supervisor.inquire(&instances, &table);
     let each = own.enumerate().map(|(at, (name, service))| {
         let fate = fates.as_ref().map(|all| all[at].as_ref());
         let (text, hint) = match (fate, crate::supervisor::Supervisor::awaited_owner(service, &table)) {
@@ -195,12 +201,12 @@ fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
                 "ask again".into(),
             ),
             (Ok(_), _) if place(service, &table).is_none() => {
-                let files = node.peers.name(service.files);
+                let files = node.tasks.peers.name(service.files);
                 let hint = format!("start {files}, or give `dunlin drain {files} --undo`");
                 (format!("{name} waits for {files}, which has its files"), hint)
             }
             (Ok(_), Some(owner)) => {
-                let owner = node.peers.name(owner);
+                let owner = node.tasks.peers.name(owner);
                 (
                     format!("{name} waits for {owner}, which has its volume"),
                     format!("start {owner}"),

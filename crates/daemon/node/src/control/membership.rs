@@ -11,30 +11,30 @@ pub fn local(node: &Node, caller: Caller, request: &Request) -> Result<Reply, Fa
     only_root(caller, "members run programs of all users")?;
     match request {
         Request::Token => {
-            let token = node.consensus.token().map_err(nest_failure)?;
+            let token = node.tasks.consensus.token().map_err(nest_failure)?;
             Ok(Reply::Token {
-                address: node.config.listen,
+                address: node.tasks.config.listen,
                 token: token.to_string(),
             })
         }
-        Request::RenewKey => node.consensus.renew().map(|()| Reply::Done),
+        Request::RenewKey => node.tasks.consensus.renew().map(|()| Reply::Done),
         Request::RemoveNodes { nodes } => {
-            let table = node.peers.members.table();
+            let table = node.tasks.peers.members.table();
             let named = |name: &String| match table.witnesses.iter().find(|witness| witness.name == *name) {
                 Some(witness) => Ok(witness.slot),
-                None => named_node(&node.peers, name),
+                None => named_node(&node.tasks.peers, name),
             };
             let slots: Result<Vec<_>, _> = nodes.iter().map(named).collect();
-            node.consensus.remove(&slots?).map(|()| Reply::Done)
+            node.tasks.consensus.remove(&slots?).map(|()| Reply::Done)
         }
         Request::Leave => {
-            let (table, name) = (node.peers.members.table(), &node.config.name);
+            let (table, name) = (node.tasks.peers.members.table(), &node.tasks.config.name);
             match table.register.volumes.iter().find(|it| it.1.owner == node.slot()) {
                 Some((path, _)) => invalid(
                     format!("{name} has the volume {path}"),
                     &format!("`dunlin drain {name}` gives it away, and `dunlin volumes release` leaves it here"),
                 ),
-                None => node.consensus.leave().map(|()| Reply::Done),
+                None => node.tasks.consensus.leave().map(|()| Reply::Done),
             }
         }
         _ => Err(failure(FailureKind::Invalid, "not about the members", None)),

@@ -24,8 +24,8 @@ use std::sync::Arc;
 /// them has gone.
 pub fn start(node: &Node, starter: Starter, mut spec: RunSpec, stream: &UnixStream, to: Slot) -> Result<(), Failure> {
     let bounds = bounds::of_caller(stream, starter.uid).map_err(|e| bounds::unreadable(&e))?;
-    let peers = &node.peers;
-    spec.takes_files &= !node.roots.shares_all();
+    let peers = &node.tasks.peers;
+    spec.takes_files &= !node.storage.roots.shares_all();
     peers.await_caches();
     let mut there = peers.open(to, Purpose::Run(starter)).map_err(|e| unreachable(&e))?;
     let asked = frame::write(&mut there, &bounds).and_then(|()| frame::write(&mut there, &spec));
@@ -70,10 +70,10 @@ pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel
 
 /// The mount namespace with the files of the caller's node.
 fn file_root(node: &Node, from: Slot) -> Result<OwnedFd, Failure> {
-    let root = node.roots.open_anew(Some(from));
+    let root = node.storage.roots.open_anew(Some(from));
     let namespace = root.and_then(|root| root.namespace().try_clone_to_owned());
     namespace.map_err(|error| {
-        let (here, there) = (&node.config.name, node.peers.name(from));
+        let (here, there) = (&node.tasks.config.name, node.tasks.peers.name(from));
         let hint = format!("see `dunlin doctor` on {here}; with --leave-files, the program gets the files of {here}");
         failure(
             FailureKind::Other,

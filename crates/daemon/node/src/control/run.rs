@@ -53,15 +53,18 @@ pub fn serve(
         ));
     }
     if let Some(restart) = spec.restart {
-        node.run_names.vacate(&spec.labels)?;
-        let pid = node.supervisor.add(launch, restart, files)?;
+        node.runs.names.vacate(&spec.labels)?;
+        let pid = node.policy.supervisor.add(launch, restart, files)?;
         return tell(stream, &Reply::Started { pid });
     }
     let copy = || stream.try_clone().map_err(|error| start_failure(&error));
     let (drain, connection) = (Box::new(CallerDrain(copy()?)), copy()?);
     // This ends the thread that reads from the connection, which then hangs up.
     let lost = Box::new(move || drop(connection.shutdown(Shutdown::Both)));
-    let (labels, bearer) = (spec.labels.clone(), Bearer::new(node.runs.new_id(), launch.starter.uid));
+    let (labels, bearer) = (
+        spec.labels.clone(),
+        Bearer::new(node.runs.runs.new_id(), launch.starter.uid),
+    );
     let setting = Setting {
         run: Some(bearer.run()),
         mounts,
@@ -69,8 +72,9 @@ pub fn serve(
         caller: Some((drain, lost)),
     };
     let run = node
-        .run_names
-        .give(&labels, bearer, || node.launcher.start(launch, setting))?;
+        .runs
+        .names
+        .give(&labels, bearer, || node.policy.launcher.start(launch, setting))?;
     if let Some(pid) = run.pid().filter(|_| is_detached) {
         return tell(stream, &Reply::Started { pid });
     }
@@ -80,7 +84,7 @@ pub fn serve(
             break;
         }
     }
-    if node.runs.is_live(&run) {
+    if node.runs.runs.is_live(&run) {
         hang_up(node, &run);
     }
     Ok(())
@@ -95,11 +99,11 @@ fn read_input(mut stream: &UnixStream) -> io::Result<RunInput> {
 /// Acts on one message of the caller. `false` ends the connection.
 fn take(node: &Arc<Node>, run: &Run, input: RunInput, received: &mut u64) -> bool {
     let Some(pid) = run.pid() else { return false };
-    if !node.runs.is_live(run) {
+    if !node.runs.runs.is_live(run) {
         // The program ended while this message was on its way. Only SIGPIPE still matters: nobody reads the output of
         // the processes left in the background.
         if input == RunInput::Signal(Signal::PIPE.as_raw()) {
-            node.runs.close_output(run);
+            node.runs.runs.close_output(run);
         }
         return true;
     }
@@ -115,11 +119,15 @@ fn take(node: &Arc<Node>, run: &Run, input: RunInput, received: &mut u64) -> boo
         RunInput::StdinEnd => run.pipes().end_input(),
         // The caller signals his own program, with his own permissions.
         RunInput::Signal(signal) => {
-            if let Err(e) = signals::send(&node.signals, pid, Sent::bare(signal, Caller::user(run.owner().uid))) {
+            if let Err(e) = signals::send(
+                &node.runs.signals,
+                pid,
+                Sent::bare(signal, Caller::user(run.owner().uid)),
+            ) {
                 tracing::warn!("signal {signal} to run {pid}: {}", e.message);
             }
         }
-        RunInput::Resize(size) => node.terminals.resize(run.id(), size),
+        RunInput::Resize(size) => node.relays.terminals.resize(run.id(), size),
     }
     true
 }
@@ -129,12 +137,16 @@ fn hang_up(node: &Arc<Node>, run: &Run) {
     tracing::info!("the caller of run {pid} is gone");
     // When a terminal is closed, the kernel itself sends SIGHUP.
     if !run.has_terminal()
-        && let Err(e) = signals::send(&node.signals, pid, Sent::bare(Signal::HUP.as_raw(), Caller::SYSTEM))
+        && let Err(e) = signals::send(
+            &node.runs.signals,
+            pid,
+            Sent::bare(Signal::HUP.as_raw(), Caller::SYSTEM),
+        )
         && e.kind != FailureKind::NoProcess
     {
         tracing::warn!("run {pid} does not hear that its caller is gone: {}", e.message);
     }
-    node.runs.abandon(run);
+    node.runs.runs.abandon(run);
 }
 
 fn tell(stream: &UnixStream, reply: &Reply) -> Result<(), Failure> {

@@ -35,9 +35,13 @@ pub(super) fn anywhere(node: &Node, by: Caller, typing: Typing, is_gone: impl Fn
     }
     let (pid, mut asked) = (typing.pid, TypeKeys { typing, by });
     for pause in timers::backoff(PAUSES.0, PAUSES.1).take_while(|_| !is_gone()) {
-        let taken = match node.locator.locate_despite_home(pid)? {
+        let taken = match node.runs.locator.locate_despite_home(pid)? {
             Place::Here(_) => here(node, &asked)?,
-            Place::At(slot) => node.peers.ask(slot, &asked).map_err(|error| unreachable(&error))?,
+            Place::At(slot) => node
+                .tasks
+                .peers
+                .ask(slot, &asked)
+                .map_err(|error| unreachable(&error))?,
             Place::Ended { .. } | Place::Nowhere => return Err(no_process(pid)),
         };
         match taken.map(|count| count as usize) {
@@ -52,16 +56,16 @@ pub(super) fn anywhere(node: &Node, by: Caller, typing: Typing, is_gone: impl Fn
 
 fn here(node: &Node, TypeKeys { typing, by }: &TypeKeys) -> Result<Option<u32>, Failure> {
     let pid = typing.pid;
-    let typed = match node.catalog.bound(pid).filter(|row| row.is_detached) {
+    let typed = match node.runs.catalog.bound(pid).filter(|row| row.is_detached) {
         Some(row) => {
-            node.locator.permit(*by, row.uid, pid)?;
-            node.terminals.type_in(row.run, typing)
+            node.runs.locator.permit(*by, row.uid, pid)?;
+            node.relays.terminals.type_in(row.run, typing)
         }
         None => Err(io::ErrorKind::NotFound.into()),
     };
     match typed {
         Ok(taken) => Ok(taken.map(|count| count as u32)),
-        Err(_) if node.locator.here(pid).map_err(nest_failure)?.is_none() => Ok(None),
+        Err(_) if node.runs.locator.here(pid).map_err(nest_failure)?.is_none() => Ok(None),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(failure(
             FailureKind::Other,
             format!("process {pid} has no terminal to attach to"),

@@ -11,12 +11,12 @@ use dunlin_runs::locator::Place;
 
 pub fn serve(node: &Node, user: &Starter, request: &VolumeRequest) -> Result<Reply, Failure> {
     let (rows, silent) = match request {
-        VolumeRequest::List => node.volumes.list(user.uid),
-        VolumeRequest::Prune(path) => node.volumes.prune(path.as_deref(), user)?,
-        VolumeRequest::Release(path) => (vec![node.volumes.release(path, user)?], Vec::new()),
+        VolumeRequest::List => node.storage.volumes.list(user.uid),
+        VolumeRequest::Prune(path) => node.storage.volumes.prune(path.as_deref(), user)?,
+        VolumeRequest::Release(path) => (vec![node.storage.volumes.release(path, user)?], Vec::new()),
         VolumeRequest::Add(pid, path) => {
             let at = node_of(node, *pid)?;
-            return node.volumes.add((at, *pid), path, user).map(|()| Reply::Done);
+            return node.storage.volumes.add((at, *pid), path, user).map(|()| Reply::Done);
         }
     };
     Ok(Reply::Volumes { rows, silent })
@@ -25,16 +25,17 @@ pub fn serve(node: &Node, user: &Starter, request: &VolumeRequest) -> Result<Rep
 pub fn of_containers(node: &Node, user: &Starter, request: ContainerRequest) -> Result<Vec<String>, Failure> {
     crate::containers::permit(user)?;
     match request {
-        ContainerRequest::Store => Ok(vec![node.containers.store().to_string_lossy().into()]),
+        ContainerRequest::Store => Ok(vec![node.policy.containers.store().to_string_lossy().into()]),
         ContainerRequest::Remove(only) => {
-            node.containers
-                .remove(only, &node.supervisor.volumes().map_err(nest_failure)?, user)
+            node.policy
+                .containers
+                .remove(only, &node.policy.supervisor.volumes().map_err(nest_failure)?, user)
         }
     }
 }
 
 pub fn node_of(node: &Node, pid: Pid) -> Result<Slot, Failure> {
-    match node.locator.locate_despite_home(pid)? {
+    match node.runs.locator.locate_despite_home(pid)? {
         Place::Here(_) => Ok(node.slot()),
         Place::At(slot) => Ok(slot),
         Place::Ended { .. } | Place::Nowhere => Err(no_process(pid)),

@@ -18,7 +18,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_
 /// The process must exit afterwards. Other threads may be stopped for good, with their locks.
 pub(super) fn finish_all(node: &Node) {
     critical::announce_end();
-    if !timers::wait_until(MOVES_WITHIN, LOOK_EVERY, || node.router.is_idle()) {
+    if !timers::wait_until(MOVES_WITHIN, LOOK_EVERY, || node.moves.router.is_idle()) {
         tracing::warn!("a move is left unfinished after {MOVES_WITHIN:?}");
     }
     finish_output(node);
@@ -28,7 +28,7 @@ pub(super) fn finish_all(node: &Node) {
 }
 
 pub(super) fn finish_output(node: &Node) {
-    node.runs.finish(OUTPUT_WITHIN);
+    node.runs.runs.finish(OUTPUT_WITHIN);
 }
 
 /// Init's events begin new sections, and some are lost if they stay unread. But a section may wait for one. So they come in
@@ -36,10 +36,14 @@ pub(super) fn finish_output(node: &Node) {
 fn finish_sections(node: &Node) -> bool {
     let deadline = Instant::now() + SECTIONS_WITHIN;
     for pause in timers::backoff(PAUSES.0, PAUSES.1).take_while(|_| Instant::now() < deadline) {
-        let Ok(mark) = node.event_queues.mark(|mark| node.nest.tell_and_pause(mark)) else {
+        let Ok(mark) = node
+            .tasks
+            .event_queues
+            .mark(|mark| node.tasks.nest.tell_and_pause(mark))
+        else {
             return false;
         };
-        if node.event_queues.wait(&[], mark, deadline) && critical::close(deadline.min(Instant::now() + pause)) {
+        if node.tasks.event_queues.wait(&[], mark, deadline) && critical::close(deadline.min(Instant::now() + pause)) {
             return true;
         }
     }

@@ -51,7 +51,7 @@ impl Workers {
         }
         let weak = Arc::downgrade(node);
         dunlin_sys::threads::spawn("events put off", move || try_again(&weak, &reports))?;
-        let queues = node.event_queues.clone();
+        let queues = node.tasks.event_queues.clone();
         let workers = Workers { queues, ready };
         let given = workers.clone();
         timers::spawn("watched ends", move || {
@@ -79,27 +79,29 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = N
             NestEvent::Reaped { pid, status } => {
                 reaped(&node, pid, status);
                 // This fails only if init is gone, which is the next event.
-                let _ = node.nest.confirm_end_soon(pid);
+                let _ = node.tasks.nest.confirm_end_soon(pid);
             }
             NestEvent::Notification { id, pid, nr, args } => {
-                if !node.destination.notified(id, pid, nr, &args) {
+                if !node.moves.destination.notified(id, pid, nr, &args) {
                     node.calls.take(id, pid, nr, args);
                 }
             }
-            NestEvent::Told(mark) => node.event_queues.reached(mark),
-            NestEvent::Lease { is_held: true, at_ms } => node.events.record_at(at_ms, &What::Resumed),
+            NestEvent::Told(mark) => node.tasks.event_queues.reached(mark),
+            NestEvent::Lease { is_held: true, at_ms } => node.tasks.events.record_at(at_ms, &What::Resumed),
             NestEvent::Lease { is_held: false, at_ms } => {
                 hide_freeze(&node);
-                node.events.record_at(at_ms, &What::Stopped);
+                node.tasks.events.record_at(at_ms, &What::Stopped);
             }
-            NestEvent::Exposed(tid) => escorts::order(&node.nest, tid),
-            NestEvent::GiveWay(tid) => escorts::give_way(&node.nest, tid),
+            NestEvent::Exposed(tid) => escorts::order(&node.tasks.nest, tid),
+            NestEvent::GiveWay(tid) => escorts::give_way(&node.tasks.nest, tid),
             NestEvent::SurrogateChild { parent, ref siginfo } => {
                 if let Some((child, status)) = reports::ended_child(siginfo)
-                    && node.hidden.kind(child).is_none()
+                    && node.tasks.hidden.kind(child).is_none()
                 {
-                    node.signals.child_ends.keep(parent, siginfo);
-                    node.residents.change(child, |resident| resident.reaped = Some(status));
+                    node.runs.signals.child_ends.keep(parent, siginfo);
+                    node.tasks
+                        .residents
+                        .change(child, |resident| resident.reaped = Some(status));
                 }
                 workers.give(parent, ProcessEvent::Event(event));
             }
@@ -114,7 +116,7 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = N
 
 /// Lets the calls go on that the closing of the fence has ended.
 fn hide_freeze(node: &Node) {
-    let nest = node.nest.clone();
+    let nest = node.tasks.nest.clone();
     let hide = move || {
         let is_frozen = || nest.is_fenced().unwrap_or(false);
         if let (true, Ok(fenced)) = (is_frozen(), nest.fenced()) {
@@ -128,15 +130,17 @@ fn hide_freeze(node: &Node) {
 
 fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
     // If it was only a surrogate that a move has replaced, its process lives on.
-    if node.surrogates.was_replaced(pid) {
+    if node.tasks.surrogates.was_replaced(pid) {
         return;
     }
     let status = dunlin_nest::status::decode(status);
-    node.residents.change(pid, |resident| resident.reaped = Some(status));
+    node.tasks
+        .residents
+        .change(pid, |resident| resident.reaped = Some(status));
     // The order matters. A run that is just being started is registered first, and then looks for its end here.
-    node.exits.reaped(pid, status);
-    if let Some(run) = node.runs.of(pid) {
-        node.launcher.ended(&run, pid, status);
+    node.tasks.exits.reaped(pid, status);
+    if let Some(run) = node.runs.runs.of(pid) {
+        node.policy.launcher.ended(&run, pid, status);
     }
 }
 
@@ -146,7 +150,7 @@ fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<Ne
         let (Ok(pid), Some(node)) = (next, node.upgrade()) else {
             return;
         };
-        while let Some(next) = node.event_queues.next(pid) {
+        while let Some(next) = node.tasks.event_queues.next(pid) {
             match precursors(&node, pid, &next) {
                 Some(wait) => handle_after(&node, wait, (pid, next), put_off),
                 None => handle(&node, pid, next, put_off),
@@ -157,11 +161,11 @@ fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<Ne
 
 fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &Sender<NestEvent>) {
     match event {
-        ProcessEvent::Ended(status) => node.ends.ended(pid, status, &*node.router),
-        ProcessEvent::Event(event) => match reports::act(&node.signals, &event) {
+        ProcessEvent::Ended(status) => node.moves.ends.ended(pid, status, &*node.moves.router),
+        ProcessEvent::Event(event) => match reports::act(&node.runs.signals, &event) {
             Acted::NotYet => drop(put_off.send(event)),
             // If no parent here sees the stop, the surrogate has to continue, so that it passes signals on.
-            Acted::Done if matches!(event, NestEvent::SurrogateStopped { .. }) => node.relatives.sweep_soon(),
+            Acted::Done if matches!(event, NestEvent::SurrogateStopped { .. }) => node.moves.relatives.sweep_soon(),
             Acted::Done => {}
         },
     }
@@ -175,33 +179,33 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
         ProcessEvent::Event(NestEvent::SurrogateChild { siginfo, .. }) => reports::ended_child(siginfo)?,
         ProcessEvent::Event(_) => return None,
     };
-    let is_news = node.residents.get(ended).is_some() || node.signals.child_ends.has(ended);
+    let is_news = node.tasks.residents.get(ended).is_some() || node.runs.signals.child_ends.has(ended);
     let output = is_news.then(|| {
-        node.terminals.drain();
-        node.relays.flush_output()
+        node.relays.terminals.drain();
+        node.relays.relays.flush_output()
     });
-    let (output, mut surrogates) = (output.flatten(), node.signals.senders.signalled_by(ended));
+    let (output, mut surrogates) = (output.flatten(), node.runs.signals.senders.signalled_by(ended));
     // The filter does not show signals to a parent that has left this node, its home.
-    let has_absent_parent = is_news && pid != ended && node.hidden.acts_as(pid) == Some(HiddenKind::Departed);
+    let has_absent_parent = is_news && pid != ended && node.tasks.hidden.acts_as(pid) == Some(HiddenKind::Departed);
     surrogates.extend(has_absent_parent.then_some(pid));
     let lacks_status = is_news && status == ExitStatus::Unknown;
     let reapers = if is_news {
-        orphans::absent_reapers(&node.signals)
+        orphans::absent_reapers(&node.runs.signals)
     } else {
         Vec::new()
     };
     (output.is_some() || !surrogates.is_empty() || lacks_status || !reapers.is_empty()).then_some(move |node: &Node| {
         // If it has ended while there was no daemon, init has the report of its reaper.
-        if lacks_status && let Err(error) = node.relatives.pass_on(&[], Instant::now() + SIGNALS_WITHIN) {
+        if lacks_status && let Err(error) = node.moves.relatives.pass_on(&[], Instant::now() + SIGNALS_WITHIN) {
             tracing::warn!(%ended, %error, "the exit status of a process may be lost");
         }
-        if let Err(error) = node.relatives.pass_on_pending(surrogates, SIGNALS_WITHIN) {
+        if let Err(error) = node.moves.relatives.pass_on_pending(surrogates, SIGNALS_WITHIN) {
             tracing::debug!(%ended, %error, "the end of a process may overtake its signals");
         }
-        node.signals.senders.forget(ended);
+        node.runs.signals.senders.forget(ended);
         reapers
             .into_iter()
-            .for_each(|reaper| orphans::announce(&node.signals, reaper));
+            .for_each(|reaper| orphans::announce(&node.runs.signals, reaper));
         if output.is_some_and(|has_arrived| !has_arrived()) {
             tracing::warn!(%ended, "the end of a process may overtake its output");
         }
@@ -217,7 +221,7 @@ fn handle_after(
 ) {
     let (give, take) = channel();
     let (there, put_off_there) = (node.clone(), put_off.clone());
-    let incarnation = move |node: &Node| node.residents.get(pid).map(|resident| resident.incarnation);
+    let incarnation = move |node: &Node| node.tasks.residents.get(pid).map(|resident| resident.incarnation);
     let before = matches!(end, ProcessEvent::Ended(_)).then(|| incarnation(node));
     let section = Section::begin();
     // If no thread could be started, the end comes back.
@@ -257,9 +261,9 @@ fn try_again(node: &Weak<Node>, reports: &Receiver<NestEvent>) {
         waiting.retain(|(since, event)| {
             let is_late = since.elapsed() > AGAIN_AT_MOST;
             if is_late && let NestEvent::SurrogateChild { siginfo, .. } = event {
-                reports::give_up(&node.signals, siginfo, "it could not be reached");
+                reports::give_up(&node.runs.signals, siginfo, "it could not be reached");
             }
-            !is_late && reports::act(&node.signals, event) == Acted::NotYet
+            !is_late && reports::act(&node.runs.signals, event) == Acted::NotYet
         });
     }
 }

@@ -6,13 +6,10 @@
 
 use super::place::{StateDir, listen};
 use super::{Daemon, DaemonError, Network, Node, io_error};
-use crate::balance::{Progress, Scope};
-use crate::control::draining;
 use dunlin_nest::cgroup;
 use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::What;
-use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Obstacle, RunRow};
 use dunlin_proto::ids::Pid;
 use dunlin_runs::catalog::AddRuns;
@@ -25,16 +22,11 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// The default of [`NodeConfig::drain_seconds`].
-const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long other nodes may take to collect the exit statuses of the last programs.
 const REAPED_WITHIN: Duration = Duration::from_secs(2);
-/// The time limit for handing over shared memory after the last program has ended.
-const MEMORY_WITHIN: Duration = Duration::from_secs(10);
 
 /// Sends the programs away. Those that stay get SIGTERM, and the nest is killed once they have ended or `grace` is over.
 /// The node is not marked as drained. No other daemon may be running.
@@ -47,9 +39,9 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
     let network = Network::Optional(listen(config.listen)?);
     let daemon = Daemon::start(config, &exe, place, network)?;
     let (node, has_network) = (daemon.node(), daemon.peers.is_some());
-    node.destination.close(true);
+    node.tasks.intake.set_drained(true);
     let staying = if has_network {
-        drain(node)
+        node.drain.on_shutdown()
     } else {
         tracing::warn!("this node is not drained: its network is gone; hint: order dunlin-nest.service after its unit");
         Vec::new()
@@ -57,75 +49,16 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
     announce_ends(node, &staying).map_err(io_error("ending the programs"))?;
     if end_programs(node, grace).map_err(io_error("ending the programs"))? && has_network {
         // The others find out by themselves that this node is gone.
-        let deadline = Some(Instant::now() + MEMORY_WITHIN);
-        if let Err(why) = draining::hand_over(node, deadline, &mut log).and_then(|()| node.consensus.retire()) {
+        if let Err(why) = node
+            .drain
+            .finish_shutdown()
+            .and_then(|()| node.tasks.consensus.retire())
+        {
             tracing::warn!(why = why.message, "this node has not handed over everything");
         }
     }
     daemon.stop(super::ending::finish_output);
     Err(io_error("killing the nest")(kill_without_threads(&group)))
-}
-
-fn log(progress: Progress) {
-    if let Progress::Note(note) = progress {
-        tracing::info!("{note}");
-    }
-}
-
-/// Returns the obstacles of the programs that stay, or none if the time is over. A move that is under way then goes on.
-fn drain(node: &Arc<Node>) -> Vec<Obstacle> {
-    let within = node
-        .config
-        .drain_seconds
-        .map_or(DRAIN_WITHIN, |seconds| Duration::from_secs(seconds.into()));
-    let (node, (tell, result)) = (node.clone(), mpsc::channel());
-    let work = move || {
-        let scope = Scope {
-            mode: None,
-            deadline: Some(Instant::now() + within),
-            keeps: Some(&|pid| loses_files(&node, pid)),
-            keeps_tree: None,
-        };
-        let _ = tell.send(draining::drain(&node, scope, &mut log));
-    };
-    dunlin_peers::failure::log("draining the node", dunlin_peers::timers::spawn("drain", work));
-    match result.recv_timeout(within) {
-        Ok(Ok(obstacles)) => return obstacles,
-        Ok(Err(why)) => tracing::warn!(why = why.message, "this node is not drained"),
-        Err(_) => tracing::warn!("this node is not drained within {within:?}"),
-    }
-    Vec::new()
-}
-
-/// The obstacle that a program has written to a disk, and would find other files elsewhere. Nobody is there to read the
-/// warning of `dunlin drain`.
-fn loses_files(node: &Node, pid: Pid) -> Option<Obstacle> {
-    let dir = ProcDir::process(node.nest.host_pid(pid).ok()??);
-    let cwd = dir.link("cwd").ok()?;
-    let is_safe = node.roots.node_of(pid).is_some()
-        || node.files.shared_paths().contains(&cwd)
-        || node
-            .peers
-            .members
-            .table()
-            .register
-            .volumes
-            .keys()
-            .any(|path| cwd.starts_with(path))
-        || node.catalog.bound(pid).is_some_and(|row| !row.volumes.is_empty())
-        || dir
-            .text("io")
-            .is_ok_and(|text| text.lines().any(|line| line == "write_bytes: 0"));
-    let why = "it has written to a disk, and does not work in a shared directory";
-    (!is_safe).then(|| {
-        obstacle(
-            pid,
-            "file",
-            "the files of this node",
-            why,
-            "keep its data in a volume or a shared directory",
-        )
-    })
 }
 
 /// Records why each program ends, and has the other nodes know that no service does so of its own accord.
@@ -134,8 +67,10 @@ fn announce_ends(node: &Node, staying: &[Obstacle]) -> io::Result<()> {
     for pid in running(node)? {
         let why = staying.iter().find(|obstacle| obstacle.pid == pid);
         let why = why.map_or("it has not left in time".into(), Obstacle::to_string);
-        node.events.record(&What::Terminated(program(&node.nest, pid), why));
-        rows.extend(node.catalog.bound(pid).map(|row| {
+        node.tasks
+            .events
+            .record(&What::Terminated(program(&node.tasks.nest, pid), why));
+        rows.extend(node.runs.catalog.bound(pid).map(|row| {
             (
                 RunRow {
                     is_interrupted: true,
@@ -145,9 +80,9 @@ fn announce_ends(node: &Node, staying: &[Obstacle]) -> io::Result<()> {
             )
         }));
     }
-    rows.iter().for_each(|(row, _)| node.catalog.add(row, false));
+    rows.iter().for_each(|(row, _)| node.runs.catalog.add(row, false));
     if !rows.is_empty() {
-        node.peers.ask_others(&AddRuns(rows), LOOK_WITHIN);
+        node.tasks.peers.ask_others(&AddRuns(rows), LOOK_WITHIN);
     }
     Ok(())
 }
@@ -164,17 +99,17 @@ fn living_nest(config: &NodeConfig) -> Option<PathBuf> {
 fn end_programs(node: &Node, grace: Duration) -> io::Result<bool> {
     let deadline = Instant::now() + grace;
     // What a program starts in order to end gets no signal. A blank gets one when it has become a program.
-    let mut untold: BTreeSet<Pid> = node.proc.pids()?.into_iter().collect();
+    let mut untold: BTreeSet<Pid> = node.tasks.proc.pids()?.into_iter().collect();
     loop {
         let running = running(node)?;
         for pid in running.iter().filter(|pid| untold.remove(pid)) {
-            if let Some(process) = node.nest.pidfd(*pid)? {
+            if let Some(process) = node.tasks.nest.pidfd(*pid)? {
                 // It fails only if the process has ended. A stopped one handles SIGTERM only after SIGCONT.
                 let _ = [Signal::TERM, Signal::CONT].map(|signal| pidfd_send_signal(&process, signal));
             }
         }
         // A keeper has pages without which a program on another node would end.
-        let keepers = node.hidden.all(HiddenKind::Keeper, Duration::ZERO);
+        let keepers = node.tasks.hidden.all(HiddenKind::Keeper, Duration::ZERO);
         if running.is_empty() && keepers.is_empty() {
             break;
         }
@@ -189,7 +124,7 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<bool> {
         std::thread::sleep(LOOK_EVERY);
     }
     let deadline = Instant::now() + REAPED_WITHIN;
-    while !programs(&node.proc, &node.hidden)?.is_empty() && Instant::now() < deadline {
+    while !programs(&node.tasks.proc, &node.tasks.hidden)?.is_empty() && Instant::now() < deadline {
         std::thread::sleep(LOOK_EVERY);
     }
     tracing::info!("the programs of this node have ended");
@@ -199,8 +134,8 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<bool> {
 /// The programs that have not ended, also those that wait for a lease: it may come back.
 fn running(node: &Node) -> io::Result<Vec<Pid>> {
     let mut running = Vec::new();
-    for pid in programs(&node.proc, &node.hidden)? {
-        if node.nest.host_pid(pid)?.is_some_and(|host| !has_exited(host)) {
+    for pid in programs(&node.tasks.proc, &node.tasks.hidden)? {
+        if node.tasks.nest.host_pid(pid)?.is_some_and(|host| !has_exited(host)) {
             running.push(pid);
         }
     }

@@ -2,8 +2,9 @@
 //!
 //! With a witness, a cluster of two nodes has a majority when one of them dies.
 
+use super::membership::ENTER_EVERY;
 use super::place::{Acceptor, StateDir, await_address};
-use super::{DaemonError, ENTER_EVERY, io_error};
+use super::{DaemonError, io_error};
 use crate::control::Visit;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::config::make_private;

@@ -1,26 +1,27 @@
 //! Nodes of one machine, each with a nest and a mover, and nothing of a daemon but the connections between them.
 
+use dunlin_ipc::IpcSubsystem;
 use dunlin_ipc::queues::Queues;
+use dunlin_moves::MovesSubsystem;
 use dunlin_moves::ends::ExitForwarder;
-use dunlin_moves::memory::{Arrivals, Keepers};
-use dunlin_moves::relatives::Relatives;
-use dunlin_moves::{Built, Destination, Mover, Needs, Router, machine};
+use dunlin_moves::{Destination, Mover, Router, machine};
 use dunlin_nest::{Nest, NestEvent, Response, SpawnSpec};
+use dunlin_network::NetworkSubsystem;
+use dunlin_network::datapath::Datapath;
 use dunlin_pager::server::ImageStore;
 use dunlin_peers::config::NodeConfig;
-use dunlin_peers::consensus::{Consensus, HeartbeatThread};
 use dunlin_peers::events::Events;
-use dunlin_peers::exports::Exports;
 use dunlin_peers::members::Membership;
 use dunlin_peers::{Peers, RequestHandlers, Visitor};
 use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Purpose;
-use dunlin_relays::Relays;
-use dunlin_shm::SharedMemory;
-use dunlin_storage::roots::FileRoots;
-use dunlin_storage::volumes::Volumes;
+use dunlin_relays::RelaysSubsystem;
+use dunlin_runs::RunsSubsystem;
+use dunlin_shm::ShmSubsystem;
+use dunlin_storage::StorageSubsystem;
 use dunlin_tasks::Tasks;
+use dunlin_tasks::lifecycle::Subsystem;
 use dunlin_tasks::processes::NestProc;
 use dunlin_tasks::processes::exits::Exits;
 use dunlin_transport::Channel;
@@ -112,50 +113,24 @@ impl Node {
             }
         });
         machine::furnish(&config, &nest).ok();
-        let (config, beats) = (Arc::new(config), HeartbeatThread::Init(nest.clone()));
-        let consensus = Consensus::new(config.clone(), peers.clone(), beats, story.clone()).unwrap();
-        let tasks = Tasks::new(config, nest.clone(), peers.clone(), story, exits.unwrap()).unwrap();
-        let exports = Exports::new(nest.clone(), peers.clone());
-        let queues = Queues::start(&tasks, exports.clone()).unwrap();
-        let custody = queues.custody.clone();
-        // No test here starts a file service.
-        let roots = FileRoots::restore(&tasks, "/bin/false".as_ref()).unwrap();
-        let relays = Relays::restore(&tasks, exports, queues, roots).unwrap();
-        let arrivals = Arrivals::new(&tasks);
-        let relatives = Relatives::new(&tasks, arrivals.clone());
-        let catalog = dunlin_runs::catalog::Catalog::open(&tasks).unwrap();
-        let ends = ExitForwarder::new(&tasks, catalog.clone(), arrivals.clone(), relatives.clone());
+        let tasks = Tasks::new(Arc::new(config), nest.clone(), peers.clone(), story, exits.unwrap()).unwrap();
+        let exe = std::env::current_exe().unwrap();
+        let queues = Queues::start(&tasks, tasks.exports.clone()).unwrap();
+        let runs = RunsSubsystem::new(&tasks).unwrap();
+        let storage = StorageSubsystem::new(&tasks, &runs, &exe).unwrap();
+        let relays = RelaysSubsystem::new(&tasks, &runs, &storage, queues.clone()).unwrap();
+        let shm = ShmSubsystem::new(&tasks, &exe, relays.relays.barriers()).unwrap();
+        let ipc = IpcSubsystem::new(&tasks, &runs, queues, Box::new(|_| Default::default()));
+        let network = NetworkSubsystem::new(&tasks, Datapath::none()).unwrap();
+        let moves = MovesSubsystem::new(&tasks, &runs, &storage, &relays, &shm, &ipc, &network);
+        let (mover, destination, router) = (moves.mover.clone(), moves.destination.clone(), moves.router.clone());
+        let _ = late.set((moves.ends.clone(), router.clone()));
         let mut handlers = RequestHandlers::default();
-        let runs = dunlin_relays::streams::build(&tasks, relays.clone(), catalog.clone(), &mut handlers).unwrap();
-        catalog.serve_peers(&mut handlers);
-        let roots = dunlin_storage::roots::FileRoots::restore(&tasks, &std::env::current_exe().unwrap()).unwrap();
-        let needs = Needs {
-            custody: custody.clone(),
-            watch_deputy: Arc::new(|| Ok(())),
-            volumes: Volumes::new(&tasks, consensus, (catalog.clone(), roots.clone()), &mut handlers),
-            catalog,
-            roots,
-            streams: runs.streams,
-            terminals: runs.terminals,
-            datapath: dunlin_network::datapath::Datapath::none(),
-            segments: SharedMemory::start(&tasks, "/bin/false".as_ref(), relays.barriers()).unwrap(),
-            relays,
-            arrivals: arrivals.clone(),
-            keepers: Arc::new(Keepers::new(&tasks, arrivals.clone())),
-            relatives,
-            ends: ends.clone(),
-        };
-        let Built {
-            mover,
-            destination,
-            router,
-            ..
-        } = dunlin_moves::build(&tasks, &needs, &mut handlers);
-        let _ = late.set((ends, router.clone()));
-        arrivals.serve_peers(&mut handlers);
+        runs.catalog.serve_peers(&mut handlers);
+        moves.serve(&mut handlers);
         peers.serve(handlers);
         let (watcher, watched, node) = (destination.clone(), nest.clone(), name.clone());
-        let (event_queues, images) = (tasks.event_queues, tasks.images);
+        let (event_queues, images) = (tasks.event_queues.clone(), tasks.images.clone());
         std::thread::spawn(move || {
             for event in events {
                 tracing::debug!(?event, node, "nest");

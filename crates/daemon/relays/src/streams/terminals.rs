@@ -93,7 +93,7 @@ impl Terminals {
     }
 
     /// Registers the requests of other nodes.
-    pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+    pub(crate) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |terminals, _, TerminalIs { run, state, typed }| {
             let mut left = lock(&terminals.left);
             let mut keys = left.remove(&run).map(|(_, keys)| keys).unwrap_or_default();

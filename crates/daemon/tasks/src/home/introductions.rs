@@ -4,21 +4,35 @@ use dunlin_peers::Peers;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 
 /// The nodes that know the nest of this one.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Introductions {
     known_by: Mutex<BTreeSet<Slot>>,
     /// Whether the nest is introduced at all. It is not where a test has movers without daemons.
     has_begun: AtomicBool,
     /// When other nodes last introduced a nest in place of an earlier one.
     reboots: Mutex<BTreeMap<Slot, Instant>>,
+    /// Hears of each node whose nest is gone.
+    on_loss: OnceLock<Box<dyn Fn(Slot) + Send + Sync>>,
 }
 
 impl Introductions {
+    /// Sets who hears of [`Introductions::note_loss`].
+    pub fn watch_losses(&self, watcher: impl Fn(Slot) + Send + Sync + 'static) {
+        assert!(self.on_loss.set(Box::new(watcher)).is_ok(), "it is set once");
+    }
+
+    /// The nest that a node has introduced is gone.
+    pub fn note_loss(&self, node: Slot) {
+        if let Some(watcher) = self.on_loss.get() {
+            watcher(node);
+        }
+    }
+
     /// From now on, only the nodes that are added know the nest.
     pub fn begin(&self) {
         self.has_begun.store(true, Ordering::Relaxed);

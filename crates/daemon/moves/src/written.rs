@@ -3,13 +3,16 @@
 //! Linux does not record who has changed a file. So this searches the places that the process names, for files of its user
 //! that have changed since its start. See docs/design/services.md.
 
-use crate::node::Node;
+use crate::{Needs, SharedFiles};
 use dunlin_process::files::{KERNEL_TREES, proc_fd};
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_runs::catalog::Catalog;
+use dunlin_storage::roots::FileRoots;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Ids;
+use dunlin_tasks::Tasks;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsStr;
@@ -19,6 +22,7 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// How many names are looked at for one process.
@@ -38,62 +42,115 @@ const TRANSIENT_ENDINGS: [&str; 3] = ["pid", "lock", "pyc"];
 /// The types of ext4, XFS and Btrfs. A write to those counts in `write_bytes` of `/proc/PID/io`.
 const COUNTED: [i64; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
-/// The obstacle that a process would leave such files.
-pub fn files_left(node: &Node, pid: Pid) -> Option<Obstacle> {
-    (!node.roots.shares_all() && node.roots.has_own_files(pid)).then_some(())?;
-    let dir = ProcDir::process(node.nest.host_pid(pid).ok()??);
-    // The counters include the children that have ended. They begin anew in a move.
-    let counters = dir.text("io").unwrap_or_default();
-    let has = |counter: &str| node.locator.has_arrived(pid) || !counters.contains(&format!("\n{counter}: 0\n"));
-    (has("wchar") || has("write_bytes")).then_some(())?;
-    let status = dir.status().ok()?;
-    // Any user has all capabilities in a user namespace of its own.
-    let is_in_namespace = dir.link("ns/user").ok()? == ProcDir::own().link("ns/user").ok()?;
-    let (rights, table) = (
-        status.rights(Ids::FileSystem, is_in_namespace),
-        node.peers.members.table(),
-    );
-    let born = SystemTime::now() - node.proc.life(pid).ok()??.age + TICK;
-    let started = node
-        .catalog
-        .bound(pid)
-        .map(|row| UNIX_EPOCH + Duration::from_millis(row.started_ms));
-    let elsewhere = node
-        .files
-        .shared_paths()
-        .all()
-        .into_iter()
-        .chain(table.register.volumes.keys().cloned());
-    let search = Search {
-        root: node.nest.root(),
-        exempt: elsewhere
-            .map(PathBuf::from)
-            .chain(KERNEL_TREES.iter().chain(&TRANSIENT).map(PathBuf::from))
-            .chain([node.config.state_dir.clone(), node.config.disk_dir.clone()])
-            .collect(),
-        user: rights.user,
-        since: started.map_or(born, |at| at.min(born)),
-        has_used_disk: has("write_bytes"),
-    };
-    let (cwd, arguments) = (dir.link("cwd").ok()?, dir.bytes("cmdline").ok()?);
-    let found = rights.lend(|| search.run(&cwd, &arguments)).ok()?;
-    // Root may paste the hint into a shell, and a user has chosen the name.
-    let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
-    let directory = found.first()?.parent()?.to_str().filter(is_plain).unwrap_or("DIR");
-    let mut lineage =
-        std::iter::successors(Some(pid), |it| Some(node.proc.life(*it).ok()??.parent)).take(MOST_ANCESTORS);
-    let first = lineage.find(|it| node.catalog.bound(*it).is_some()).unwrap_or(pid);
-    let names = Vec::from_iter(found.iter().map(|path| path.to_string_lossy())).join(", ");
-    let name = &node.config.name;
-    Some(obstacle(
-        pid,
-        "file",
-        names,
-        format!("it seems to have written there, and would find other files away from {name}"),
-        format!(
-            "`dunlin volumes add {first} {directory}` takes them along; `dunlin drain {name} --leave-files` leaves them here"
-        ),
-    ))
+/// Tells a drain which programs would miss files that they have written.
+pub struct WrittenFiles {
+    tasks: Arc<Tasks>,
+    roots: Arc<FileRoots>,
+    catalog: Arc<Catalog>,
+    files: Arc<SharedFiles>,
+}
+
+impl WrittenFiles {
+    pub(crate) fn new(tasks: &Arc<Tasks>, needs: &Needs, files: Arc<SharedFiles>) -> WrittenFiles {
+        WrittenFiles {
+            tasks: tasks.clone(),
+            roots: needs.roots.clone(),
+            catalog: needs.catalog.clone(),
+            files,
+        }
+    }
+
+    /// The obstacle that a process would leave such files.
+    pub fn files_left(&self, pid: Pid) -> Option<Obstacle> {
+        (!self.roots.shares_all() && self.roots.has_own_files(pid)).then_some(())?;
+        let dir = ProcDir::process(self.tasks.nest.host_pid(pid).ok()??);
+        // The counters include the children that have ended. They begin anew in a move.
+        let counters = dir.text("io").unwrap_or_default();
+        let has =
+            |counter: &str| self.tasks.residents.get(pid).is_some() || !counters.contains(&format!("\n{counter}: 0\n"));
+        (has("wchar") || has("write_bytes")).then_some(())?;
+        let status = dir.status().ok()?;
+        // Any user has all capabilities in a user namespace of its own.
+        let is_in_namespace = dir.link("ns/user").ok()? == ProcDir::own().link("ns/user").ok()?;
+        let (rights, table) = (
+            status.rights(Ids::FileSystem, is_in_namespace),
+            self.tasks.peers.members.table(),
+        );
+        let born = SystemTime::now() - self.tasks.proc.life(pid).ok()??.age + TICK;
+        let started = self
+            .catalog
+            .bound(pid)
+            .map(|row| UNIX_EPOCH + Duration::from_millis(row.started_ms));
+        let elsewhere = self
+            .files
+            .shared_paths()
+            .all()
+            .into_iter()
+            .chain(table.register.volumes.keys().cloned());
+        let search = Search {
+            root: self.tasks.nest.root(),
+            exempt: elsewhere
+                .map(PathBuf::from)
+                .chain(KERNEL_TREES.iter().chain(&TRANSIENT).map(PathBuf::from))
+                .chain([self.tasks.config.state_dir.clone(), self.tasks.config.disk_dir.clone()])
+                .collect(),
+            user: rights.user,
+            since: started.map_or(born, |at| at.min(born)),
+            has_used_disk: has("write_bytes"),
+        };
+        let (cwd, arguments) = (dir.link("cwd").ok()?, dir.bytes("cmdline").ok()?);
+        let found = rights.lend(|| search.run(&cwd, &arguments)).ok()?;
+        // Root may paste the hint into a shell, and a user has chosen the name.
+        let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
+        let directory = found.first()?.parent()?.to_str().filter(is_plain).unwrap_or("DIR");
+        let mut lineage =
+            std::iter::successors(Some(pid), |it| Some(self.tasks.proc.life(*it).ok()??.parent)).take(MOST_ANCESTORS);
+        let first = lineage.find(|it| self.catalog.bound(*it).is_some()).unwrap_or(pid);
+        let names = Vec::from_iter(found.iter().map(|path| path.to_string_lossy())).join(", ");
+        let name = &self.tasks.config.name;
+        Some(obstacle(
+            pid,
+            "file",
+            names,
+            format!("it seems to have written there, and would find other files away from {name}"),
+            format!(
+                "`dunlin volumes add {first} {directory}` takes them along; \
+                 `dunlin drain {name} --leave-files` leaves them here"
+            ),
+        ))
+    }
+
+    /// The obstacle that a program has written to a disk, and would find other files elsewhere. It is for a
+    /// shutdown, in which nobody reads the warning of `dunlin drain`.
+    pub fn loses_files(&self, pid: Pid) -> Option<Obstacle> {
+        let dir = ProcDir::process(self.tasks.nest.host_pid(pid).ok()??);
+        let cwd = dir.link("cwd").ok()?;
+        let is_safe = self.roots.node_of(pid).is_some()
+            || self.files.shared_paths().contains(&cwd)
+            || self
+                .tasks
+                .peers
+                .members
+                .table()
+                .register
+                .volumes
+                .keys()
+                .any(|path| cwd.starts_with(path))
+            || self.catalog.bound(pid).is_some_and(|row| !row.volumes.is_empty())
+            || dir
+                .text("io")
+                .is_ok_and(|text| text.lines().any(|line| line == "write_bytes: 0"));
+        let why = "it has written to a disk, and does not work in a shared directory";
+        (!is_safe).then(|| {
+            obstacle(
+                pid,
+                "file",
+                "the files of this node",
+                why,
+                "keep its data in a volume or a shared directory",
+            )
+        })
+    }
 }
 
 struct Search<'a> {

@@ -3,20 +3,21 @@
 //! A relay or a segment ends when all its processes are on one node. So a drain *recalls* them to one node, and sends them
 //! back later. That makes a new relay or segment, without the drained node. Each step is an ordinary move.
 
-use super::forwarding::pass_on;
-use super::{dependencies, moving};
-use crate::balance::{Progress, first_of};
-use crate::node::Node;
+use super::{Drain, Progress};
+use crate::balance::first_of;
+use crate::forwarding::{move_out, pass_on};
 use dunlin_moves::Asker;
-use dunlin_peers::failure::{nest_failure, unreachable};
+use dunlin_peers::failure::nest_failure;
 use dunlin_peers::timers;
 use dunlin_proto::control::{MoveMode, MoveRequest, Reply, Request, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Caller;
-use dunlin_runs::locator::Place;
+use dunlin_tasks::lifecycle::Dependency;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+/// What a process can take along only from the node that has it.
+const RELAYED: [Dependency; 2] = [Dependency::Pipes, Dependency::Sockets];
 /// How long a relay may outlive the return of its process, and how often to check.
 const RELAY_LINGERS: Duration = Duration::from_secs(3);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -40,7 +41,7 @@ impl Recalled {
     /// Brings the processes here that have proxies of this node's objects, so that they can leave with those.
     /// It leaves out those that are not expected to be here `within` that time.
     pub(super) fn for_relays(
-        node: &Node,
+        drain: &Drain,
         mode: Option<MoveMode>,
         within: Option<Duration>,
         tell: &mut dyn FnMut(Progress),
@@ -49,8 +50,9 @@ impl Recalled {
             returns: Vec::new(),
             mode,
         };
-        if node.relays.is_origin() {
-            let (began, users) = (Instant::now(), users(node, &["pipes", "sockets"], tell));
+        let has_none = || RELAYED.iter().all(|it| drain.rules_out(*it).unwrap_or(false));
+        if !has_none() {
+            let (began, users) = (Instant::now(), users(drain, &RELAYED, tell));
             for (pid, from, bytes) in users {
                 let expected = began.elapsed() + Duration::from_secs(bytes / BYTES_PER_SECOND);
                 if within.is_some_and(|within| expected >= within) {
@@ -59,27 +61,27 @@ impl Recalled {
                     )));
                     continue;
                 }
-                let (to, tree) = (node.slot(), true);
-                let fetch = || recalled.fetch(node, Trip { pid, to, tree }, from, "pipes and sockets", tell);
-                node.destination.admit_during(fetch);
+                let (to, tree) = (drain.tasks.peers.own(), true);
+                let fetch = || recalled.fetch(drain, Trip { pid, to, tree }, from, "pipes and sockets", tell);
+                drain.tasks.intake.admit_during(fetch);
             }
-            let have_ended = || recalled.returns.is_empty() || !node.relays.is_origin();
+            let have_ended = || recalled.returns.is_empty() || has_none();
             timers::wait_until(RELAY_LINGERS, LOOK_EVERY, have_ended);
         }
         recalled
     }
 
     /// Brings the processes whose shared memory this node manages to the node that has most of them.
-    pub(super) fn for_segments(node: &Node, mode: Option<MoveMode>, tell: &mut dyn FnMut(Progress)) -> Recalled {
+    pub(super) fn for_segments(drain: &Drain, mode: Option<MoveMode>, tell: &mut dyn FnMut(Progress)) -> Recalled {
         let mut recalled = Recalled {
             returns: Vec::new(),
             mode,
         };
-        let users = users(node, &["segments"], tell);
+        let users = users(drain, &[Dependency::Segments], tell);
         let nodes = || users.iter().map(|(_, at, _)| *at);
         if let Some(to) = nodes().max_by_key(|one| nodes().filter(|other| other == one).count()) {
             for (pid, from, _) in users {
-                recalled.fetch(node, Trip { pid, to, tree: false }, from, "shared memory", tell);
+                recalled.fetch(drain, Trip { pid, to, tree: false }, from, "shared memory", tell);
             }
         }
         recalled
@@ -90,9 +92,9 @@ impl Recalled {
     }
 
     /// A process that cannot come goes on depending on this node, and the drain names it.
-    fn fetch(&mut self, node: &Node, trip: Trip, from: Slot, what: &str, tell: &mut dyn FnMut(Progress)) {
-        let (pid, there) = (trip.pid, node.peers.name(trip.to));
-        match trip.make(node, self.mode) {
+    fn fetch(&mut self, drain: &Drain, trip: Trip, from: Slot, what: &str, tell: &mut dyn FnMut(Progress)) {
+        let (pid, there) = (trip.pid, drain.tasks.peers.name(trip.to));
+        match trip.make(drain, self.mode) {
             Ok(0) => {}
             Ok(count) => {
                 tell(Progress::Note(format!(
@@ -108,30 +110,32 @@ impl Recalled {
     }
 
     /// Moves the processes to the nodes from which they have come, whether or not the handover has succeeded.
-    pub(super) fn send_back(self, node: &Node, tell: &mut dyn FnMut(Progress)) {
+    pub(super) fn send_back(self, drain: &Drain, tell: &mut dyn FnMut(Progress)) {
         for trip in self.returns {
-            let (pid, there) = (trip.pid, node.peers.name(trip.to));
-            match trip.make(node, self.mode) {
+            let (pid, there) = (trip.pid, drain.tasks.peers.name(trip.to));
+            match trip.make(drain, self.mode) {
                 Ok(0) => {}
                 Ok(_) => tell(Progress::Note(format!("{pid} runs on {there} again"))),
-                Err(why) => tell(Progress::Note(format!(
-                    "warning: {pid} has not gone back to {there}: {why}"
-                ))),
+                Err(why) => tell(Progress::Warning(
+                    format!("{pid} has not gone back to {there}: {why}").into(),
+                )),
             }
         }
     }
 }
 
-/// The processes that depend on this node for one of these words, parents first, with their nodes and the bytes of their
+/// The processes that depend on this node for one of these kinds, parents first, with their nodes and the bytes of their
 /// trees. Those of a run with `--stay` are left out.
-fn users(node: &Node, words: &[&str], tell: &mut dyn FnMut(Progress)) -> Vec<(Pid, Slot, u64)> {
-    let dependents = dependencies::on_this_node(node).map_err(|error| unreachable(&error));
-    let (dependents, rows) = match (dependents, node.locator.all_rows(false).map_err(nest_failure)) {
-        (Ok(dependents), Ok((rows, _))) => (dependents, rows),
+fn users(drain: &Drain, kinds: &[Dependency], tell: &mut dyn FnMut(Progress)) -> Vec<(Pid, Slot, u64)> {
+    let (users, rows) = match (
+        drain.remote_users(),
+        drain.balance.all_processes().map_err(nest_failure),
+    ) {
+        (Ok(users), Ok(rows)) => (users, rows),
         (Err(why), _) | (_, Err(why)) => {
             tell(Progress::Note(format!(
                 "no {} are handed over: {}",
-                words.join(" or "),
+                Vec::from_iter(kinds.iter().map(|it| it.word())).join(" or "),
                 why.message
             )));
             return Vec::new();
@@ -139,12 +143,12 @@ fn users(node: &Node, words: &[&str], tell: &mut dyn FnMut(Progress)) -> Vec<(Pi
     };
     let parents = BTreeMap::from_iter(rows.iter().map(|row| (row.pid, row.ppid)));
     let lineage = |pid| std::iter::successors(Some(pid), |pid| parents.get(pid).copied()).take(parents.len() + 1);
-    let labels = node.locator.labels();
-    let stays = |pid| lineage(pid).any(|above| labels.get(&above).is_some_and(|it| it.stays));
-    let users = dependents
+    let pinned = drain.balance.pinned();
+    let stays = |pid| lineage(pid).any(|above| pinned.contains(&above));
+    let users = users
         .into_iter()
-        .filter(|(_, it)| words.contains(&&*it.what) && !stays(it.pid));
-    let by_depth = BTreeSet::from_iter(users.map(|(at, it)| (lineage(it.pid).count(), it.pid, at)));
+        .filter(|it| it.what.is_some_and(|what| kinds.contains(&what)) && !stays(it.pid));
+    let by_depth = BTreeSet::from_iter(users.map(|it| (lineage(it.pid).count(), it.pid, it.node)));
     let bytes = |pid| {
         rows.iter()
             .filter(|row| lineage(row.pid).any(|it| it == pid))
@@ -156,19 +160,15 @@ fn users(node: &Node, words: &[&str], tell: &mut dyn FnMut(Progress)) -> Vec<(Pi
 
 impl Trip {
     /// Returns how many processes have moved: none if this one is there already, or has ended.
-    fn make(&self, node: &Node, mode: Option<MoveMode>) -> Result<usize, String> {
-        let at = match node.locator.locate(self.pid).map_err(|why| why.message)? {
-            Place::Here(_) => node.slot(),
-            Place::At(slot) => slot,
-            Place::Ended { .. } | Place::Nowhere => return Ok(0),
-        };
-        if at == self.to {
+    fn make(&self, drain: &Drain, mode: Option<MoveMode>) -> Result<usize, String> {
+        let found = drain.balance.node_of(self.pid).map_err(|why| why.message)?;
+        let Some(at) = found.filter(|at| *at != self.to) else {
             return Ok(0);
-        }
+        };
         let (caller, leaves_files, quiet) = (Caller::SYSTEM, false, &mut |_| Ok(()));
         let request = MoveRequest {
             pid: self.pid,
-            to: node.peers.name(self.to),
+            to: drain.tasks.peers.name(self.to),
             tree: self.tree,
             mode: mode.unwrap_or_default(),
             is_auto: mode.is_none(),
@@ -176,9 +176,14 @@ impl Trip {
             verify: false,
             leaves_files,
         };
-        let reply = match at == node.slot() {
-            true => moving::move_out(node, Asker::User { caller, leaves_files }, &request, quiet),
-            false => pass_on(node, at, caller, &Request::Move(request), quiet),
+        let reply = match at == drain.tasks.peers.own() {
+            true => move_out(
+                &drain.moves.mover,
+                Asker::User { caller, leaves_files },
+                &request,
+                quiet,
+            ),
+            false => pass_on(&drain.tasks.peers, at, caller, &Request::Move(request), quiet),
         };
         match reply {
             Ok(Reply::Moved(reports)) => Ok(reports.len()),

@@ -1,10 +1,10 @@
-//! Empties this node: it takes nobody in any more, and everybody is sent to other nodes.
+//! Sends the programs of a closed node to the others.
 
-use super::units::{Unit, first_of};
-use super::{Balance, mark};
-use dunlin_peers::failure::{failure, nest_failure};
+use super::{Drain, Leaver, Progress};
+use crate::balance::{Unit, decisive, first_of};
+use dunlin_peers::failure::nest_failure;
 use dunlin_process::obstacle::obstacle;
-use dunlin_proto::control::{Failure, FailureKind, MoveMode, MoveReport, Obstacle};
+use dunlin_proto::control::{Failure, MoveMode, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::NodeRow;
 use dunlin_tasks::processes::programs;
@@ -13,9 +13,6 @@ use std::time::{Duration, Instant};
 
 /// How often the list of processes is gone through. Programs may start others meanwhile.
 const ROUNDS: usize = 4;
-/// How long to wait for memory of which no page leaves this node, and how often to check.
-const STALLED_AFTER: Duration = Duration::from_secs(30);
-const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// After so long without news, the next refusal is told at once. The last ones are told at the end anyway.
 const SILENT_FOR: Duration = Duration::from_secs(3);
@@ -35,27 +32,6 @@ struct Survey {
 /// Why the trees of these processes did not go to these nodes. It counts until the round ends or something leaves.
 type Stayed = BTreeMap<(Pid, String), Vec<Obstacle>>;
 
-/// A program that has left.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Leaver {
-    /// The program.
-    pub pid: Pid,
-    /// The name of the node where it runs now.
-    pub to: String,
-    /// How many processes are still here.
-    pub remaining: u32,
-    /// When its pages travel.
-    pub mode: MoveMode,
-}
-
-/// What the caller of a drain hears before its end.
-pub enum Progress {
-    /// A program has left.
-    Left(Leaver),
-    /// A sentence for people.
-    Note(String),
-}
-
 /// How far a node is emptied.
 #[derive(Clone, Copy, Default)]
 pub struct Scope<'a> {
@@ -71,46 +47,43 @@ pub struct Scope<'a> {
 
 type Keeps<'a> = &'a (dyn Fn(Pid) -> Option<Obstacle> + Sync);
 
-impl Balance {
-    /// Takes nobody in from now on, or takes programs in again. That also holds after a reboot.
-    pub fn close(&self, is_closed: bool) -> Result<(), Failure> {
-        let stored = mark::write(&self.config, is_closed);
-        stored.map_err(|error| failure(FailureKind::Other, format!("the node's disk: {error}"), None))?;
-        self.destination.close(is_closed);
-        Ok(())
-    }
-
+impl Drain {
     /// Sends everybody away from this node, which is closed. Returns the obstacles of those that stay; they run on. If nobody
     /// stays, it returns when the memory of all programs has left, too.
-    pub fn empty(&self, scope: Scope<'_>, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
+    pub(super) fn move_programs(
+        &self,
+        scope: Scope<'_>,
+        tell: &mut dyn FnMut(Progress),
+    ) -> Result<Vec<Obstacle>, Failure> {
         // The user may have followed the hints of the last attempt.
-        self.forget_refusals();
-        let here = || programs(&self.proc, &self.hidden).map_err(nest_failure);
+        self.balance.forget_refusals();
+        let here = || programs(&self.tasks.proc, &self.tasks.hidden).map_err(nest_failure);
         let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
         let (mut left, is_late) = (Vec::new(), || scope.deadline.is_some_and(|at| at < Instant::now()));
         let mut told_at = Instant::now();
         let (server, mut meeting) = (
-            self.preflight.partners.local_server().map_err(nest_failure)?,
+            self.moves.preflight.partners.local_server().map_err(nest_failure)?,
             None::<String>,
         );
         for _ in 0..ROUNDS {
-            self.forget_passing();
+            self.balance.forget_passing();
             let mut found = here()?;
-            self.note_wishes(&found).map_err(nest_failure)?;
+            self.balance.note_wishes(&found).map_err(nest_failure)?;
             let kept = BTreeMap::from_iter(found.iter().filter_map(|pid| Some((*pid, scope.keeps_tree?(*pid)?))));
-            let in_kept_tree =
-                |pid| (!kept.is_empty()).then(|| self.lineage(pid).filter_map(|it| kept.get(&it)).last().cloned())?;
+            let in_kept_tree = |pid| {
+                (!kept.is_empty()).then(|| self.balance.lineage(pid).filter_map(|it| kept.get(&it)).last().cloned())?
+            };
             let scope = Scope {
                 keeps_tree: Some(&in_kept_tree),
                 ..scope
             };
             // Children first. If those of a pipeline cannot leave alone, they take their parent along; without it, they could
             // not be moved together any more.
-            found.sort_by_cached_key(|pid| std::cmp::Reverse(self.depth(*pid)));
+            found.sort_by_cached_key(|pid| std::cmp::Reverse(self.balance.depth(*pid)));
             let (mut remaining, mut survey, mut stayed) = (found.len() as u32, None, Stayed::new());
             for pid in found.into_iter().take_while(|_| !is_late()) {
                 // It may have left with its tree.
-                if self.locator.here(pid).map_err(nest_failure)?.is_none() {
+                if !self.balance.is_here(pid).map_err(nest_failure)? {
                     continue;
                 }
                 let is_light = self.is_light(pid);
@@ -129,7 +102,7 @@ impl Balance {
                     Ok(moved) => {
                         stuck.remove(&pid);
                         stayed.clear();
-                        remaining = match is_light && self.unit_of(pid) == Unit::Alone && remaining > 1 {
+                        remaining = match is_light && self.balance.unit_of(pid) == Unit::Alone && remaining > 1 {
                             true => remaining - 1,
                             false => {
                                 survey = None;
@@ -173,41 +146,17 @@ impl Balance {
         Ok(left.into_iter().flat_map(obstacles).filter(is_new).collect())
     }
 
-    /// Waits until no program on another node needs a page of this one. That includes programs that left earlier.
-    fn wait_for_memory(&self) -> Result<(), Failure> {
-        let look = || (self.images.status(), self.segments.pages_to_give());
-        let (mut held, mut changed_at) = (look(), Instant::now());
-        while !held.0.is_empty() || !held.1.is_empty() {
-            if changed_at.elapsed() > STALLED_AFTER {
-                let message = format!(
-                    "{} has no programs, but still has memory of some: no page has left for {} s",
-                    self.config.name,
-                    STALLED_AFTER.as_secs()
-                );
-                let hint =
-                    "do not switch it off; `dunlin ps` shows whose memory is elsewhere, and which nodes do not answer";
-                return Err(failure(FailureKind::Other, message, Some(hint)));
-            }
-            std::thread::sleep(CHECK_EVERY);
-            let now = look();
-            if now != held {
-                (held, changed_at) = (now, Instant::now());
-            }
-        }
-        Ok(())
-    }
-
     fn is_light(&self, pid: Pid) -> bool {
-        let life = self.proc.life(pid).ok().flatten();
+        let life = self.tasks.proc.life(pid).ok().flatten();
         life.is_some_and(|life| life.memory_bytes < LIGHT.0 && life.used * LIGHT.1 <= life.age)
     }
 
     fn survey(&self) -> Survey {
         let began = Instant::now();
-        let (mut rows, _) = self.other_rows();
+        let (mut rows, _) = self.balance.other_rows();
         rows.retain(|row| !row.is_drained);
         rows.sort_by_cached_key(|row| {
-            let load = super::loads::decisive(row);
+            let load = decisive(row);
             (load.pressure().max(load.fullness()), row.name.clone())
         });
         let good_until = Instant::now() + SURVEY_LASTS.min(began.elapsed() * SURVEY_SHARE);
@@ -236,7 +185,7 @@ impl Balance {
         survey.rows.sort_by_key(|row| Some(&*row.name) != preferred);
         for row in &survey.rows {
             let mut moved = self.send_to(pid, &row.name, scope, stayed);
-            if moved.is_err() && matches!(self.unit_of(pid), Unit::Tree(_)) {
+            if moved.is_err() && matches!(self.balance.unit_of(pid), Unit::Tree(_)) {
                 moved = self.send_to(pid, &row.name, scope, stayed);
             }
             match moved {
@@ -251,23 +200,25 @@ impl Balance {
     /// Moves the unit of a process to one node. A tree is tried only once for all its processes, because an attempt can take
     /// seconds.
     fn send_to(&self, pid: Pid, to: &str, scope: Scope<'_>, stayed: &mut Stayed) -> Result<MoveReport, Vec<Obstacle>> {
-        let Unit::Tree(root) = self.unit_of(pid) else {
+        let Unit::Tree(root) = self.balance.unit_of(pid) else {
             let tell = |why: &Vec<Obstacle>| tracing::info!("{pid} does not go to {to} alone: {}", first_of(why));
-            return self.move_unit(pid, to, scope.mode).inspect_err(tell);
+            return self.balance.move_unit(pid, to, scope.mode).inspect_err(tell);
         };
         let attempt = (root, to.to_owned());
         if let Some(why) = stayed.get(&attempt) {
             return Err(why.clone());
         }
         let mut members = self
+            .moves
             .preflight
-            .process_set(root, true, self.asker())
+            .process_set(root, true, self.balance.asker())
             .unwrap_or_default()
             .into_iter();
         // Only the first process of a run is known to have its volumes.
-        let kept = |member| scope.keeps.filter(|_| self.depth(member) == 1)?(member);
+        let kept = |member| scope.keeps.filter(|_| self.balance.depth(member) == 1)?(member);
         if let Some(why) = members.find_map(|(member, _)| {
-            self.wish_of(member)
+            self.balance
+                .wish_of(member)
                 .or_else(|| kept(member))
                 .or_else(|| scope.keeps_tree?(member))
         }) {
@@ -281,7 +232,7 @@ impl Balance {
             let all = Vec::from_iter((why.pid != root).then_some(tied).into_iter().chain([why]));
             return Err(stayed.entry(attempt).or_insert(all).clone());
         }
-        self.move_unit(pid, to, scope.mode).inspect_err(|why| {
+        self.balance.move_unit(pid, to, scope.mode).inspect_err(|why| {
             tracing::info!("the tree of {root} does not go to {to}: {}", first_of(why));
             stayed.insert(attempt, why.clone());
         })

@@ -1,0 +1,157 @@
+//! [`NetworkSubsystem`] builds the parts of this crate, and ties them into the life of the daemon.
+
+use crate::datapath::{Datapath, announce, gateway};
+use crate::names;
+use crate::ports::{self, Ports};
+use dunlin_peers::RequestHandlers;
+use dunlin_peers::failure::failure;
+use dunlin_peers::timers;
+use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::endpoint::{Endpoint, Proto};
+use dunlin_proto::ids::Slot;
+use dunlin_proto::members::Members;
+use dunlin_proto::problem::Problem;
+use dunlin_sys::namespace::in_network;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::sockdiag::SockDiag;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::calls::Handler;
+use dunlin_tasks::lifecycle::{Dependency, Evacuation, Inquiry, OpenObject, Phase, RemoteObjects, Subsystem};
+use dunlin_tasks::processes::NestProc;
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the next gateway may take to get the outside address, and how often the devices here are listed meanwhile.
+const GATEWAY_WITHIN: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+/// Brings each packet to its socket.
+pub struct NetworkSubsystem {
+    tasks: Arc<Tasks>,
+    /// Steers packets into the nest and out of it.
+    pub datapath: Datapath,
+    /// `None` if the nest has no network.
+    ports: Option<Arc<Ports>>,
+}
+
+impl NetworkSubsystem {
+    /// Begins to report the ports that programs have bound.
+    pub fn new(tasks: &Arc<Tasks>, datapath: Datapath) -> io::Result<Arc<NetworkSubsystem>> {
+        let gateways = tasks.config.network.as_ref().map(|network| network.gateway.clone());
+        let ports = Ports::start(
+            tasks.peers.clone(),
+            datapath.clone(),
+            gateways.unwrap_or_default(),
+            tasks.events.clone(),
+            NestProc::open(tasks.nest.root())?,
+            tasks.lost_ports.clone(),
+        )?;
+        let tasks = tasks.clone();
+        Ok(Arc::new(NetworkSubsystem { tasks, datapath, ports }))
+    }
+
+    fn is_gateway(&self) -> bool {
+        self.datapath.gateway() == Some(self.tasks.peers.own())
+    }
+
+    /// The TCP connections with the world, by the inode numbers of their sockets, each with the node through which it goes.
+    fn connections(&self, gateway: Option<Slot>) -> io::Result<BTreeMap<u32, (Slot, Dependency)>> {
+        let mut ways = BTreeMap::new();
+        if !self.datapath.has_portals() && gateway.is_none() {
+            return Ok(ways);
+        }
+        let network = std::fs::File::open(ProcDir::process(self.tasks.nest.init_pid()).path("ns/net"))?;
+        let mut inodes = BTreeMap::new();
+        for socket in in_network(network.as_fd(), || SockDiag::open()?.connections())? {
+            inodes.insert(
+                Endpoint::flow(Proto::Tcp, socket.local.port(), socket.remote),
+                socket.inode,
+            );
+        }
+        if let Some(gateway) = gateway {
+            let flows = gateway::flows(&self.datapath)?;
+            ways.extend(
+                flows
+                    .iter()
+                    .filter_map(|flow| Some((*inodes.get(flow)?, (gateway, Dependency::Gateway)))),
+            );
+        }
+        if self.datapath.has_portals() {
+            let portals = self.datapath.portals(&inodes.keys().copied().collect());
+            let portals = portals.map_err(io::Error::other)?.into_values().flatten();
+            ways.extend(
+                portals.filter_map(|(flow, portal)| Some((*inodes.get(&flow)?, (portal, Dependency::Connections)))),
+            );
+        }
+        Ok(ways)
+    }
+}
+
+impl Subsystem for NetworkSubsystem {
+    fn call_handlers(&self) -> io::Result<Vec<Handler>> {
+        Ok(Vec::from_iter(self.ports.clone().map(ports::notified::handler)))
+    }
+
+    fn serve(&self, handlers: &mut RequestHandlers) {
+        announce::serve_peers(&self.datapath, &self.tasks.peers, handlers);
+        gateway::serve_peers(&self.datapath, handlers);
+        if let Some(ports) = &self.ports {
+            ports.serve_peers(handlers);
+        }
+    }
+
+    fn start(&self) -> io::Result<()> {
+        let tasks = &self.tasks;
+        announce::start(&self.datapath, &tasks.peers)?;
+        gateway::start(&tasks.config, &self.datapath, &tasks.nest, &tasks.peers, &tasks.events)?;
+        names::watch(&tasks.nest, Arc::downgrade(tasks), |tasks| {
+            furnish_names(tasks, &tasks.peers.members.table());
+        })
+    }
+
+    fn members_changed(&self, members: &Members) -> io::Result<()> {
+        furnish_names(&self.tasks, members);
+        let steered = self.datapath.follow_members().map_err(io::Error::other);
+        let told = announce::follow_members(&self.datapath, &self.tasks.peers);
+        let claimed = self.ports.as_ref().map_or(Ok(()), Ports::follow_members);
+        steered.and(told).and(claimed)
+    }
+
+    fn remote_objects(&self, inquiry: Inquiry, all: &mut RemoteObjects) {
+        match self.connections(self.datapath.gateway().filter(|_| inquiry == Inquiry::Drain)) {
+            Ok(ways) => all.extend(
+                ways.into_iter()
+                    .map(|(inode, way)| (OpenObject::Inode(inode.into()), way)),
+            ),
+            Err(error) => tracing::warn!(%error, "connections are not listed"),
+        }
+    }
+
+    fn evacuate(&self, phase: Phase, _: &mut dyn Evacuation) -> Result<(), Failure> {
+        let is_relieved = || self.is_gateway() || !self.datapath.has_outside_address();
+        if phase == Phase::Roles && !timers::wait_until(GATEWAY_WITHIN, LOOK_EVERY, is_relieved) {
+            let message = format!("{} still has the outside address", self.tasks.config.name);
+            return Err(failure(FailureKind::Other, message, Some("its daemon's log tells why")));
+        }
+        Ok(())
+    }
+
+    fn warning(&self) -> Option<Problem> {
+        let name = &self.tasks.config.name;
+        (self.is_gateway() && !self.datapath.outside_addresses().is_empty()).then(|| {
+            Problem::new(
+                format!("{name} is the only gateway, so no client comes in while it is off"),
+                "`dunlin gateway set ADDRESS` lets any node take the outside address",
+            )
+        })
+    }
+}
+
+fn furnish_names(tasks: &Tasks, members: &Members) {
+    if let Err(why) = names::furnish(&tasks.config, members, &tasks.nest) {
+        tracing::warn!("programs in the nest cannot look up all names: {why}");
+    }
+}

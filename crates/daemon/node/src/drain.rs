@@ -1,0 +1,193 @@
+//! The drain: sends everything away that this node has for others, and names what cannot go. See docs/design/daemon.md.
+//!
+//! It moves the [`programs`], with a [`recall`] of those that share objects with them. All else leaves by the
+//! [`evacuation`] of the subsystems, which it knows only as [`Subsystem`]s. Then it reports what is [`remaining`], and
+//! the [`dependencies`] of other nodes' processes. The [`mark`] keeps the node closed.
+
+mod dependencies;
+mod evacuation;
+pub mod mark;
+mod programs;
+mod recall;
+mod remaining;
+
+use crate::balance::Balance;
+use dunlin_moves::MovesSubsystem;
+use dunlin_peers::events::What;
+use dunlin_peers::failure::log;
+use dunlin_peers::timers;
+use dunlin_proto::control::{Failure, MoveMode, Obstacle};
+use dunlin_proto::ids::Pid;
+use dunlin_proto::problem::Problem;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::lifecycle::{Phase, Subsystem};
+use programs::Scope;
+use recall::Recalled;
+use remaining::SEGMENT_LINGERS;
+use std::io;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+/// The default of `drain_seconds`.
+const SHUTDOWN_WITHIN: Duration = Duration::from_secs(60);
+/// The time limit for handing over memory after a shutdown has ended the last program.
+const MEMORY_WITHIN: Duration = Duration::from_secs(10);
+/// The phases for a node without programs.
+const WITHOUT_PROGRAMS: [Phase; 3] = [Phase::Objects, Phase::Memory, Phase::Roles];
+
+/// A program that has left.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Leaver {
+    /// The program.
+    pub pid: Pid,
+    /// The name of the node where it runs now.
+    pub to: String,
+    /// How many processes are still here.
+    pub remaining: u32,
+    /// When its pages travel.
+    pub mode: MoveMode,
+}
+
+/// What the caller of a drain hears before its end.
+pub enum Progress {
+    /// A program has left.
+    Left(Leaver),
+    /// A sentence for people.
+    Note(String),
+    /// What matters to whoever switches the node off.
+    Warning(Problem),
+}
+
+/// Empties this node, and opens it again.
+pub struct Drain {
+    tasks: Arc<Tasks>,
+    moves: Arc<MovesSubsystem>,
+    /// Knows the loads of the nodes, and which processes move as one.
+    balance: Arc<Balance>,
+    subsystems: Vec<Arc<dyn Subsystem>>,
+}
+
+impl Drain {
+    /// Closes the node if it has the mark.
+    pub fn new(
+        tasks: Arc<Tasks>,
+        moves: Arc<MovesSubsystem>,
+        balance: Arc<Balance>,
+        subsystems: Vec<Arc<dyn Subsystem>>,
+    ) -> io::Result<Arc<Drain>> {
+        tasks.intake.set_drained(mark::read(&tasks.config)?);
+        Ok(Arc::new(Drain {
+            tasks,
+            moves,
+            balance,
+            subsystems,
+        }))
+    }
+
+    /// `dunlin drain`. Returns the obstacles of what stays, or still depends on this node.
+    pub fn on_request(
+        &self,
+        mode: Option<MoveMode>,
+        leaves_files: bool,
+        tell: &mut dyn FnMut(Progress),
+    ) -> Result<Vec<Obstacle>, Failure> {
+        self.set_mark(true)?;
+        let files_left = |pid| (!leaves_files).then(|| self.moves.written.files_left(pid))?;
+        let scope = Scope {
+            mode,
+            keeps_tree: Some(&files_left),
+            ..Scope::default()
+        };
+        self.run(scope, tell)
+    }
+
+    /// The same for a closed node that shuts down. It leaves no mark. Returns no obstacles if the time is over; a move
+    /// that is under way then goes on.
+    pub fn on_shutdown(self: &Arc<Self>) -> Vec<Obstacle> {
+        let seconds = self.tasks.config.drain_seconds;
+        let within = seconds.map_or(SHUTDOWN_WITHIN, |seconds| Duration::from_secs(seconds.into()));
+        let (this, (tell, result)) = (self.clone(), mpsc::channel());
+        let work = move || {
+            let scope = Scope {
+                mode: None,
+                deadline: Some(Instant::now() + within),
+                keeps: Some(&|pid| this.moves.written.loses_files(pid)),
+                keeps_tree: None,
+            };
+            let _ = tell.send(this.run(scope, &mut log_progress));
+        };
+        log("draining the node", timers::spawn("drain", work));
+        match result.recv_timeout(within) {
+            Ok(Ok(obstacles)) => return obstacles,
+            Ok(Err(why)) => tracing::warn!(why = why.message, "this node is not drained"),
+            Err(_) => tracing::warn!("this node is not drained within {within:?}"),
+        }
+        Vec::new()
+    }
+
+    /// Hands over what is left after a shutdown has ended the programs that stayed.
+    pub fn finish_shutdown(&self) -> Result<(), Failure> {
+        let deadline = Some(Instant::now() + MEMORY_WITHIN);
+        self.evacuate(&WITHOUT_PROGRAMS, deadline, &mut log_progress).map(drop)
+    }
+
+    fn run(&self, scope: Scope<'_>, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
+        if let Err(why) = self.publish_mark() {
+            let name = &self.tasks.config.name;
+            tell(Progress::Note(format!(
+                "{name} keeps its roles, because no vote is possible: {}",
+                why.message
+            )));
+        }
+        if scope.deadline.is_none() {
+            self.evacuate(&[Phase::BeforePrograms], None, tell)?;
+        }
+        let left = || scope.deadline.map(|at| at.saturating_duration_since(Instant::now()));
+        // A shutdown would end the recalled processes at its deadline. So they leave in the first half of its time.
+        let halfway = left().map(|left| Instant::now() + left / 2);
+        let recalled = Recalled::for_relays(self, scope.mode, left().map(|left| left / 8), tell);
+        let deadline = if recalled.is_empty() { scope.deadline } else { halfway };
+        let staying = self.move_programs(Scope { deadline, ..scope }, tell);
+        recalled.send_back(self, tell);
+        let mut staying = staying?;
+        if !staying.is_empty() && deadline != scope.deadline {
+            staying = self.move_programs(scope, tell)?;
+        }
+        staying.extend(self.evacuate(&[Phase::AfterPrograms], scope.deadline, tell)?);
+        if !staying.is_empty() {
+            return Ok(staying);
+        }
+        self.evacuate(&WITHOUT_PROGRAMS, scope.deadline, tell)?;
+        let mut found = self.settled_needs();
+        // Only the obstacles of segments are passing.
+        if left().is_none_or(|left| left > 2 * SEGMENT_LINGERS)
+            && found
+                .as_ref()
+                .is_ok_and(|all| !all.is_empty() && all.iter().all(|it| it.is_passing))
+        {
+            let recalled = Recalled::for_segments(self, scope.mode, tell);
+            // The segments end meanwhile.
+            let _ = self.settled_needs();
+            recalled.send_back(self, tell);
+            found = self.settled_needs();
+        }
+        let found = found.map_err(|mut failure| {
+            failure.hint =
+                Some("programs there may still depend on this node; drain it again when that one answers".into());
+            failure
+        })?;
+        self.warnings().into_iter().map(Progress::Warning).for_each(tell);
+        if found.is_empty() {
+            self.tasks.events.record(&What::Drained);
+        }
+        Ok(found)
+    }
+}
+
+fn log_progress(progress: Progress) {
+    match progress {
+        Progress::Left(_) => {}
+        Progress::Note(note) => tracing::info!("{note}"),
+        Progress::Warning(warning) => tracing::info!("warning: {warning}"),
+    }
+}

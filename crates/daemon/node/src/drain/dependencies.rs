@@ -1,0 +1,116 @@
+//! Finds the objects of other nodes that the programs here use, for `dunlin ps` and `dunlin drain`. See docs/design/exports.md.
+
+use super::Drain;
+use dunlin_peers::failure::{nest_failure, unreachable};
+use dunlin_peers::{RequestHandlers, request};
+use dunlin_proto::control::{Failure, ProcessRow};
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_tasks::lifecycle::{Dependency, Inquiry, OpenObject, RemoteObjects};
+use dunlin_tasks::processes::programs;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long descriptors are read. The node that asks for the rows does not wait much longer.
+const SCAN_WITHIN: Duration = Duration::from_millis(500);
+
+/// How long a node may take to read all descriptors for a drain.
+const SEARCH_WITHIN: Duration = Duration::from_secs(30);
+
+/// Asks a node which of its processes use something of the caller.
+#[derive(Debug, Serialize, Deserialize)]
+struct GetDependents;
+
+request!(GetDependents, "dependents", Vec<Dependent>);
+
+/// A process that uses something of another node, as it is sent.
+#[derive(Debug, Serialize, Deserialize)]
+struct Dependent {
+    pid: Pid,
+    /// A [`Dependency::word`].
+    what: String,
+}
+
+/// A process elsewhere that uses something of this node.
+pub(super) struct RemoteUser {
+    pub pid: Pid,
+    pub node: Slot,
+    /// `None` if only a later version knows it.
+    pub what: Option<Dependency>,
+}
+
+impl Drain {
+    /// Registers the requests of other nodes.
+    pub fn serve(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |this, from, GetDependents| {
+            this.dependents_of(from).map_err(nest_failure)
+        });
+    }
+
+    /// Fills in [`ProcessRow::depends_on`] for processes of this node.
+    pub fn fill_in(&self, rows: &mut [ProcessRow]) {
+        let (mut objects, deadline) = (self.remote_objects(Inquiry::Listing), Instant::now() + SCAN_WITHIN);
+        for row in rows {
+            if Instant::now() > deadline {
+                objects.clear();
+            }
+            for (origin, what) in self.used_by(row.pid, Inquiry::Listing, &objects).unwrap_or_default() {
+                let words = row.depends_on.entry(self.tasks.peers.name(origin)).or_default();
+                words.insert(what.word().into());
+            }
+        }
+    }
+
+    /// Fails unless all other nodes answer.
+    pub(super) fn remote_users(&self) -> Result<Vec<RemoteUser>, Failure> {
+        let mut all = Vec::new();
+        for (node, answer) in self.tasks.peers.ask_others(&GetDependents, SEARCH_WITHIN) {
+            for Dependent { pid, what } in answer.map_err(|error| unreachable(&error))? {
+                let what = Dependency::from_word(&what);
+                all.push(RemoteUser { pid, node, what });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Whether this node is known to have no object for such a dependency.
+    pub(super) fn rules_out(&self, dependency: Dependency) -> io::Result<bool> {
+        let mut all = self.subsystems.iter();
+        all.try_fold(false, |is_known, it| Ok(is_known || it.rules_out(dependency)?))
+    }
+
+    fn dependents_of(&self, node: Slot) -> io::Result<Vec<Dependent>> {
+        let (objects, mut found) = (self.remote_objects(Inquiry::Drain), Vec::new());
+        for pid in programs(&self.tasks.proc, &self.tasks.hidden)? {
+            for (origin, what) in self.used_by(pid, Inquiry::Drain, &objects)? {
+                let what = what.word().into();
+                found.extend((origin == node).then_some(Dependent { pid, what }));
+            }
+        }
+        Ok(found)
+    }
+
+    fn used_by(&self, pid: Pid, inquiry: Inquiry, objects: &RemoteObjects) -> io::Result<BTreeSet<(Slot, Dependency)>> {
+        let mut used = BTreeSet::<(Slot, Dependency)>::new();
+        for subsystem in &self.subsystems {
+            used.extend(subsystem.dependencies(pid, inquiry)?);
+        }
+        if !objects.is_empty() {
+            // A process whose descriptors cannot be read is still listed.
+            let open = self.tasks.proc.open_files(pid).unwrap_or_default();
+            used.extend(open.iter().filter_map(|stat| objects.get(&OpenObject::of(stat))));
+        }
+        used.retain(|(origin, _)| *origin != self.tasks.peers.own());
+        Ok(used)
+    }
+
+    fn remote_objects(&self, inquiry: Inquiry) -> RemoteObjects {
+        let mut all = RemoteObjects::new();
+        for subsystem in &self.subsystems {
+            subsystem.remote_objects(inquiry, &mut all);
+        }
+        all
+    }
+}

@@ -1,0 +1,71 @@
+//! [`Policy`], the subsystem of this crate: it decides where and when programs run.
+
+use crate::balance::Balance;
+use crate::containers::Containers;
+use crate::launcher::Launcher;
+use crate::supervisor::Supervisor;
+use dunlin_moves::MovesSubsystem;
+use dunlin_network::NetworkSubsystem;
+use dunlin_peers::RequestHandlers;
+use dunlin_runs::RunsSubsystem;
+use dunlin_storage::StorageSubsystem;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::lifecycle::Subsystem;
+use std::io;
+use std::sync::Arc;
+
+/// Starts programs, containers and services, and balances the load.
+pub struct Policy {
+    pub balance: Arc<Balance>,
+    pub containers: Arc<Containers>,
+    pub launcher: Arc<Launcher>,
+    pub supervisor: Arc<Supervisor>,
+}
+
+impl Policy {
+    pub fn new(
+        tasks: &Arc<Tasks>,
+        runs: &RunsSubsystem,
+        storage: &StorageSubsystem,
+        network: &NetworkSubsystem,
+        moves: &MovesSubsystem,
+    ) -> io::Result<Arc<Policy>> {
+        let StorageSubsystem { roots, volumes, .. } = storage;
+        let balance = Balance::new(
+            tasks,
+            runs.locator.clone(),
+            network.datapath.clone(),
+            moves.mover.clone(),
+            moves.preflight.clone(),
+            roots.clone(),
+        )?;
+        let containers = Containers::new(tasks, (runs.catalog.clone(), roots.clone()), volumes.clone());
+        let launcher = Launcher::new(
+            tasks,
+            runs.runs.clone(),
+            runs.catalog.clone(),
+            volumes.clone(),
+            containers.clone(),
+        );
+        let supervisor = Supervisor::new(tasks, runs, launcher.clone(), roots.clone(), moves.files.clone());
+        Ok(Arc::new(Policy {
+            balance,
+            containers,
+            launcher,
+            supervisor,
+        }))
+    }
+}
+
+impl Subsystem for Policy {
+    fn serve(&self, handlers: &mut RequestHandlers) {
+        self.balance.serve(handlers);
+        self.containers.serve_peers(handlers);
+        self.supervisor.serve_peers(handlers);
+    }
+
+    /// The supervisor begins later, and not at all in a shutdown.
+    fn start(&self) -> io::Result<()> {
+        self.balance.begin()
+    }
+}
