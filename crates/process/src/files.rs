@@ -18,6 +18,7 @@ pub mod sandbox;
 
 pub(crate) use deleted::DeletedDirectories;
 pub use directories::SharedDirectory;
+pub use dunlin_sys::holders::identify;
 pub use identity::{Apart, FileHandle, Provider, is_local};
 pub(crate) use mounts::mount_points;
 pub use mounts::on_each;
@@ -33,9 +34,7 @@ use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::handle;
 use dunlin_sys::rights::Rights;
-use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, fstatfs, makedev, openat2, statx,
-};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, fstatfs, makedev, openat2, statx};
 use sandbox::Sandbox;
 use serde::{Deserialize, Serialize};
 use std::cell::OnceCell;
@@ -464,12 +463,6 @@ pub(crate) fn is_on_nfs(file: BorrowedFd<'_>) -> bool {
 /// The type of a file. No file server is asked.
 pub(crate) fn cached_type(file: BorrowedFd<'_>) -> io::Result<FileType> {
     Ok(FileType::from_raw_mode(cached_stat(file)?.stx_mode.into()))
-}
-
-/// The device and inode of the file behind a magic link of /proc. No file server is asked.
-pub fn identify(link: impl AsRef<Path>) -> Option<(u64, u64)> {
-    let stat = statx(CWD, link.as_ref(), AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
-    Some((makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino))
 }
 
 fn mount_of(file: &OwnedFd) -> io::Result<u64> {

@@ -1,75 +1,155 @@
-/* Reads fields of open files that no system call shows, see src/bpf/fields.rs. The argument of each program is a
- * descriptor of its caller. */
+/* Reads fields of open files that no system call shows, see src/bpf/fields.rs. The first argument of each raw tracepoint
+ * program is a descriptor of its caller. */
 #include "bpf.h"
 
-/* The loader finds these members in the kernel's own types. */
-#pragma clang attribute push(__attribute__((preserve_access_index)), apply_to = record)
-struct file {
-  void *private_data;
+/* In the order of MEMBERS in fields.rs. */
+enum member {
+  TASK_FILES = 0x7d110000,
+  FILES_TABLE,
+  TABLE_ENTRIES,
+  FILE_PRIVATE,
+  FILE_REFERENCES,
+  FILE_INODE,
+  FILE_MAPPING,
+  INODE_READERS,
+  INODE_WRITERS,
+  INODE_PIPE,
+  INODE_SUPER,
+  INODE_LOCKS,
+  SUPER_MAGIC,
+  MAPPING_AREAS,
+  PIPE_READERS,
+  PIPE_WRITERS,
+  AREA_START,
+  AREA_FILE,
+  LOCKS_WHOLE,
+  LOCKS_RECORDS,
+  LOCK_LINK,
+  LOCK_OWNER,
+  GROUP_NEXT_WATCH,
+  SOCKET_SOCK,
+  SOCK_MULTICAST,
 };
-struct fdtable {
-  struct file **fd;
-};
-struct files_struct {
-  struct fdtable *fdt;
-};
-struct task_struct {
-  struct files_struct *files;
-};
-struct sock {
-  int sk_err;
-};
-struct socket {
-  struct sock *sk;
-};
-struct inet_sock {
-  int mc_index;
-};
-struct idr {
-  unsigned idr_next;
-};
-struct inotify_group_private_data {
-  struct idr idr;
-};
-struct fsnotify_group {
-  struct inotify_group_private_data inotify_data;
-};
-#pragma clang attribute pop
 
-static struct task_struct *(*const current_task)(void) = (void *)BPF_FUNC_get_current_task;
-static long (*const read_kernel)(void *to, __u32 length, const void *from) = (void *)BPF_FUNC_probe_read_kernel;
+/* As Field in fields.rs. */
+enum field { REFERENCES, DESCRIPTION, INODE, READERS, WRITERS, FIFO_READERS, FIFO_WRITERS, IS_MAPPED, MAGIC };
+
+enum verdict { UNLOCKED, LOCKED, UNKNOWN };
+
+/* The verifier follows each turn of a loop, so this bounds the time of the load. */
+#define MAX_LOCKS 16
+
+static __u64 (*const current_task)(void) = (void *)BPF_FUNC_get_current_task;
+static long (*const read_kernel)(void *to, __u32 length, __u64 from) = (void *)BPF_FUNC_probe_read_kernel;
+static long (*const seq_write)(void *seq, const void *from, __u32 length) = (void *)BPF_FUNC_seq_write;
+
+/* The loader replaces the constant by the member's offset in the running kernel. */
+#define OFFSET(member)                                                                                                 \
+  ({                                                                                                                   \
+    __u64 offset;                                                                                                      \
+    asm("%0 = %1" : "=r"(offset) : "i"(member));                                                                       \
+    offset;                                                                                                            \
+  })
+#define POINTER(base, member) read((base) + OFFSET(member), 8)
+#define NUMBER(base, member) read((base) + OFFSET(member), 4)
 
 /* A read that fails gives zero. */
-#define READ(field)                                                                                                    \
-  ({                                                                                                                   \
-    __u64 value = 0;                                                                                                   \
-    read_kernel(&value, sizeof(field), &(field));                                                                      \
-    (typeof(field))value;                                                                                              \
-  })
-
-INLINE void *private_data(__u64 descriptor)
+INLINE __u64 read(__u64 address, __u32 length)
 {
-  struct task_struct *task = current_task();
-  struct files_struct *files = READ(task->files);
-  struct fdtable *table = READ(files->fdt);
-  struct file **all = READ(table->fd);
-  struct file *file = READ(all[descriptor]);
-  return READ(file->private_data);
+  __u64 value = 0;
+  read_kernel(&value, length, address);
+  return value;
+}
+
+/* A program returns 32 bits. Files and inodes are larger than 128 bytes, so equal tags lie 512 GiB apart. */
+INLINE __u32 tag(__u64 address)
+{
+  return address >> 7;
+}
+
+INLINE __u64 file_of(__u64 descriptor)
+{
+  __u64 table = POINTER(POINTER(current_task(), TASK_FILES), FILES_TABLE);
+  return read(POINTER(table, TABLE_ENTRIES) + 8 * descriptor, 8);
 }
 
 SEC("raw_tp/next_watch")
 int next_watch(__u64 *arguments)
 {
-  struct fsnotify_group *group = private_data(arguments[0]);
-  return READ(group->inotify_data.idr.idr_next);
+  return NUMBER(POINTER(file_of(arguments[0]), FILE_PRIVATE), GROUP_NEXT_WATCH);
 }
 
 SEC("raw_tp/multicast_device")
 int multicast_device(__u64 *arguments)
 {
-  struct socket *socket = private_data(arguments[0]);
-  struct inet_sock *inet = (void *)READ(socket->sk);
-  return READ(inet->mc_index);
+  __u64 socket = POINTER(file_of(arguments[0]), FILE_PRIVATE);
+  return NUMBER(POINTER(socket, SOCKET_SOCK), SOCK_MULTICAST);
+}
+
+SEC("raw_tp/file_field")
+int file_field(__u64 *arguments)
+{
+  __u64 file = file_of(arguments[0]), inode = POINTER(file, FILE_INODE);
+  switch ((enum field)arguments[1]) {
+  case REFERENCES:
+    return NUMBER(file, FILE_REFERENCES);
+  case DESCRIPTION:
+    return tag(file);
+  case INODE:
+    return tag(inode);
+  case READERS:
+    return NUMBER(inode, INODE_READERS);
+  case WRITERS:
+    return NUMBER(inode, INODE_WRITERS);
+  case FIFO_READERS:
+    return NUMBER(POINTER(inode, INODE_PIPE), PIPE_READERS);
+  case FIFO_WRITERS:
+    return NUMBER(POINTER(inode, INODE_PIPE), PIPE_WRITERS);
+  case IS_MAPPED:
+    return POINTER(POINTER(file, FILE_MAPPING), MAPPING_AREAS) != 0;
+  case MAGIC:
+    return NUMBER(POINTER(inode, INODE_SUPER), SUPER_MAGIC);
+  }
+  return 0;
+}
+
+/* The list is read without its spinlock. A lock that is removed meanwhile leads to itself, which gives UNKNOWN. */
+INLINE enum verdict find_lock(__u64 head, __u64 owner)
+{
+  __u64 link = head;
+#pragma unroll
+  for (int i = 0; i <= MAX_LOCKS; i++) {
+    link = read(link, 8);
+    if (link == head)
+      return UNLOCKED;
+    if (POINTER(link - OFFSET(LOCK_LINK), LOCK_OWNER) == owner)
+      return LOCKED;
+  }
+  return UNKNOWN;
+}
+
+/* struct bpf_iter__task_vma. The first member of its struct bpf_iter_meta is the output. */
+struct visit {
+  void **meta;
+  __u64 task, area;
+};
+
+SEC("iter/task_vma")
+int locked_mappings(struct visit *visit)
+{
+  __u64 area = visit->area;
+  if (!area)
+    return 0;
+  __u64 file = POINTER(area, AREA_FILE);
+  __u64 locks = file ? POINTER(POINTER(file, FILE_INODE), INODE_LOCKS) : 0;
+  if (!locks)
+    return 0;
+  __u64 row[3] = {POINTER(area, AREA_START), tag(file), find_lock(locks + OFFSET(LOCKS_WHOLE), file)};
+  if (row[2] == UNLOCKED)
+    row[2] = find_lock(locks + OFFSET(LOCKS_RECORDS), file);
+  if (row[2] != UNLOCKED)
+    seq_write(*visit->meta, row, sizeof row);
+  return 0;
 }
 
 char LICENCE[] SEC("license") = "GPL";

@@ -2,6 +2,7 @@
 //!
 //! The sizes of a map's keys and values are read from the kernel, so no call reads or writes beyond its buffers.
 
+mod btf;
 pub mod fields;
 mod links;
 
@@ -233,6 +234,11 @@ pub fn load_classifier(name: &str, instructions: &[Instruction]) -> io::Result<O
 
 /// Loads a program of a type, for a type of attachment.
 pub(crate) fn load(name: &str, kind: u32, hook: u32, instructions: &[Instruction]) -> io::Result<OwnedFd> {
+    load_for(name, kind, (hook, 0), instructions)
+}
+
+/// The same for an attachment to the kernel's function with this id.
+fn load_for(name: &str, kind: u32, (hook, function): (u32, u32), instructions: &[Instruction]) -> io::Result<OwnedFd> {
     const MAX_NAME: usize = 15;
     #[repr(C)]
     struct Program {
@@ -248,6 +254,8 @@ pub(crate) fn load(name: &str, kind: u32, hook: u32, instructions: &[Instruction
         name: [u8; 16],
         device: u32,
         hook: u32,
+        debug_info: [u32; 9],
+        function: u32,
     }
     let mut log = Vec::new();
     let mut load = |log_bytes: usize| {
@@ -265,6 +273,8 @@ pub(crate) fn load(name: &str, kind: u32, hook: u32, instructions: &[Instruction
             name: [0; 16],
             device: 0,
             hook,
+            debug_info: [0; 9],
+            function,
         };
         let length = name.len().min(MAX_NAME);
         attr.name[..length].copy_from_slice(&name.as_bytes()[..length]);

@@ -5,6 +5,7 @@
 //! watch began.
 
 use crate::check;
+use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -46,7 +47,7 @@ pub struct FileAccess {
 impl AccessWatch {
     /// A group that watches no file yet.
     pub fn new() -> io::Result<AccessWatch> {
-        AccessWatch::with(libc::FAN_CLASS_CONTENT)
+        AccessWatch::with(libc::FAN_CLASS_CONTENT | libc::FAN_UNLIMITED_MARKS)
     }
 
     fn with(class: u32) -> io::Result<AccessWatch> {
@@ -83,9 +84,14 @@ impl AccessWatch {
         self.mark(change(is_watched), if blocks { BEFORE | AFTER } else { AFTER }, file)
     }
 
-    /// Begins or ends a watch at which only those threads wait that open the file.
+    /// Begins or ends a watch at which only those threads wait that open the file. It may be open with O_PATH. For a
+    /// directory, its files are meant.
     pub fn hold_opens(&self, file: impl AsFd, is_watched: bool) -> io::Result<()> {
-        self.mark(change(is_watched), libc::FAN_OPEN_PERM, file)
+        let link = CString::new(format!("/proc/thread-self/fd/{}", file.as_fd().as_raw_fd()))?;
+        let (group, mask) = (self.0.as_raw_fd(), libc::FAN_OPEN_PERM | libc::FAN_EVENT_ON_CHILD);
+        // SAFETY: the kernel reads a C string, which outlives the call.
+        check(unsafe { libc::fanotify_mark(group, change(is_watched), mask, libc::AT_FDCWD, link.as_ptr()) }.into())?;
+        Ok(())
     }
 
     fn mark(&self, how: u32, mask: u64, file: impl AsFd) -> io::Result<()> {

@@ -27,6 +27,7 @@ pub mod foothold;
 pub mod foreground;
 pub mod fuse;
 pub mod handle;
+pub mod holders;
 pub mod inspect;
 pub mod interruption;
 pub mod ipc;

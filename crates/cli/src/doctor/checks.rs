@@ -67,7 +67,7 @@ pub fn all() -> Vec<Row> {
     let mut rows = vec![kernel(), machine(), root()];
     rows.extend(capabilities::all());
     rows.extend(features::all());
-    rows.extend([fuse(), passthrough()]);
+    rows.extend([fuse(), passthrough(), holders()]);
     rows.extend(surroundings());
     rows.extend(network::all());
     rows
@@ -125,6 +125,20 @@ fn passthrough() -> Row {
     );
     need.row(
         dunlin_files::shm::service::probe()
+            .map(|()| "works".into())
+            .map_err(|e| e.to_string()),
+    )
+}
+
+fn holders() -> Row {
+    let need = useful(
+        "counts of open files",
+        "a move learns from the kernel whether anybody else has a file, pipe or lock",
+        "moves search /proc, which is slower and misses descriptors in flight",
+        "a kernel with CONFIG_DEBUG_INFO_BTF and CONFIG_BPF_EVENTS, and without lockdown=confidentiality",
+    );
+    need.row(
+        dunlin_sys::holders::prepare()
             .map(|()| "works".into())
             .map_err(|e| e.to_string()),
     )

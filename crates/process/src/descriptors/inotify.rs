@@ -14,7 +14,7 @@ use crate::files::{FileError, FileRef, NestFiles, identify, proc_fd};
 use crate::obstacle::obstacle;
 use crate::relaying::Original;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::bpf::fields::{self, last_watch_number};
+use dunlin_sys::bpf::fields::last_watch_number;
 use dunlin_sys::fdcalls::set_next_watch;
 use dunlin_sys::procfs::special::Mark;
 use dunlin_sys::procfs::{ParseError, ProcDir, special};
@@ -59,7 +59,6 @@ impl Kind for Inotify {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        fields::prepare();
         if let Some(original) = relayed::original_of(look) {
             return Ok(relayed::capture_proxy(look, original)?.map(Captured::State));
         }

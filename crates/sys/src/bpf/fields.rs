@@ -3,43 +3,161 @@
 //! The answer is `None` on a kernel without BTF, with other types, or under `lockdown=confidentiality`. The programs believe
 //! that a file is of their kind, so that is checked first.
 
-use super::{Instruction, call, load};
+use super::btf::Types;
+use super::{Instruction, call, load_for};
 use aya_obj::Object;
-use aya_obj::btf::Btf;
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::net::{AddressFamily, sockopt};
-use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::LazyLock;
 
 static OBJECT: &[u8] = super::object!("/fields.bpf.o");
 static READERS: LazyLock<io::Result<Readers>> = LazyLock::new(Readers::load);
 
+const TYPES: &str = "/sys/kernel/btf/vmlinux";
+/// BPF_TRACE_ITER.
+const ITERATOR: u32 = 28;
+/// The constant that stands for the first member's offset in a program.
+const FIRST_MEMBER: i32 = 0x7d11_0000;
+/// In the order of `enum member`. A second name is that of older kernels.
+const MEMBERS: [&str; 25] = [
+    "task_struct.files",
+    "files_struct.fdt",
+    "fdtable.fd",
+    "file.private_data",
+    "file.f_ref or file.f_count",
+    "file.f_inode",
+    "file.f_mapping",
+    "inode.i_readcount",
+    "inode.i_writecount",
+    "inode.i_pipe",
+    "inode.i_sb",
+    "inode.i_flctx",
+    "super_block.s_magic",
+    "address_space.i_mmap",
+    "pipe_inode_info.readers",
+    "pipe_inode_info.writers",
+    "vm_area_struct.vm_start",
+    "vm_area_struct.vm_file",
+    "file_lock_context.flc_flock",
+    "file_lock_context.flc_posix",
+    "file_lock.c.flc_list or file_lock.fl_list",
+    "file_lock.c.flc_owner or file_lock.fl_owner",
+    "fsnotify_group.inotify_data.idr.idr_next",
+    "socket.sk",
+    "inet_sock.mc_index",
+];
+
+/// What [`read`] tells of a file, as `enum field`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Field {
+    References,
+    /// A tag of the open file description.
+    Description,
+    /// A tag of the kernel's inode.
+    Inode,
+    /// The descriptions of a regular file that can only read.
+    Readers,
+    Writers,
+    FifoReaders,
+    FifoWriters,
+    IsMapped,
+    /// The type of the file system. fstatfs(2) would ask its server.
+    Magic,
+}
+
+/// A mapping whose open file description has a lock of flock(2) or F_OFD_SETLK.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LockedMapping {
+    /// Its first address.
+    pub start: u64,
+    /// See [`description_tag`](crate::holders::description_tag).
+    pub description: u32,
+    /// `false` if the file has too many locks to tell.
+    pub is_certain: bool,
+}
+
 struct Readers {
-    next_watch: OwnedFd,
-    multicast_device: OwnedFd,
+    next_watch: io::Result<OwnedFd>,
+    multicast_device: io::Result<OwnedFd>,
+    file_field: io::Result<OwnedFd>,
+    locked_mappings: io::Result<OwnedFd>,
+    /// Since Linux 6.13, a file stores its references less one.
+    unstored_references: u32,
 }
 
 impl Readers {
     fn load() -> io::Result<Readers> {
+        let file = File::open(TYPES).map_err(|error| io::Error::other(format!("{TYPES}: {error}")))?;
+        match Mapped::new(file.as_fd(), file.metadata()?.len() as usize) {
+            // SAFETY: the mapping outlives the call, and the kernel's types never change.
+            Ok(it) => Readers::fit(unsafe { std::slice::from_raw_parts(it.0.cast(), it.1) }),
+            // Linux before 6.16 cannot map them.
+            Err(_) => Readers::fit(&std::fs::read(TYPES)?),
+        }
+    }
+
+    fn fit(types: &[u8]) -> io::Result<Readers> {
         const RAW_TRACEPOINT: u32 = 17;
-        let mut object = Object::parse(OBJECT).map_err(io::Error::other)?;
-        let kernel = Btf::from_sys_fs().map_err(io::Error::other)?;
-        object.relocate_btf(&kernel).map_err(io::Error::other)?;
-        let program = |name: &str| {
+        const TRACING: u32 = 26;
+        let lacks = |what: &str| io::Error::other(format!("{TYPES} lacks {what}"));
+        let object = Object::parse(OBJECT).map_err(io::Error::other)?;
+        let types = Types::parse(types).ok_or_else(|| lacks("a known format"))?;
+        let offsets = MEMBERS.map(|names| names.split(" or ").find_map(|it| types.offset(it)).ok_or(names));
+        let program = |name: &str, kind, hook| {
             let function = &object.functions[&object.programs[name].function_key()];
-            let all: Vec<Instruction> = function.instructions.iter().map(Instruction::from).collect();
-            load(name, RAW_TRACEPOINT, 0, &all)
+            let mut all: Vec<Instruction> = function.instructions.iter().map(Instruction::from).collect();
+            for Instruction { immediate, .. } in &mut all {
+                if let Some(offset) = offsets.get(immediate.wrapping_sub(FIRST_MEMBER) as usize) {
+                    *immediate = offset.map_err(lacks)? as i32;
+                }
+            }
+            load_for(name, kind, hook, &all)
         };
+        let iterator = types
+            .function("bpf_iter_task_vma")
+            .ok_or_else(|| lacks("the iterator of mappings"));
         Ok(Readers {
-            next_watch: program("next_watch")?,
-            multicast_device: program("multicast_device")?,
+            next_watch: program("next_watch", RAW_TRACEPOINT, (0, 0)),
+            multicast_device: program("multicast_device", RAW_TRACEPOINT, (0, 0)),
+            file_field: program("file_field", RAW_TRACEPOINT, (0, 0)),
+            locked_mappings: iterator.and_then(|id| program("locked_mappings", TRACING, (ITERATOR, id))),
+            unstored_references: types.offset("file.f_ref").is_some().into(),
         })
     }
 }
 
-/// Loads the programs, which the first reading would do otherwise. That parses all types of the kernel.
-pub fn prepare() {
-    LazyLock::force(&READERS);
+/// A private, read-only mapping of a file, with its length.
+pub(crate) struct Mapped(*mut libc::c_void, usize);
+
+impl Mapped {
+    pub fn new(file: BorrowedFd<'_>, length: usize) -> io::Result<Mapped> {
+        // SAFETY: the kernel chooses a free address.
+        let start = unsafe {
+            mmap(
+                std::ptr::null_mut(),
+                length,
+                ProtFlags::READ,
+                MapFlags::PRIVATE,
+                file,
+                0,
+            )
+        }?;
+        Ok(Mapped(start, length))
+    }
+
+    pub fn start(&self) -> u64 {
+        self.0 as u64
+    }
+}
+
+impl Drop for Mapped {
+    fn drop(&mut self) {
+        // SAFETY: this value has made the mapping, and nothing refers to it any more.
+        let _ = unsafe { munmap(self.0, self.1) };
+    }
 }
 
 /// The number that an inotify instance has given out last, or 0. That watch may be removed.
@@ -48,25 +166,76 @@ pub fn last_watch_number(instance: BorrowedFd<'_>) -> Option<i32> {
     if link.as_os_str() != "anon_inode:inotify" {
         return None;
     }
-    let next = run(&READERS.as_ref().ok()?.next_watch, instance)?;
+    let next = run(&READERS.as_ref().ok()?.next_watch, instance, 0).ok()?;
     next.saturating_sub(1).try_into().ok()
 }
 
 /// The index of the device in a socket's IP_MULTICAST_IF, or 0.
 pub(crate) fn multicast_device(socket: BorrowedFd<'_>) -> Option<u32> {
     match sockopt::socket_domain(socket).ok()? {
-        AddressFamily::INET | AddressFamily::INET6 => run(&READERS.as_ref().ok()?.multicast_device, socket),
+        AddressFamily::INET | AddressFamily::INET6 => run(&READERS.as_ref().ok()?.multicast_device, socket, 0).ok(),
         _ => None,
     }
 }
 
+pub(crate) fn read(file: BorrowedFd<'_>, field: Field) -> io::Result<u32> {
+    let readers = loaded(&READERS)?;
+    let unstored = if field == Field::References {
+        readers.unstored_references
+    } else {
+        0
+    };
+    Ok(run(&readers.file_field, file, field as u64)?.wrapping_add(unstored))
+}
+
+/// Like a read of its `maps`, this waits for the address space of the process.
+pub(crate) fn locked_mappings(process: i32) -> io::Result<Vec<LockedMapping>> {
+    const LINK_CREATE: u32 = 28;
+    const ITERATOR_CREATE: u32 = 33;
+    const LOCKED: u64 = 1;
+    let (program, task) = (loaded(&loaded(&READERS)?.locked_mappings)?, [process, 0, 0, 0]);
+    let mut attr = [
+        program.as_raw_fd() as u64,
+        ITERATOR.into(),
+        task.as_ptr() as u64,
+        size_of_val(&task) as u64,
+    ];
+    // SAFETY: the kernel reads `task`, which is as long as said. The result is a new descriptor.
+    let link = unsafe { OwnedFd::from_raw_fd(call(LINK_CREATE, &mut attr)? as i32) };
+    // SAFETY: the array has no pointers. The result is a new descriptor.
+    let mut output = unsafe { File::from_raw_fd(call(ITERATOR_CREATE, &mut [link.as_raw_fd(), 0])? as i32) };
+    let mut bytes = Vec::new();
+    output.read_to_end(&mut bytes)?;
+    let rows = bytes.as_chunks::<8>().0.as_chunks::<3>().0.iter();
+    let parse = |[start, tag, verdict]: [u64; 3]| LockedMapping {
+        start,
+        description: tag as u32,
+        is_certain: verdict == LOCKED,
+    };
+    Ok(rows.map(|row| parse(row.map(u64::from_ne_bytes))).collect())
+}
+
+fn loaded<T>(result: &io::Result<T>) -> io::Result<&T> {
+    result
+        .as_ref()
+        .map_err(|error| io::Error::new(error.kind(), error.to_string()))
+}
+
 /// Runs a program in the calling thread.
-fn run(program: &OwnedFd, file: BorrowedFd<'_>) -> Option<u32> {
+fn run(program: &io::Result<OwnedFd>, file: BorrowedFd<'_>, argument: u64) -> io::Result<u32> {
     const TEST_RUN: u32 = 10;
-    let argument = file.as_raw_fd() as u64;
+    let arguments = [file.as_raw_fd() as u64, argument];
     // The first word has the program and its result. The last two are the size and the address of its arguments.
-    let mut attr = [program.as_raw_fd() as u64, 0, 0, 0, 0, 8, &raw const argument as u64];
-    // SAFETY: the kernel reads the eight bytes of `argument`, and writes only the result.
-    unsafe { call(TEST_RUN, &mut attr) }.ok()?;
-    Some((attr[0] >> 32) as u32)
+    let mut attr = [
+        loaded(program)?.as_raw_fd() as u64,
+        0,
+        0,
+        0,
+        0,
+        16,
+        arguments.as_ptr() as u64,
+    ];
+    // SAFETY: the kernel reads the 16 bytes of `arguments`, and writes only the result.
+    unsafe { call(TEST_RUN, &mut attr) }?;
+    Ok((attr[0] >> 32) as u32)
 }

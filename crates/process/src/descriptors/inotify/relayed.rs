@@ -5,7 +5,7 @@ use crate::descriptors::kind::{Found, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::{Inode, Original, Role};
-use dunlin_sys::bpf::fields::{self, last_watch_number};
+use dunlin_sys::bpf::fields::last_watch_number;
 use dunlin_sys::procfs::{ProcDir, special};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::ioctl_fionread;
@@ -87,7 +87,6 @@ pub(super) fn recapture_proxy(look: &Look<'_>, original: Original) -> Found<Inot
 /// No inode tells one instance from another. So the original is fetched only while its process is frozen.
 pub(super) fn make(instance: &Inotify, original: &Original, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
     if !instance.is_final {
-        fields::prepare();
         return eventfd(0, EventfdFlags::CLOEXEC).map_err(|error| not_made(making, &error.into()));
     }
     let relays = making.kit.relays;
