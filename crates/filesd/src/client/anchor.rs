@@ -4,6 +4,7 @@
 //! the common table, that would keep a killed service from ending.
 
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::holders;
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::leases::{self, Strength};
 use dunlin_sys::namespace::leave_descriptors;
@@ -90,6 +91,9 @@ impl Anchor {
 
 impl Held {
     fn find_user(&mut self) -> bool {
+        if holders::references(self.file.as_fd()) == Some(1) {
+            return false;
+        }
         let (own, file) = (own_thread(), self.file.as_raw_fd());
         let has_it = |(process, number): &(i32, i32)| same_description((own, *process), (file, *number)) == Ok(true);
         let Ok(all) = procfs::pids() else { return true };

@@ -185,7 +185,7 @@ impl Server {
             } => locks::set_whole(&self.table.opening(opening)?.file, lock)?,
             SessionState::Lock { opening, lock, .. } => locks::set(&self.table.opening(opening)?.file, lock)?,
             SessionState::Record { of, lock } => locks::set(&*self.table.records(of).ok_or(Errno::INVAL)?, lock)?,
-            SessionState::Claim { holder, node } => self.permits.claims.join((holder, node), &open(0)?)?,
+            SessionState::Claim { holder, node } => self.permits.claims.join(&self.table, (holder, node), &open(0)?)?,
             SessionState::Permit { holder, node, writes } => {
                 self.permits.take(&self.table, (holder, node), &open(0)?, writes)?
             }

@@ -55,7 +55,7 @@ impl Permits {
     pub fn take(&self, table: &Table, party: ClientInode, opened: &OwnedFd, writes: bool) -> Result<()> {
         let (file, is_permit) = (table.any_node(party.1)?.key.inode(), true);
         if writes {
-            self.claims.join(party, opened)?;
+            self.claims.join(table, party, opened)?;
         }
         let taken = self.await_turn(
             file,

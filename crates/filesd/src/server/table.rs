@@ -13,6 +13,7 @@ use super::rhythm::Rhythm;
 use dunlin_files::local::Inode;
 use dunlin_files::wire::{FIRST_SCAFFOLD, ROOT};
 use dunlin_sys::description_locks::marks::Mark;
+use dunlin_sys::holders::{Descriptor, FileId};
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::stat_shim::tags;
@@ -340,6 +341,34 @@ impl Table {
             .get(&number)
             .filter(|entry| entry.holds.contains_key(&holder));
         entry.map(|entry| entry.value.clone()).ok_or(Errno::IO)
+    }
+
+    /// The descriptors that the openings and the record locks have of some files.
+    pub fn descriptors(&self, is_wanted: impl Fn(FileId) -> bool) -> HashMap<FileId, Vec<Descriptor>> {
+        let inner = lock(&self.inner);
+        let is_of = |node| {
+            inner
+                .nodes
+                .get(&node)
+                .map(|it| it.value.key.inode())
+                .is_some_and(|it| is_wanted((it.0, it.1)))
+        };
+        let openings = inner
+            .openings
+            .values()
+            .filter(|it| is_of(it.value.node))
+            .map(|it| Descriptor::own(&it.value.file));
+        let records = inner
+            .records
+            .iter()
+            .filter(|(of, _)| is_of(of.1))
+            .map(|(_, it)| Descriptor::own(&it.file));
+        let mut all: HashMap<FileId, Vec<Descriptor>> = HashMap::new();
+        openings
+            .chain(records)
+            .flatten()
+            .for_each(|it| all.entry(it.file).or_default().push(it));
+        all
     }
 
     pub(super) fn records(&self, of: RecordsOf) -> Option<Arc<OwnedFd>> {

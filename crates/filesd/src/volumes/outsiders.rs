@@ -1,65 +1,159 @@
 //! Finds processes that use the files of a volume past its server. They would go on with the old copy.
 
-use super::tree::Inventory;
+use super::steps::{Shape, Spot};
+use super::tree::{Inventory, Tree};
 use crate::daemon::Daemon;
 use crate::server::Server;
-use dunlin_files::local::{Inode, unless_stalled};
+use crate::server::blocker::OpenBlocker;
+use dunlin_files::local::Inode;
 use dunlin_files::wire::ROOT;
+use dunlin_sys::holders::{self, Access, Answer, FileId, Holder, Inquiry};
 use dunlin_sys::procfs::{self, ProcDir};
-use rustix::fs::{self, AtFlags, CWD, Mode, StatxFlags};
 use std::collections::HashSet;
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Fails for any use by a program, which is then older than the volume, and for a writer outside the nest. `root` serves this
-/// node's file root.
-pub(super) fn check(inventory: &Inventory, root: &Server, daemon: &Daemon) -> io::Result<()> {
-    let busy = |why: String| Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
-    let files: Arc<HashSet<Inode>> = Arc::new(inventory.files.keys().copied().collect());
-    let top = inventory.names.values().next().copied();
-    if root
-        .table
-        .all_nodes()
-        .iter()
-        .map(|it| it.1.key.inode())
-        .any(|it| Some(it) != top && files.contains(&it))
-    {
-        return busy("a program on another node has used its files since before it was a volume".into());
-    }
-    let nest = fs::readlinkat(&root.table.any_node(ROOT)?.file, "proc/1/ns/pid", Vec::new())?;
-    for process in procfs::pids()?.filter(|it| ![std::process::id() as i32, daemon.pid()].contains(it)) {
-        let (thread, numbers) = procfs::descriptor_numbers(process);
-        let (dir, files) = (ProcDir::process(thread), files.clone());
-        let is_program = dir
-            .link("ns/pid")
-            .is_ok_and(|it| it.as_os_str().as_bytes() == nest.as_bytes());
-        let counts = move |link: &PathBuf| {
-            let stat = fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
-            // The link has the access mode of the description.
-            let writes = || fs::lstat(link).is_ok_and(|it| Mode::from_raw_mode(it.st_mode).contains(Mode::WUSR));
-            stat.is_ok_and(|it| files.contains(&Inode::of(&it))) && (is_program || writes())
-        };
-        let open = numbers.iter().map(|number| dir.path(&format!("fd/{number}")));
-        // A surrogate keeps the working directory of its process, and never uses it.
-        let cwd = (is_program && !dunlin_sys::surrogate::is_one(thread)).then(|| dir.path("cwd"));
-        let found = open.chain(cwd).find(&counts).or_else(|| {
-            // A thread of the kernel has no program.
-            let mapped = dir.link("exe").ok().map(|_| dir.path("map_files"))?;
-            unless_stalled(thread, move || {
-                std::fs::read_dir(mapped)
-                    .ok()?
-                    .flatten()
-                    .map(|it| it.path())
-                    .find(counts)
-            })?
-        });
-        if let Some(file) = found.and_then(|link| std::fs::read_link(link).ok()) {
-            let name = dir.text("comm").unwrap_or_default();
-            let (name, file) = (name.trim_end(), file.display());
-            return busy(format!("{name} (PID {process} on the machine) uses {file} directly"));
+pub(super) struct Outsiders<'a> {
+    pub tree: Tree<'a>,
+    /// The server of this node's file root.
+    pub root: &'a Server,
+    pub daemon: &'a Arc<Daemon>,
+}
+
+/// Keeps new writers from a volume until it is served again, or has a new owner.
+pub(super) struct Fence {
+    pub blocker: OpenBlocker,
+    /// The files with more writers than the server seemed to have.
+    doubtful: Vec<(FileId, OwnedFd)>,
+}
+
+impl Outsiders<'_> {
+    /// Fails for any use by a program, which is then older than the volume, and for a writer outside the nest.
+    pub fn check(&self, inventory: &Inventory) -> io::Result<()> {
+        let (top, served) = (inventory.names.values().next().copied(), self.root.table.all_nodes());
+        if served
+            .iter()
+            .map(|it| it.1.key.inode())
+            .any(|it| Some(it) != top && inventory.files.contains_key(&it))
+        {
+            return busy("a program on another node has used its files since before it was a volume".into());
+        }
+        let files: Arc<HashSet<FileId>> = Arc::new(inventory.files.keys().map(|it| (it.0, it.1)).collect());
+        let nest = rustix::fs::readlinkat(&self.root.table.any_node(ROOT)?.file, "proc/1/ns/pid", Vec::new())?;
+        let mut stalled = None;
+        for process in procfs::pids()?
+            .filter(|it| !self.daemon.is_ours(*it) && !holders::shares_descriptors(self.daemon.pid(), *it))
+        {
+            let namespace = ProcDir::process(process).link("ns/pid");
+            match find_use(
+                process,
+                namespace.is_ok_and(|it| it.as_os_str().as_bytes() == nest.as_bytes()),
+                files.clone(),
+            ) {
+                Answer::None => {}
+                Answer::Found(all) => all.iter().try_for_each(blame)?,
+                Answer::Unknown => stalled = Some(process),
+            }
+        }
+        let may_be_mapped = |(_, file): (FileId, OwnedFd)| holders::is_mapped(file.as_fd()) != Some(false);
+        match stalled.filter(|_| self.regular_files(inventory).any(may_be_mapped)) {
+            Some(process) => busy(format!(
+                "PID {process} on the machine may map its files, and its memory does not answer"
+            )),
+            None => Ok(()),
         }
     }
-    Ok(())
+
+    /// Holds up new writers, and then checks for old ones. [`Outsiders::confirm`] must follow.
+    pub fn fence(&self, server: &Server) -> io::Result<Fence> {
+        let (blocker, mut blocked) = (OpenBlocker::start(Access::Write, self.daemon.clone())?, Ok(()));
+        let inventory = self.tree.scan(|directory| {
+            if blocked.is_ok() {
+                blocked = blocker.block_entries(directory);
+            }
+            Ok(true)
+        })?;
+        if let Err(error) = blocked {
+            tracing::warn!(%error, "a process outside the nest can open a file just as its volume leaves");
+        }
+        self.check(&inventory)?;
+        let own = server.table.descriptors(|_| true);
+        let is_doubtful = |(id, file): &(FileId, OwnedFd)| {
+            let others = || holders::count(file.as_fd(), Access::Write, own.get(id).map_or(&[], Vec::as_slice));
+            holders::descriptions(file.as_fd(), Access::Write).is_some_and(|all| all > 0)
+                && others().is_none_or(|it| it.descriptions > 0)
+        };
+        let doubtful = self.regular_files(&inventory).filter(is_doubtful).collect();
+        Ok(Fence { blocker, doubtful })
+    }
+
+    /// Fails for a writer that /proc has not shown. The server's calls must be held, so that it opens no file meanwhile.
+    pub fn confirm(&self, server: &Server, fence: &mut Fence) -> io::Result<()> {
+        let files: HashSet<FileId> = fence.doubtful.iter().map(|it| it.0).collect();
+        let mut own = server.table.descriptors(|it| files.contains(&it));
+        let inquiry = Inquiry::new(files, Access::Write, &[self.daemon.pid()]);
+        for (id, file) in fence.doubtful.drain(..) {
+            if inquiry.ask(file.as_fd(), own.remove(&id).unwrap_or_default(), &|| {
+                fence.blocker.waiting(id)
+            }) != Answer::None
+            {
+                let path = std::fs::read_link(dunlin_files::local::link_of(&file))?;
+                return busy(format!(
+                    "{} has a writer that /proc does not show, such as a descriptor in flight or a loop device",
+                    path.display()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Each with O_PATH.
+    fn regular_files(&self, inventory: &Inventory) -> impl Iterator<Item = (FileId, OwnedFd)> {
+        inventory.names.iter().filter_map(|(spot, file)| match spot {
+            Spot::Named(path) if inventory.files[file].shape == Shape::Regular => {
+                let (opened, stat) = self.tree.open(path).ok()?;
+                let Inode(device, number) = Inode::of(&stat);
+                Some(((device, number), opened))
+            }
+            Spot::Named(_) | Spot::Spare(_) => None,
+        })
+    }
+}
+
+fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>) -> Answer {
+    let (mut thread, access) = (process, if is_program { Access::Any } else { Access::Write });
+    for descriptor in holders::descriptors(process) {
+        if files.contains(&descriptor.file) && (is_program || descriptor.has(access)) {
+            return Answer::Found(vec![descriptor.holder()]);
+        }
+        thread = descriptor.thread;
+    }
+    let link = ProcDir::process(thread).path("cwd");
+    // A surrogate keeps the working directory of its process, and never uses it.
+    if is_program
+        && holders::identify(&link).is_some_and(|it| files.contains(&it))
+        && !dunlin_sys::surrogate::is_one(thread)
+    {
+        return Answer::Found(vec![Holder { process, link }]);
+    }
+    holders::mapping(process, access, move |it| files.contains(&it))
+}
+
+/// Fails unless the holder has closed its file meanwhile.
+fn blame(Holder { process, link }: &Holder) -> io::Result<()> {
+    let Ok(file) = std::fs::read_link(link) else {
+        return Ok(());
+    };
+    let name = ProcDir::process(*process).text("comm").unwrap_or_default();
+    busy(format!(
+        "{} (PID {process} on the machine) uses {} directly",
+        name.trim_end(),
+        file.display()
+    ))
+}
+
+fn busy(why: String) -> io::Result<()> {
+    Err(io::Error::new(io::ErrorKind::ResourceBusy, why))
 }

@@ -2,6 +2,7 @@
 //! the calls.
 
 use super::content::Feed;
+use super::outsiders::{Fence, Outsiders};
 use super::renaming;
 use super::steps::{CopyStep, Receipt, Shape, Spot};
 use super::tree::{Inventory, Look, MAX_NAMES, Tree, has_vanished, properties_of, reopen};
@@ -34,8 +35,7 @@ pub(super) struct Original<'a> {
     pub epoch: u64,
     /// Gets the bytes that are left of the present round.
     pub left: &'a AtomicU64,
-    /// Fails if a process uses these files past the server.
-    pub check_users: &'a dyn Fn(&Inventory) -> io::Result<()>,
+    pub outsiders: Outsiders<'a>,
 }
 
 struct Sender<'a> {
@@ -51,7 +51,7 @@ struct Sender<'a> {
 
 impl Original<'_> {
     /// Afterwards the other node has a whole copy, and the calls are held. After an error they go on.
-    pub fn send(&self, channel: Channel) -> io::Result<()> {
+    pub fn send(&self, channel: Channel) -> io::Result<Fence> {
         let Movable {
             turnstile, tracking, ..
         } = self.movable;
@@ -88,7 +88,7 @@ impl Sender<'_> {
         original.movable.tracking.take();
         self.resume_calls()?;
         let (now, mut old) = (self.scan()?, Vec::new());
-        (original.check_users)(&now)?;
+        original.outsiders.check(&now)?;
         self.feed.receipt()?;
         self.feed.send(&CopyStep::Begin(original.epoch, now.taken()))?;
         loop {
@@ -103,18 +103,21 @@ impl Sender<'_> {
         Ok(())
     }
 
-    fn catch_up(&mut self) -> io::Result<()> {
+    fn catch_up(&mut self) -> io::Result<Fence> {
+        let (Original { outsiders, server, .. }, mut fence) = (self.original, None);
         let (mut last, mut allowed) = (u64::MAX, LAST_ROUND);
         for _ in 0..MAX_ROUNDS {
             let may_be_last = last <= allowed;
             if may_be_last {
-                (self.original.check_users)(&self.copy)?;
+                let mut raised = fence.take().map_or_else(|| outsiders.fence(server), Ok)?;
                 self.hold_calls()?;
+                outsiders.confirm(server, &mut raised)?;
+                fence = Some(raised);
             }
             let (steps, work) = self.plan()?;
             self.original.left.store(work, Ordering::Relaxed);
-            if may_be_last && work <= allowed {
-                return self.send_round(&steps).and_then(|()| self.seal());
+            if let Some(fence) = fence.take_if(|_| may_be_last && work <= allowed) {
+                return self.send_round(&steps).and_then(|()| self.seal()).map(|()| fence);
             }
             self.resume_calls()?;
             if work > allowed.max(last / 2) {
