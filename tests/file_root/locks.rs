@@ -179,6 +179,8 @@ fn a_process_at_home_that_keeps_opening_the_file_gets_no_record_lock() {
 
 #[test]
 fn a_lock_that_only_a_mapping_keeps_is_refused() {
+    const MAPS: &str =
+        "start = libc.mmap(None, 4096, mmap.PROT_READ | mmap.PROT_EXEC, mmap.MAP_PRIVATE, file.fileno(), None)";
     let it = Apart::new("root-hidden");
     let mut holder = it.agent("holder");
     does(
@@ -186,12 +188,23 @@ fn a_lock_that_only_a_mapping_keeps_is_refused() {
         &[
             // A mapping on overlayfs keeps no lock.
             "import tempfile; named = tempfile.NamedTemporaryFile(dir=sys.argv[1]); named.truncate(1); file = open(named.name)",
-            "fcntl.flock(file, fcntl.LOCK_EX)",
-            "libc = ctypes.CDLL(None); libc.mmap(None, 4096, 1, 1, file.fileno(), None)",
+            "fcntl.flock(file, fcntl.LOCK_SH); libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p",
+            MAPS,
         ],
     );
     assert_eq!(it.lab.can_move(holder.pid, Some("n2")), []);
+    // Another process shows an equal lock, and maps the file through a description without one.
+    let mut other = holder.fork("other");
+    does(
+        &mut other,
+        &[
+            "libc.munmap(ctypes.c_void_p(start), 4096); file.close(); file = open(named.name)",
+            MAPS,
+            "file = open(named.name); fcntl.flock(file, fcntl.LOCK_SH)",
+        ],
+    );
     does(&mut holder, &["file.close()"]);
+    assert_eq!(it.lab.can_move(other.pid, Some("n2")), []);
     let moved = it.lab.move_as(request(holder.pid, "n2"));
     assert!(
         format!("{moved:?}").contains("a lock whose descriptor is closed"),

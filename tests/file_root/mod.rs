@@ -6,6 +6,7 @@ mod datagrams;
 mod deaths;
 mod devices;
 mod fifos;
+mod holders;
 mod identities;
 mod labs;
 mod locks;

@@ -10,6 +10,7 @@ pub mod event;
 pub mod fifo;
 pub mod file;
 pub mod glimpse;
+mod holders;
 pub mod inotify;
 pub mod internet;
 pub mod kind;

@@ -1,24 +1,73 @@
 //! Finds a lock whose descriptor is closed, and which only a mapping keeps. Linux gives no access to such a description.
 
 use dunlin_process::obstacle;
+use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::procfs::fdinfo::{FdInfo, Lock, LockKind, LockedFile, parse_held};
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::holders::{self, LockedMapping};
+use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, parse_held};
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use dunlin_sys::procfs::{self, ProcDir};
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::io;
+use std::os::fd::AsFd;
 
 /// A read of /proc/locks takes milliseconds. Most programs map no data but from these places.
 const USUAL: [&[u8]; 3] = [b"/usr/", b"/etc/", b"/dev/zero"];
 
-/// `held` keeps the machine's locks of descriptions for the other processes of the move.
+/// For the plan.
 pub(super) fn look(
     (pid, host): (Pid, i32),
     listing: &[(Mapping, VmFlags)],
-    held: &OnceCell<Vec<Lock>>,
+    around: &Surroundings<'_>,
 ) -> io::Result<Option<Obstacle>> {
+    let locked = holders::locked_mappings(host);
+    let mut found = find_unshown(host, locked.as_deref().unwrap_or_default(), listing, around);
+    if found.is_none() && locked.is_none_or(|all| all.iter().any(|it| !it.is_certain)) {
+        found = search(host, listing, around)?;
+    }
+    Ok(found.map(|mapping| refused(pid, mapping)))
+}
+
+/// For the freeze of a process that has closed a file or mapped another since the plan.
+pub(super) fn look_again(
+    (pid, host): (Pid, i32),
+    listing: &[(Mapping, VmFlags)],
+    around: &Surroundings<'_>,
+) -> Option<Obstacle> {
+    find_unshown(host, &holders::locked_mappings(host)?, listing, around).map(|mapping| refused(pid, mapping))
+}
+
+/// A locked mapping whose description is in no descriptor table of the nest.
+fn find_unshown<'a>(
+    host: i32,
+    locked: &[LockedMapping],
+    listing: &'a [(Mapping, VmFlags)],
+    around: &Surroundings<'_>,
+) -> Option<&'a Mapping> {
+    let mut seen = BTreeSet::new();
+    locked
+        .iter()
+        .filter(|it| it.is_certain && seen.insert(it.description))
+        .find_map(|locked| {
+            let (mapping, _) = listing.iter().find(|(it, _)| it.start == locked.start)?;
+            let file = holders::identify(
+                ProcDir::process(host).path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end)),
+            )?;
+            let processes = [&[host][..], &around.moving, &around.openers(file)].concat();
+            let mut copies =
+                holders::descriptors_of(processes, file).flat_map(|it| take_descriptor(it.process, it.number));
+            (!copies.any(|it| holders::description_tag(it.as_fd()) == Some(locked.description))).then_some(mapping)
+        })
+}
+
+/// Without the kernel's help: a mapping whose file has a lock that no descriptor of the machine shows.
+fn search<'a>(
+    host: i32,
+    listing: &'a [(Mapping, VmFlags)],
+    around: &Surroundings<'_>,
+) -> io::Result<Option<&'a Mapping>> {
     let all = || listing.iter().map(|(mapping, _)| mapping);
     let code = BTreeSet::from_iter(all().filter(|it| it.execute).map(|it| it.inode));
     let is_data =
@@ -26,22 +75,25 @@ pub(super) fn look(
     let mut seen = BTreeSet::new();
     for mapping in all().filter(is_data).filter(|it| seen.insert((it.device, it.inode))) {
         let file = LockedFile::mapped(mapping.device, mapping.inode);
-        let mut hidden = Vec::from_iter(held.get_or_init(of_descriptions).iter().filter(|it| it.file == file));
+        let mut hidden = Vec::from_iter(
+            around
+                .held_locks
+                .get_or_init(of_descriptions)
+                .iter()
+                .filter(|it| it.file == file),
+        );
         if hidden.is_empty() {
             continue;
         }
-        for process in std::iter::once(host).chain(procfs::pids()?) {
-            if !hidden.is_empty() {
-                let shown = shown_by(process);
-                hidden.retain(|lock| !shown.contains(lock));
-            }
-        }
-        if !hidden.is_empty() {
-            let why = "its file has a lock whose descriptor is closed, and a move would release that";
-            let hint = "keep the descriptor open for as long as the lock is needed";
-            let found = obstacle::mapping(pid, (mapping.start, mapping.end), &mapping.name, why, hint);
-            // The lock may have ended during the search.
-            return Ok(Some(obstacle::passing(found)));
+        let descriptors = std::iter::once(host)
+            .chain(procfs::pids()?)
+            .flat_map(holders::descriptors);
+        let are_shown = descriptors.filter_map(|it| it.info()).any(|info| {
+            hidden.retain(|lock| !info.locks.contains(lock));
+            hidden.is_empty()
+        });
+        if !are_shown {
+            return Ok(Some(mapping));
         }
     }
     Ok(None)
@@ -53,8 +105,15 @@ fn of_descriptions() -> Vec<Lock> {
     all
 }
 
-fn shown_by(process: i32) -> Vec<Lock> {
-    let (thread, numbers) = procfs::descriptor_numbers(process);
-    let read = |number| FdInfo::parse(&ProcDir::process(thread).text(&format!("fdinfo/{number}")).ok()?).ok();
-    numbers.into_iter().filter_map(read).flat_map(|it| it.locks).collect()
+/// The obstacle may pass, because the lock may have ended meanwhile.
+fn refused(pid: Pid, mapping: &Mapping) -> Obstacle {
+    let why = "its file has a lock whose descriptor is closed, and a move would release that";
+    let hint = "keep the descriptor open for as long as the lock is needed";
+    obstacle::passing(obstacle::mapping(
+        pid,
+        (mapping.start, mapping.end),
+        &mapping.name,
+        why,
+        hint,
+    ))
 }

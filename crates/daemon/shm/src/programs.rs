@@ -19,14 +19,14 @@ use dunlin_process::memory::shared::{self, Memory, Place};
 use dunlin_process::tracee::install::Installer;
 use dunlin_proto::control::SegmentRow;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
+use dunlin_sys::holders;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::{ProcDir, fdinfo::FdInfo};
+use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::Attached;
 use dunlin_tasks::processes::SegmentsOf;
 use dunlin_tasks::surrogates::registry::HiddenTasks;
 use futexes::Alarm;
-use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -274,25 +274,22 @@ impl Programs {
 /// The file behind a descriptor of a task. This does not wait for the file system, which may be a user's.
 fn file_at(host: i32, number: i32) -> Option<Memory> {
     let link = ProcDir::process(host).path(&format!("fd/{number}"));
-    let stat = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
-    Some(Memory::File(FileId(
-        makedev(stat.stx_dev_major, stat.stx_dev_minor),
-        stat.stx_ino,
-    )))
+    holders::identify(link).map(memory_of)
+}
+
+fn memory_of((device, inode): holders::FileId) -> Memory {
+    Memory::File(FileId(device, inode))
 }
 
 /// Whether a task has a lock on a file.
 pub(super) fn has_lock(host: i32, memory: Memory) -> bool {
-    let info = |number| FdInfo::parse(&ProcDir::process(host).text(&format!("fdinfo/{number}")).ok()?).ok();
-    open_files(host).any(|(number, file)| file == memory && info(number).is_some_and(|it| !it.locks.is_empty()))
+    holders::descriptors(host)
+        .any(|it| memory_of(it.file) == memory && it.info().is_some_and(|it| !it.locks.is_empty()))
 }
 
 /// The descriptors of a process, each with its file.
 fn open_files(host: i32) -> impl Iterator<Item = (i32, Memory)> {
-    let numbers = ProcDir::process(host).numbers("fd").unwrap_or_default();
-    numbers
-        .into_iter()
-        .filter_map(move |number| Some((number, file_at(host, number)?)))
+    holders::descriptors(host).map(|it| (it.number, memory_of(it.file)))
 }
 
 fn window(place: &Place) -> Window {

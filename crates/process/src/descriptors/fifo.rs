@@ -16,12 +16,12 @@ use crate::obstacle::{obstacle, passing};
 use crate::surroundings::is_open_on_machine;
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
-use rustix::fs::{self, AtFlags, Mode, OFlags, fstat};
+use rustix::fs::{self, Mode, OFlags, fstat};
 use rustix::io::{Errno, ioctl_fionread};
 use rustix::pipe::fcntl_getpipe_size;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 const AS_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
@@ -69,7 +69,7 @@ impl Kind for Fifo {
         if let Some(refusal) = refuse_others(look, identity, is_rooted)? {
             return Ok(Err(refusal));
         }
-        if !is_rooted && look.around.is_open_by_anybody(identity)? {
+        if !is_rooted && look.around.is_open_by_anybody(look.handle()?)? {
             return look.not_now("a process that does not move has the named pipe open");
         }
         if let Some(file) = &file {
@@ -203,7 +203,7 @@ impl Fifo {
             forget(self.id, making.kit)?;
             let file = match (served, &self.file) {
                 (Some(file), _) if self.goes_home(making) => check_type(&fstat(&file)?).map(|()| file)?,
-                (Some(file), _) => check_unused(&fstat(&file)?, |_| true).map(|()| file)?,
+                (Some(file), _) => check_unused(&file, |_| true).map(|()| file)?,
                 (None, Some(file)) => self.make_hidden(file, making)?,
                 (None, None) => fs::open(proc_fd(&making.rights.run(io::pipe)?.0), AS_PATH, Mode::empty())?,
             };
@@ -243,9 +243,9 @@ impl Fifo {
     fn make_hidden(&self, file: &FileRef, making: &mut Making<'_, '_>) -> io::Result<OwnedFd> {
         let (rights, hidden) = (making.rights, hidden_name(&making.kit.common.tag, self.id));
         let (directory, name) = rights.lend(|| making.kit.files.place(&file.path))??;
-        match rights.lend(|| fs::statat(&directory, name, AtFlags::SYMLINK_NOFOLLOW))? {
+        match rights.lend(|| fs::openat(&directory, name, AS_PATH | OFlags::NOFOLLOW, Mode::empty()))? {
             Err(Errno::NOENT) => {}
-            Ok(old) if old.st_uid != self.owner.0 => return Err(Errno::EXIST.into()),
+            Ok(old) if rights.lend(|| fstat(&old))??.st_uid != self.owner.0 => return Err(Errno::EXIST.into()),
             old => {
                 // The source has a shared file open, and may be on this machine.
                 let nest = |host| ProcDir::process(host).link("ns/pid").ok();
@@ -309,9 +309,9 @@ fn check_type(file: &fs::Stat) -> io::Result<()> {
 }
 
 /// Fails unless the file is a pipe that no process which `counts` has open.
-fn check_unused(file: &fs::Stat, counts: impl Fn(i32) -> bool) -> io::Result<()> {
-    check_type(file)?;
-    match is_open_on_machine((file.st_dev, file.st_ino), counts)? {
+fn check_unused(file: &OwnedFd, counts: impl Fn(i32) -> bool) -> io::Result<()> {
+    check_type(&fstat(file)?)?;
+    match is_open_on_machine(file.as_fd(), &[], counts)? {
         true => Err(io::Error::other("another process has it open")),
         false => Ok(()),
     }

@@ -7,15 +7,21 @@ use crate::terminal::numbers::{End, number_of};
 use crate::terminal::{OwnTerminal, PixelSize};
 use crate::waiting;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::holders::{self, Access, Answer, Descriptor, Inquiry};
 use dunlin_sys::inspect::same_description;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
-use dunlin_sys::procfs::{ProcDir, descriptor_numbers, pids};
 use rustix::fs::OFlags;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
 impl Surroundings<'_> {
+    /// The PID of the nest's init on this machine.
+    pub(crate) fn init(&self) -> i32 {
+        self.nest.init()
+    }
+
     /// The relays of this node.
     pub fn relays(&self) -> &dyn Relaying {
         self.nest.relays()
@@ -58,9 +64,9 @@ impl Surroundings<'_> {
         })
     }
 
-    /// Like [`Surroundings::opener`], for all processes of the machine.
-    pub(crate) fn is_open_by_anybody(&self, file: (u64, u64)) -> io::Result<bool> {
-        is_open_on_machine(file, |host| !self.moving.contains(&host))
+    /// Like [`Surroundings::opener`] for a named pipe, and for all processes of the machine.
+    pub(crate) fn is_open_by_anybody(&self, fifo: BorrowedFd<'_>) -> io::Result<bool> {
+        is_open_on_machine(fifo, &self.moving, |_| true)
     }
 
     /// Whether a process was forked since the plan, and stays.
@@ -106,6 +112,10 @@ impl Surroundings<'_> {
 
     /// Whether a process that stays has the same open file description as this descriptor of ours.
     pub fn shares_description(&self, fd: BorrowedFd<'_>) -> io::Result<bool> {
+        // One is ours, and one is that of the moving process.
+        if holders::references(fd) == Some(2) {
+            return Ok(false);
+        }
         let (file, own) = (
             identify(proc_fd(&fd)).ok_or(io::ErrorKind::NotFound)?,
             std::process::id() as i32,
@@ -191,14 +201,28 @@ impl Surroundings<'_> {
     }
 }
 
-/// Whether another process that `counts` has the file with this device and inode open, in a nest or outside. This is slow.
-pub(crate) fn is_open_on_machine(file: (u64, u64), counts: impl Fn(i32) -> bool) -> io::Result<bool> {
-    let has_it = |host| {
-        numbered_files(host)
-            .into_iter()
-            .any(|it| it.0 == file && !has_flag((host, it.1), OFlags::PATH))
-    };
-    Ok(pids()?.any(|host| host != std::process::id() as i32 && counts(host) && has_it(host)))
+/// Whether a process that `counts` has a named pipe open, in a nest or outside. One that waits in open(2) has not.
+pub(crate) fn is_open_on_machine(
+    fifo: BorrowedFd<'_>,
+    exempt: &[i32],
+    counts: impl Fn(i32) -> bool,
+) -> io::Result<bool> {
+    let file = Descriptor::own(fifo).ok_or(io::ErrorKind::NotFound)?.file;
+    let known = Vec::from_iter(holders::descriptors_of(exempt.iter().copied(), file));
+    // A running program has further references in poll(2). The freeze counts those.
+    if holders::count(fifo, Access::Any, &known).is_some_and(|others| others.descriptions == 0) {
+        return Ok(false);
+    }
+    Ok(
+        match Inquiry::new([file], Access::Any, exempt)
+            .without_mappings()
+            .ask(fifo, known, &|| u32::MAX)
+        {
+            Answer::None => false,
+            Answer::Found(all) => all.iter().any(|it| counts(it.process)),
+            Answer::Unknown => true,
+        },
+    )
 }
 
 fn reads(descriptor: (i32, i32)) -> bool {
@@ -213,8 +237,5 @@ fn has_flag((host, number): (i32, i32), flags: OFlags) -> bool {
 
 /// The device, inode and descriptor number of each open file of a process. Empty if it has ended.
 pub(super) fn numbered_files(host: i32) -> Vec<((u64, u64), i32)> {
-    let (thread, numbers) = descriptor_numbers(host);
-    let dir = ProcDir::process(thread);
-    let file = |number| Some((identify(dir.path(&format!("fd/{number}")))?, number));
-    numbers.into_iter().filter_map(file).collect()
+    holders::descriptors(host).map(|it| (it.file, it.number)).collect()
 }

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// How long descriptors are read. The node that asks for the rows does not wait much longer.
 const SCAN_WITHIN: Duration = Duration::from_millis(500);
+/// How many descriptors of a process `dunlin ps` looks at.
+const MAX_LISTED: usize = 4096;
 
 /// How long a node may take to read all descriptors for a drain.
 const SEARCH_WITHIN: Duration = Duration::from_secs(30);
@@ -98,9 +100,13 @@ impl Drain {
             used.extend(subsystem.dependencies(pid, inquiry)?);
         }
         if !objects.is_empty() {
-            // A process whose descriptors cannot be read is still listed.
-            let open = self.tasks.proc.open_files(pid).unwrap_or_default();
-            used.extend(open.iter().filter_map(|stat| objects.get(&OpenObject::of(stat))));
+            let (host, most) = match inquiry {
+                // A process whose descriptors cannot be read is still listed.
+                Inquiry::Listing => (self.tasks.nest.host_pid(pid).unwrap_or(None), MAX_LISTED),
+                Inquiry::Drain => (self.tasks.nest.host_pid(pid)?, usize::MAX),
+            };
+            let open = host.into_iter().flat_map(dunlin_sys::holders::descriptors).take(most);
+            used.extend(open.filter_map(|it| objects.get(&OpenObject::of(&it))));
         }
         used.retain(|(origin, _)| *origin != self.tasks.peers.own());
         Ok(used)

@@ -1,7 +1,8 @@
 //! What a process needs of other nodes. See docs/design/exports.md.
 
 use dunlin_proto::ids::Slot;
-use rustix::fs::{FileType, Statx, makedev};
+use dunlin_sys::holders::Descriptor;
+use rustix::fs::FileType;
 use std::collections::BTreeMap;
 
 /// What a process would lose with another node.
@@ -89,14 +90,12 @@ pub enum OpenObject {
 }
 
 impl OpenObject {
-    /// The object of a descriptor with this status.
-    pub fn of(stat: &Statx) -> OpenObject {
-        let device = makedev(stat.stx_dev_major, stat.stx_dev_minor);
-        match FileType::from_raw_mode(stat.stx_mode.into()) {
-            FileType::Fifo | FileType::Socket => OpenObject::Inode(stat.stx_ino),
-            FileType::CharacterDevice => {
-                OpenObject::Terminal(device, makedev(stat.stx_rdev_major, stat.stx_rdev_minor))
-            }
+    /// The object of a descriptor.
+    pub fn of(descriptor: &Descriptor) -> OpenObject {
+        let (device, inode) = descriptor.file;
+        match descriptor.kind {
+            FileType::Fifo | FileType::Socket => OpenObject::Inode(inode),
+            FileType::CharacterDevice => OpenObject::Terminal(device, descriptor.device),
             _ => OpenObject::FileOn(device),
         }
     }

@@ -3,9 +3,9 @@
 use super::TIMESPEC_BYTES;
 use crate::capture::descriptors::{add_mapped, find_mapped};
 use crate::capture::freeze::Frozen;
-use crate::capture::{MAX_LISTED_BYTES, descriptors};
+use crate::capture::{MAX_LISTED_BYTES, descriptors, mapped_locks};
 use dunlin_process::descriptors::Files;
-use dunlin_process::descriptors::glimpse::glimpse_after;
+use dunlin_process::descriptors::glimpse::{Glimpse, glimpse_after};
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::descriptors::nameless::NamelessFile;
 use dunlin_process::error::CaptureError;
@@ -72,6 +72,21 @@ impl Frozen {
         let source = &mut self.source;
         let glimpses = glimpse_after(&source.dir, &source.glimpses, &source.infos)?;
         obstacles.extend(source.readings.obstacles(source.pid, &glimpses));
+        // The program may have closed a locked descriptor since the plan.
+        let is_gone = |old: &Glimpse| {
+            !glimpses
+                .binary_search_by_key(&old.number, |it| it.number)
+                .is_ok_and(|at| glimpses[at].link == old.link && glimpses[at].info.locks == old.info.locks)
+        };
+        if space.is_some_and(|now| now.files != source.plan.image.space.files)
+            || source.glimpses.iter().any(|it| it.link.is_absolute() && is_gone(it))
+        {
+            obstacles.extend(mapped_locks::look_again(
+                (source.pid, source.host),
+                &source.listing,
+                around,
+            ));
+        }
         let owner = descriptors::Owner {
             pid: source.pid,
             host: source.host,
