@@ -5,6 +5,7 @@ mod content;
 mod durability;
 mod faults;
 mod following;
+mod outsiders;
 mod protections;
 mod refusals;
 mod service;

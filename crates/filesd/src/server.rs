@@ -4,6 +4,7 @@
 //! root directory.
 
 mod authors;
+pub(crate) mod blocker;
 mod claims;
 mod covers;
 mod data;
@@ -19,7 +20,6 @@ mod movable;
 mod names;
 mod nodes;
 mod offsets;
-mod openers;
 mod own_cache;
 mod permits;
 mod rhythm;
@@ -124,6 +124,8 @@ struct CallContext<'a> {
 impl Server {
     /// `root` is the nest's root directory, and `breaks` has the signal of leases.
     pub fn new(root: OwnedFd, breaks: SignalFd, daemon: Arc<Daemon>, flag: Arc<Flag>) -> Result<Server> {
+        // A guard counts within a freeze. The daemon logs a failure.
+        let _ = dunlin_sys::holders::prepare();
         let coherence = Coherence::start(&root, breaks);
         let coherence =
             coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));

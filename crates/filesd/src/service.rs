@@ -250,12 +250,8 @@ impl Service {
                 guard.add(&table.opening(guarded.opening)?.file, guarded)?;
             }
             Order::FindOpeners(moving) => {
-                return visit
-                    .guard
-                    .as_ref()
-                    .ok_or(Errno::INVAL)?
-                    .openers(&moving)
-                    .map(Fulfilled::Openers);
+                let guard = visit.guard.as_ref().ok_or(Errno::INVAL)?;
+                return Ok(Fulfilled::Openers(guard.openers(table, &moving)));
             }
             Order::Sync(set, node, thread) => self.view(set)?.sync(node, thread)?,
             Order::TestLock(set, file, process, wanted) => {

@@ -22,6 +22,7 @@ use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::{CopyKind, Standing, VolumeId, VolumeRole};
 use dunlin_sys::mutex::{lock, lock_after};
 use dunlin_transport::Channel;
+use outsiders::{Fence, Outsiders};
 use receiver::{Receiver, tell};
 use rustix::io::Errno;
 use sender::{Original, PATIENCE};
@@ -62,6 +63,8 @@ struct State {
     is_lost: bool,
     /// Why the last copy to another node has failed.
     failure: Option<(Slot, String)>,
+    /// While the volume is offered.
+    fence: Option<Fence>,
 }
 
 /// What a thread does to the disk.
@@ -78,6 +81,7 @@ impl State {
             server.keep_only(&[]);
         }
         self.standing.role = VolumeRole::Idle;
+        self.fence = None;
     }
 }
 
@@ -135,6 +139,7 @@ impl Volume {
                 work: None,
                 is_lost: false,
                 failure: None,
+                fence: None,
             }),
             changed: Condvar::new(),
             left: AtomicU64::new(0),
@@ -215,6 +220,7 @@ impl Volume {
         // The disk may be full when the files are set aside. If it is full now, they are served nevertheless.
         let _ = self.disk.aside(COPY);
         server.set_passage(Passage::Open);
+        state.fence = None;
         (state.server, state.standing.role, state.is_lost) = (Some(server), VolumeRole::Serving, false);
         Ok(())
     }
@@ -237,15 +243,25 @@ impl Volume {
                 return;
             };
             let files = this.disk.tree().scan(|_| Ok(true));
-            match files.and_then(|it| outsiders::check(&it, &this.root, &this.daemon)) {
+            match files.and_then(|it| this.outsiders().check(&it)) {
                 Ok(()) => present.own_cache().into_iter().for_each(|it| it.allow()),
                 Err(_) => this.allow_caches_later(server, (pause * 2).max(Duration::from_secs(1))),
             }
         });
     }
 
+    fn outsiders(&self) -> Outsiders<'_> {
+        Outsiders {
+            tree: self.disk.tree(),
+            root: &self.root,
+            daemon: &self.daemon,
+        }
+    }
+
     pub fn cede(&self, seen: Standing, epoch: u64) -> io::Result<()> {
         let mut state = self.unchanged(seen)?;
+        // Those that wait would write to the old copy.
+        let _fence = state.fence.take().inspect(|it| it.blocker.refuse());
         state.end_server();
         if seen.copy == CopyKind::Live {
             self.disk.set_aside()?;
@@ -312,7 +328,6 @@ impl Volume {
         let server = state.server.clone().filter(|_| is_free).ok_or(Errno::AGAIN)?;
         let (this, epoch, socket) = (self.clone(), state.standing.epoch, channel.socket().try_clone()?);
         dunlin_sys::threads::spawn("volume", move || {
-            let check_users = &|files: &_| outsiders::check(files, &this.root, &this.daemon);
             let (tree, server, left) = (this.disk.tree(), &*server, &this.left);
             let movable = server.movable.as_ref().expect("the server of a volume");
             let sent = Original {
@@ -321,12 +336,13 @@ impl Volume {
                 movable,
                 epoch,
                 left,
-                check_users,
+                outsiders: this.outsiders(),
             }
             .send(channel);
             let mut state = lock(&this.state);
             state.work = None;
-            state.failure = sent.err().map(|error| (to, error.to_string()));
+            state.failure = sent.as_ref().err().map(|error| (to, error.to_string()));
+            state.fence = sent.ok().filter(|_| !state.is_lost);
             if state.failure.is_none() {
                 state.standing.role = VolumeRole::Offered(to);
             }

@@ -153,6 +153,9 @@ impl Daemon {
         }
         // Raise the limit only now: programs of a new nest inherit the limit that this daemon was started with.
         open_files::raise_limit();
+        if let Err(error) = dunlin_sys::holders::prepare() {
+            tracing::warn!(%error, "moves will miss the holders of a file that /proc does not show");
+        }
         let nest_gone = eventfd(0, EventfdFlags::CLOEXEC).map_err(|e| io_error("an eventfd")(e.into()))?;
         let nest_gone = Arc::new(nest_gone);
         let (datapath, listener) = match (Datapath::open(&config, &members, &nest), network) {

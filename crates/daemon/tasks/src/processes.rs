@@ -27,7 +27,7 @@ use dunlin_sys::procfs::stat::Stat;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::stall::{Subject, Task};
 use load::Meter;
-use rustix::fs::{AtFlags, Dir, Mode, OFlags, Statx, StatxFlags, statx};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -46,8 +46,6 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 const MAX_COMMAND_BYTES: usize = 4096;
 /// A program can hold the lock of its memory while it waits for a page.
 const READ_COMMAND: Task = Task::per_call("command lines", Duration::from_millis(500));
-/// How many descriptors of a process `dunlin ps` looks at.
-const MAX_DESCRIPTORS: usize = 4096;
 
 /// The state letter of a frozen process, see [`ProcessRow::state`].
 pub const FROZEN: char = 'F';
@@ -124,8 +122,8 @@ impl NestProc {
         Ok(pids)
     }
 
-    /// The first numbers in a directory of a process. None if it has ended.
-    fn numbers(&self, pid: Pid, directory: &str, most: usize) -> io::Result<Vec<i32>> {
+    /// The numbers in a directory of a process. None if it has ended.
+    fn numbers(&self, pid: Pid, directory: &str) -> io::Result<Vec<i32>> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir = match rustix::fs::openat(&self.0, format!("{pid}/{directory}"), flags, Mode::empty()) {
             Ok(dir) => Dir::new(dir)?,
@@ -133,30 +131,19 @@ impl NestProc {
             Err(e) => return Err(e.into()),
         };
         let names = dir.filter_map(|entry| entry.ok()?.file_name().to_str().ok()?.parse().ok());
-        Ok(names.take(most).collect())
+        Ok(names.collect())
     }
 
     /// The threads of a process. None if it has ended.
     fn threads(&self, pid: Pid) -> io::Result<Vec<Pid>> {
-        Ok(self.numbers(pid, "task", usize::MAX)?.into_iter().map(Pid).collect())
+        Ok(self.numbers(pid, "task")?.into_iter().map(Pid).collect())
     }
 
     /// The inodes of a process's sockets. None if it has ended.
     pub fn sockets(&self, pid: Pid) -> io::Result<BTreeSet<u32>> {
         let link = |fd: i32| rustix::fs::readlinkat(&self.0, format!("{pid}/fd/{fd}"), Vec::new()).ok();
-        let links = self.numbers(pid, "fd", usize::MAX)?.into_iter().filter_map(link);
+        let links = self.numbers(pid, "fd")?.into_iter().filter_map(link);
         Ok(links.filter_map(|link| socket_inode(link.as_bytes())).collect())
-    }
-
-    /// What the first descriptors of a process refer to. No server of NFS or FUSE is asked, because it may hang.
-    pub fn open_files(&self, pid: Pid) -> io::Result<Vec<Statx>> {
-        let wanted = StatxFlags::TYPE | StatxFlags::INO;
-        let stat = |fd: i32| statx(&self.0, format!("{pid}/fd/{fd}"), AtFlags::STATX_DONT_SYNC, wanted).ok();
-        Ok(self
-            .numbers(pid, "fd", MAX_DESCRIPTORS)?
-            .into_iter()
-            .filter_map(stat)
-            .collect())
     }
 
     /// The link of a process's mount namespace. `None` if it has ended.

@@ -133,6 +133,10 @@ impl FrozenMove {
             let images = self.prepared.process_set.plans().map(|plan| &plan.image);
             first.tmpfs_changes = tmpfs_changes(&around, images, self.prepared.acceptance.takes_tmpfs)?;
         }
+        let sources = self.prepared.process_set.stopped.iter().map(|it| &it.source);
+        if let Some(found) = around.hidden_holder(sources.map(|it| (it.pid, it.host, &it.plan.image.files)))? {
+            return Err(CaptureError::Obstacles(vec![found]));
+        }
         if let Some(root) = &file_root {
             let all = self
                 .prepared
