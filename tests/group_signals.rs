@@ -196,3 +196,31 @@ fn a_parent_has_the_last_signal_of_its_child_when_it_has_waited() {
         assert_eq!(parent.answer(), "20", "{way} of {}", child.pid);
     }
 }
+
+#[test]
+fn a_process_leaves_its_group_on_all_nodes() {
+    let (lab, workshop) = (Lab::up("group-left", &Options::default()), Workshop::new("group-left"));
+    let [mut leader, mut job, mut member, mut daemon] = spread_group(&lab, &workshop);
+    let mut staying = leader.fork("staying");
+    let changes = |leader: &mut Agent, child: &mut Agent, call: &str| {
+        does(child, &[call]);
+        let place = format!("os.getpgid({0}), os.getsid({0})", child.pid);
+        assert_eq!(leader.ask(&place), child.ask(&place), "{call}");
+    };
+    changes(&mut leader, &mut job, "os.setpgid(0, 0)");
+    changes(&mut leader, &mut daemon, "os.setsid()");
+    lab.move_process(leader.pid, "n3");
+    changes(
+        &mut leader,
+        &mut staying,
+        &format!("os.setpgid(os.getpid(), {})", job.pid),
+    );
+    does(&mut leader, &["os.kill(0, 40)"]);
+    let once = format!("[{}]", leader.pid);
+    until("the signal has come", || member.ask(SENDERS) == once);
+    for child in [&mut job, &mut daemon, &mut staying] {
+        assert_eq!(child.ask(SENDERS), "[]");
+    }
+    lab.move_process(daemon.pid, "n1");
+    assert_eq!(daemon.ask("os.getsid(0)"), daemon.pid.to_string());
+}

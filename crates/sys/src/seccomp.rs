@@ -122,7 +122,6 @@ fn label_of(test: Test) -> Label {
         Test::Advice => Label::Madvise,
         Test::Attaches => Label::Ptrace,
         Test::Unmarked => Label::Copy,
-        Test::NamesProcess => Label::Setpgid,
         Test::Reaps => Label::Prctl,
     }
 }
@@ -192,10 +191,6 @@ impl Filter {
         p.place(Label::Prctl);
         p.load(ARG0_LOW);
         p.jump_if(JUMP_EQ, libc::PR_SET_CHILD_SUBREAPER as u32, Label::Notify);
-        p.ret(RET_ALLOW);
-        p.place(Label::Setpgid);
-        p.load(ARG0_LOW);
-        p.jump_unless(JUMP_EQ, 0, Label::NotifyUnlessCookie);
         p.ret(RET_ALLOW);
         p.place(Label::Madvise);
         p.load(ARG2_LOW);

@@ -10,6 +10,7 @@
 mod groups;
 pub mod notified;
 pub mod orphans;
+mod own_group;
 pub mod reports;
 pub mod senders;
 mod setpgid;
@@ -163,6 +164,7 @@ impl Signals {
     pub fn serve(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         groups::serve(self, handlers);
         orphans::serve(self, handlers);
+        own_group::serve(self, handlers);
         setpgid::serve(self, handlers);
         handlers.add(self, |signals, from, request: SendSignal| {
             signals.deliver(from, &request)

@@ -117,7 +117,7 @@ impl Gate {
             Route::NoteRules => self.note(tid, Kind::ScopedRules),
             Route::NoteSession => {
                 self.founders.note(tid, |pid| self.groups.is_own(pid));
-                true
+                self.groups.is_unmoved(tid, 0, &self.movers)
             }
             Route::NoteReaper => {
                 self.reapers.set(tid, call.args[1] != 0);
@@ -189,7 +189,7 @@ impl Gate {
 
 fn is_signal(call: &Notification) -> bool {
     Notified::at(call.arch, call.nr).is_some_and(|row| {
-        row.answerer == Answerer::Signals && ![nr::PIDFD_OPEN, nr::SETPGID, nr::PRCTL].contains(&row.number)
+        row.answerer == Answerer::Signals && ![nr::PIDFD_OPEN, nr::SETPGID, nr::SETSID, nr::PRCTL].contains(&row.number)
     })
 }
 

@@ -5,6 +5,7 @@ use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
 use dunlin_sys::inspect::process_group;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::status::Status;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
@@ -38,13 +39,19 @@ impl SpreadGroups {
         group <= LAST_OWN_PID || self.is_own(group) && !lock(&self.known).contains(&group)
     }
 
-    /// Whether the kernel can answer a thread's setpgid(2) of this process, because no move has touched that.
+    /// Whether the kernel can answer a thread's setpgid(2) of this process, because no move has touched that. 0 is the caller.
     pub fn is_unmoved(&self, caller: i32, target: i32, movers: &Movers) -> bool {
         let has_stayed = |pid: i32| pid <= LAST_OWN_PID || self.is_local(caller, -pid) && !movers.has(caller, pid);
         match ProcDir::process(caller).status() {
             // The processes of an inner PID namespace move together.
+            Ok(own) if own.ns_pids.len() > 1 && target == 0 => true,
             Ok(own) if own.ns_pids.len() > 1 => has_stayed(own.tgid),
-            Ok(own) => target == own.tgid || has_stayed(target),
+            // A process has surrogates where it was, and where its parent or a descendant is.
+            Ok(own) if [0, own.tgid].contains(&target) => {
+                is_being_made(&own)
+                    || has_stayed(own.tgid) && !movers.has(caller, own.ppid) && !movers.may_descend_from(caller)
+            }
+            Ok(_) => has_stayed(target),
             Err(_) => true,
         }
     }
@@ -52,4 +59,11 @@ impl SpreadGroups {
     pub fn is_own(&self, group: i32) -> bool {
         self.modulus.home(Pid(group)) == Some(self.own)
     }
+}
+
+/// Whether a task is new, and its maker waits for it: a child of init, a keeper, or a child of posix_spawn(3). The last two
+/// block even the signals of libc.
+fn is_being_made(task: &Status) -> bool {
+    const SIGKILL_AND_SIGSTOP: u64 = 1 << 8 | 1 << 18;
+    task.ns_sids.first().is_none_or(|session| *session <= 1) || task.blocked | SIGKILL_AND_SIGSTOP == u64::MAX
 }

@@ -40,7 +40,6 @@ pub(super) enum Label {
     Link,
     Ptrace,
     Prctl,
-    Setpgid,
     Copy,
     InvalidArgument,
 }

@@ -33,8 +33,6 @@ pub(super) enum Test {
     ForeignPid,
     /// The same, or a process group.
     ForeignPidOrGroup,
-    /// Its first argument is not 0, which means the caller.
-    NamesProcess,
     /// Its first argument is the id of a System V object of another node.
     ForeignId,
     /// It controls a System V object that may be on another node, or lists objects.
@@ -80,7 +78,7 @@ pub enum Route {
     IfStandIn,
     /// Passes it on if the thread may have an escort.
     IfEscorted,
-    /// Passes it on, unless it names a process group or a child that has never left this node.
+    /// Passes it on, unless it names a process group or a process that has never left this node.
     IfSpread,
     /// Passes it on if the caller has the files of another node.
     IfInView,
@@ -94,7 +92,7 @@ pub enum Route {
     NoteRules,
     /// Notes that the caller enforces rules of Landlock.
     NoteDomain,
-    /// Notes from which run the new session stems.
+    /// Notes from which run the new session stems. Passes it on if the caller may have a surrogate.
     NoteSession,
     /// Notes whether the caller adopts orphans. Passes it on if the caller may have descendants on other nodes.
     NoteReaper,
@@ -152,7 +150,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_rt_sigqueueinfo,   Some(178), T::ForeignPid,          R::Pass,              A::Signals),
         row(libc::SYS_rt_tgsigqueueinfo, Some(335), T::ForeignPid,          R::Pass,              A::Signals),
         row(libc::SYS_pidfd_open,        Some(434), T::ForeignPid,          R::Pass,              A::Signals),
-        row(libc::SYS_setpgid,           None,      T::NamesProcess,        R::IfSpread,          A::Signals),
+        row(libc::SYS_setpgid,           Some(57),  T::NoCookie,            R::IfSpread,          A::Signals),
         row(libc::SYS_bind,              None,      T::Port,                R::Pass,              A::Ports),
         row(libc::SYS_listen,            None,      T::Port,                R::Pass,              A::Ports),
         row(libc::SYS_semop,             None,      T::ForeignId,           R::Pass,              A::Objects),
@@ -183,7 +181,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_inotify_rm_watch,  None,      T::Always,              R::IfProxy,           A::Watches),
         row(libc::SYS_sync,              None,      T::NoCookie,            R::IfServed,          A::Syncs),
         row(libc::SYS_syncfs,            None,      T::NoCookie,            R::IfServed,          A::Syncs),
-        row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Init),
+        row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Signals),
         row(libc::SYS_prctl,             None,      T::Reaps,               R::NoteReaper,        A::Signals),
         row(libc::SYS_process_vm_readv,  None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_process_vm_writev, None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),

@@ -52,9 +52,11 @@ pub fn handler(signals: Arc<Signals>) -> Handler {
 }
 
 fn take(signals: &Arc<Signals>, call: Call) {
-    if call.nr == nr::SETPGID {
+    if [nr::SETPGID, nr::SETSID].contains(&call.nr) {
         let signals = signals.clone();
-        return call.answer_by(Response::Continue, move |call| super::setpgid::answer(&signals, call));
+        return call.answer_by(Response::Continue, move |call| {
+            super::own_group::answer(&signals, call).unwrap_or_else(|| super::setpgid::answer(&signals, call))
+        });
     }
     if call.nr == nr::PRCTL {
         let signals = signals.clone();

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
 
-const MAX_RELATIVES: usize = 256;
+pub(super) const MAX_RELATIVES: usize = 256;
 
 /// Puts a child on the called node into a group. It may be repeated.
 #[derive(Debug, Serialize, Deserialize)]
@@ -111,8 +111,7 @@ fn attempt(signals: &Signals, call: &Call) -> io::Result<Option<Regrouped>> {
             refused => Ok(refused),
         };
     }
-    let is_member = |(host, _): (i32, Pid)| task(host).is_some_and(|it| (it.group, it.session) == (group, session));
-    if group != child && !census::all(&signals.nest).into_iter().any(is_member) {
+    if group != child && !has_group(signals, group, session) {
         return Ok(Some(Regrouped::OtherSession));
     }
     let request = SetGroup {
@@ -166,10 +165,16 @@ fn refusal(child: i32, session: Pid, program: [u64; 3]) -> io::Result<Option<Reg
     Ok((!is_fresh_fork(child) && program_of(child)? != program).then_some(Regrouped::Executed))
 }
 
-fn is_moving(signals: &Signals, pid: Pid) -> bool {
+pub(super) fn is_moving(signals: &Signals, pid: Pid) -> bool {
     signals.job_control.is_held(pid)
         || signals.hidden.acts_as(pid) == Some(HiddenKind::Blank)
         || lock(&signals.busy).contains_key(&pid)
+}
+
+/// Whether a session has a member of this group here.
+pub(super) fn has_group(signals: &Signals, group: Pid, session: Pid) -> bool {
+    let is_member = |(host, _): (i32, Pid)| task(host).is_some_and(|it| (it.group, it.session) == (group, session));
+    census::all(&signals.nest).into_iter().any(is_member)
 }
 
 /// Whether the kernel knows that a task has executed nothing.
@@ -187,7 +192,7 @@ fn program_of(host: i32) -> io::Result<[u64; 3]> {
 }
 
 /// A task, and all that another node needs to make its surrogate.
-fn relatives_of(signals: &Signals, pid: Pid) -> Vec<Relative> {
+pub(super) fn relatives_of(signals: &Signals, pid: Pid) -> Vec<Relative> {
     let (mut found, mut queue) = (Vec::<Relative>::new(), vec![pid]);
     while let Some(pid) = queue.pop().filter(|_| found.len() < MAX_RELATIVES) {
         if pid.0 > LAST_OWN_PID

@@ -29,11 +29,22 @@ impl Surrogates {
 
     /// Has a task call setpgid(2) for itself. `group` is a number of its own PID namespace.
     pub fn enter_group(&self, host: i32, group: Pid) -> io::Result<()> {
-        let arguments = [0, group.0 as u64, 0, 0, 0, 0];
+        self.call_in(host, nr::SETPGID, [0, group.0 as u64, 0, 0, 0, 0])
+    }
+
+    /// Has a task call setsid(2), unless it leads a session.
+    pub fn begin_session(&self, (pid, host): (Pid, i32)) -> io::Result<()> {
+        match task(host).ok_or(io::ErrorKind::NotFound)?.session == pid {
+            true => Ok(()),
+            false => self.call_in(host, nr::SETSID, [0; 6]),
+        }
+    }
+
+    fn call_in(&self, host: i32, number: i64, arguments: [u64; 6]) -> io::Result<()> {
         let answer = as_tracer(BRIEF_TRACER, || {
-            self.with_stopped(host, |thread| inject(thread, nr::SETPGID, arguments))
+            self.with_stopped(host, |thread| inject(thread, number, arguments))
         })??;
-        Ok(succeeded(answer)?)
+        Ok(succeeded(answer.min(0))?)
     }
 
     fn provide_group(&self, group: Pid, session: Pid, relatives: &mut KnownRelatives) -> io::Result<()> {
