@@ -6,6 +6,8 @@ use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{RunSpec, WindowSize};
 
+const SIGCONT: i32 = 18;
+const SIGSTOP: i32 = 19;
 /// Real-time signals queue up, so a second one would show.
 const BLOCKS: &str = "signal.pthread_sigmask(signal.SIG_BLOCK, [40]); senders = []";
 const SENDERS: &str = "senders.extend(it.si_pid for it in iter(lambda: signal.sigtimedwait([40], 0), None)) or senders";
@@ -136,8 +138,6 @@ fn ps_and_pkill_find_a_moved_program_by_its_name_and_arguments() {
 
 #[test]
 fn a_signal_reaches_a_member_that_is_forked_while_it_is_sent() {
-    const SIGCONT: i32 = 18;
-    const SIGSTOP: i32 = 19;
     let (lab, workshop) = (Lab::up("group-fork", &Options::default()), Workshop::new("group-fork"));
     let [mut leader, mut child, ..] = spread_group(&lab, &workshop);
     // The signal waits for the list of n3, and that of n2 gets old.
@@ -168,8 +168,20 @@ fn the_hang_up_of_a_terminal_reaches_a_member_without_a_surrogate() {
     lab.move_process(job.pid, "n2");
     let far = job.fork("far").pid;
     does(&mut shell, &[&format!("os.tcsetpgrp(0, {})", job.pid)]);
+    does(&mut job, &["signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])"]);
+    // The signal waits for the list of n3, and that of n2 gets old.
+    lab.signal_daemon("n3", SIGSTOP);
     shell.send("os._exit(0)");
-    lab.until("it has ended", |rows| rows.iter().all(|row| row.pid != far));
+    let (has_it, mut in_time) = ("signal.SIGHUP in signal.sigpending()", Vec::new());
+    for number in 0..4 {
+        let forked = job.fork(&format!("late{number}"));
+        in_time.extend((job.ask(has_it) == "False").then_some(forked));
+    }
+    lab.signal_daemon("n3", SIGCONT);
+    assert_eq!(job.ask(&format!("os.waitpid({far}, 0)[1]")), "1");
+    for member in &mut in_time {
+        until("a new member has the signal", || member.ask(has_it) == "True");
+    }
 }
 
 #[test]

@@ -17,7 +17,7 @@ use dunlin_tasks::surrogates::registry::HiddenKind;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
@@ -40,6 +40,11 @@ pub(super) struct ListedChildren {
 }
 
 impl ListedChildren {
+    fn of(member: Pid, group: Pid, members: &BTreeMap<Pid, Pid>) -> ListedChildren {
+        let children = members.iter().filter(|it| *it.1 == member).map(|it| *it.0).collect();
+        ListedChildren { group, children }
+    }
+
     /// The members that this one has forked since the listing, and their descendants. Ask just before it gets the signal,
     /// because a later child may be the work of its handler.
     pub(super) fn newcomers(&self, signals: &Signals, member: Pid) -> Vec<Pid> {
@@ -99,10 +104,7 @@ pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Resp
         for pid in parents_first(&members) {
             let listed = group
                 .filter(|_| ![0, number::KILL].contains(&signal))
-                .map(|group| ListedChildren {
-                    group,
-                    children: members.iter().filter(|it| *it.1 == pid).map(|it| *it.0).collect(),
-                });
+                .map(|group| ListedChildren::of(pid, group, &members));
             let listed = listed.as_ref();
             match send(signals, pid, Sent { listed, ..sent }) {
                 Ok(()) => result = Ok(()),
@@ -127,44 +129,57 @@ pub(super) struct KeyReports(Mutex<BTreeMap<(Pid, i32), KeyReport>>);
 struct KeyReport {
     at: Instant,
     by: BTreeSet<Pid>,
+    listing: Listing,
 }
+
+/// The members of a group with their parents, as they were before any surrogate has passed the signal on.
+type Listing = Arc<OnceLock<BTreeMap<Pid, Pid>>>;
 
 impl KeyReports {
-    fn is_first(&self, key: (Pid, i32), surrogate: Pid) -> bool {
+    /// Also returns whether this is the first report of the key.
+    fn add(&self, key: (Pid, i32), surrogate: Pid) -> (Listing, bool) {
         let mut all = lock(&self.0);
-        all.retain(|_, it| it.at.elapsed() < ANSWER_WITHIN);
-        let is_first = all.get_mut(&key).is_none_or(|it| !it.by.insert(surrogate));
-        if is_first {
-            all.insert(
-                key,
-                KeyReport {
-                    at: Instant::now(),
-                    by: [surrogate].into(),
-                },
-            );
-        }
-        is_first
+        all.retain(|of, it| it.at.elapsed() < ANSWER_WITHIN && !(*of == key && it.by.contains(&surrogate)));
+        let report = all.entry(key).or_insert_with(|| KeyReport {
+            at: Instant::now(),
+            by: BTreeSet::new(),
+            listing: Listing::default(),
+        });
+        report.by.insert(surrogate);
+        (report.listing.clone(), report.by.len() == 1)
     }
 }
 
-/// A terminal has signalled the group of a surrogate. Returns the members that it has missed, to the first surrogate only.
-pub(super) fn missed_by_terminal(signals: &Signals, surrogate: Pid, signal: i32) -> Vec<Pid> {
-    let group = signals
-        .nest
-        .host_pid(surrogate)
-        .ok()
-        .flatten()
-        .and_then(task)
-        .map(|it| it.group);
-    if group.is_none_or(|group| !signals.key_reports.is_first((group, signal), surrogate)) {
-        return Vec::new();
+/// A terminal has signalled the group of a surrogate. Returns who gets the signal by this report: the surrogate's process,
+/// and with the first report also the members that the terminal has missed. `None` if the surrogate is gone.
+pub(super) fn receivers_of_terminal(
+    signals: &Signals,
+    surrogate: Pid,
+    signal: i32,
+) -> Option<Vec<(Pid, ListedChildren)>> {
+    let group = task(signals.nest.host_pid(surrogate).ok()??)?.group;
+    let (listing, is_first) = signals.key_reports.add((group, signal), surrogate);
+    let (mut receivers, here) = (vec![surrogate], is_first.then(|| tasks(signals, Some(group))));
+    let members = listing.get_or_init(|| members_elsewhere(signals, Some(group)));
+    if let Some(here) = here {
+        // A surrogate passes a hang-up on only at the home of its process.
+        let passes_on = |pid: Pid| signal != number::HUP || signals.modulus.home(pid) == Some(signals.peers.own());
+        receivers.extend(
+            parents_first(members)
+                .into_iter()
+                .filter(|pid| !(here.contains_key(pid) && passes_on(*pid))),
+        );
     }
-    let here = tasks(signals, group);
-    let mut missed = parents_first(&members_elsewhere(signals, group));
-    // A surrogate passes a hang-up on only at the home of its process.
-    let passes_on = |pid: Pid| signal != number::HUP || signals.modulus.home(pid) == Some(signals.peers.own());
-    missed.retain(|pid| !(here.contains_key(pid) && passes_on(*pid)));
-    missed
+    let listed = |pid: Pid| {
+        let mut listed = ListedChildren::of(pid, group, members);
+        // The process may arrive here meanwhile. The terminal has reached its children here.
+        let host = signals.nest.host_pid(pid).ok().flatten();
+        listed
+            .children
+            .extend(host.into_iter().flat_map(children_of).map(|it| it.0));
+        (pid, listed)
+    };
+    Some(receivers.into_iter().map(listed).collect())
 }
 
 /// This node's tasks in a group, surrogates included.

@@ -103,9 +103,18 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
     if signal != number::CONT {
         // Only the leader of a session gets a SIGHUP of the kernel without its group.
         let is_to_group = code == SI_KERNEL && (signal == number::HUP || number::OF_KEYS.contains(&signal));
-        let missed = is_to_group.then(|| groups::missed_by_terminal(signals, pid, signal));
-        let all = std::iter::once(pid).chain(missed.into_iter().flatten());
-        return all.for_each(|pid| pass_on(signals, pid, signal, Some(info), None));
+        let Some(Some(receivers)) = is_to_group.then(|| groups::receivers_of_terminal(signals, pid, signal)) else {
+            return pass_on(signals, pid, signal, Some(info), None);
+        };
+        for (pid, listed) in &receivers {
+            let sent = Sent {
+                info: Some(info),
+                listed: Some(listed),
+                ..Sent::bare(signal, Caller::SYSTEM)
+            };
+            send_or_log(signals, *pid, sent);
+        }
+        return;
     }
     if info[..32] == job_control::own_sigcont(signals.peers.boot())[..32] {
         return;
@@ -157,6 +166,11 @@ fn pass_on(signals: &Arc<Signals>, pid: Pid, signal: i32, info: Option<&SigInfo>
         sequence,
         listed: None,
     };
+    send_or_log(signals, pid, sent);
+}
+
+fn send_or_log(signals: &Signals, pid: Pid, sent: Sent<'_>) {
+    let Sent { signal, sequence, .. } = sent;
     tracing::debug!(%pid, signal, ?sequence, "passing on what a surrogate was sent");
     match send(signals, pid, sent) {
         Ok(()) => {}
