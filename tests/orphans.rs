@@ -203,12 +203,19 @@ fn no_move_of_their_parent_kills_workers_with_a_death_signal() {
     let mut of_thread = Agent::attach(&it.workshop, "of-thread", Pid(pool.ask("got[0]").parse().unwrap()));
     it.lab.until_children_are_old(pool.pid);
     assert_eq!(it.lab.can_move(pool.pid, None), []);
-    does(&mut of_thread, &[DIE_ALONG]);
-    let obstacles = it.lab.can_move(pool.pid, None);
-    assert!(
-        matches!(&obstacles[..], [one] if one.why.contains("signal 9")),
-        "{obstacles:?}"
-    );
+    let in_later_thread = [
+        "ctypes.CDLL(None).prctl(1, 0, 0, 0, 0)",
+        &in_thread(DIE_ALONG),
+        returned,
+    ];
+    for calls in [&[DIE_ALONG][..], &in_later_thread] {
+        does(&mut of_thread, calls);
+        let obstacles = it.lab.can_move(pool.pid, None);
+        assert!(
+            matches!(&obstacles[..], [one] if one.why.contains("signal 9")),
+            "{obstacles:?}"
+        );
+    }
 
     let mut workers = [plain, threaded, of_thread];
     for worker in &mut workers {
@@ -226,4 +233,39 @@ fn no_move_of_their_parent_kills_workers_with_a_death_signal() {
             .iter()
             .all(|worker| rows.iter().all(|row| row.pid != worker.pid))
     });
+}
+
+#[test]
+fn a_death_signal_that_is_set_during_a_move_does_not_come() {
+    let options = Options {
+        nodes: 2,
+        rate_bits: Some(100_000_000),
+        ..Options::default()
+    };
+    let (lab, workshop) = (Lab::up("late-death", &options), Workshop::new("late-death"));
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    let forks = "import threading; got = []; threading.Thread(target=lambda: (got.append(fork_agent('child')), time.sleep(999))).start()";
+    does(
+        &mut parent,
+        &[forks, "while not got: time.sleep(0.01)", "data = os.urandom(24 << 20)"],
+    );
+    let mut child = Agent::attach(&workshop, "child", Pid(parent.ask("got[0]").parse().unwrap()));
+    lab.until_children_are_old(parent.pid);
+    let asked = MoveRequest {
+        mode: MoveMode::Precopy,
+        ..request(parent.pid, "n2")
+    };
+    let before = lab.received_bytes("n2");
+    let outcome = std::thread::scope(|scope| {
+        let moving = scope.spawn(|| lab.move_as(asked));
+        lab.until_received("n2", before + (2 << 20));
+        does(&mut child, &["ctypes.CDLL(None).prctl(1, 9, 0, 0, 0)"]);
+        moving.join().unwrap()
+    });
+    // On a saturated machine, the move can be over before the call.
+    assert!(
+        outcome.is_ok() || format!("{outcome:?}").contains("signal 9"),
+        "{outcome:?}"
+    );
+    assert_eq!(child.ask("os.getppid()"), parent.pid.to_string());
 }

@@ -15,6 +15,7 @@
 
 pub mod beats;
 mod build;
+mod death_signals;
 mod exposure;
 mod first_forks;
 mod gate;
@@ -261,6 +262,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
             oom_score_adj,
             open_files,
         },
+        death_signals: gate.death_signals.clone(),
         reapers: gate.reapers.clone(),
         founders: gate.founders.clone(),
         store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone(), gate.views.clone()),

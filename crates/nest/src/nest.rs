@@ -49,6 +49,8 @@ pub struct Nest(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
+    /// The version of init's messages.
+    version: u32,
     connection: Connection,
     backlog: Mutex<backlog::Backlog>,
     init_pid: i32,

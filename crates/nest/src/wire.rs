@@ -214,6 +214,8 @@ pub enum Request {
     Leaving(Vec<Pid>),
     /// Asks which processes Landlock may confine. The answer is `Confined`.
     Confined,
+    /// Asks whether a thread of this process has called PR_SET_PDEATHSIG. The answer is `DeathSignal`.
+    DeathSignal(Pid),
 }
 
 /// A program to start.
@@ -327,6 +329,8 @@ pub enum Answer {
     Reapers(Vec<Pid>),
     /// The processes that Landlock may confine.
     Confined(Vec<Pid>),
+    /// A thread, and the signal that it has set.
+    DeathSignal(Option<(Pid, i32)>),
 }
 
 /// An event in the nest.

@@ -122,7 +122,7 @@ fn label_of(test: Test) -> Label {
         Test::Advice => Label::Madvise,
         Test::Attaches => Label::Ptrace,
         Test::Unmarked => Label::Copy,
-        Test::Reaps => Label::Prctl,
+        Test::Family => Label::Prctl,
     }
 }
 
@@ -191,6 +191,7 @@ impl Filter {
         p.place(Label::Prctl);
         p.load(ARG0_LOW);
         p.jump_if(JUMP_EQ, libc::PR_SET_CHILD_SUBREAPER as u32, Label::Notify);
+        p.jump_if(JUMP_EQ, libc::PR_SET_PDEATHSIG as u32, Label::Notify);
         p.ret(RET_ALLOW);
         p.place(Label::Madvise);
         p.load(ARG2_LOW);

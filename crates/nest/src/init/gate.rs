@@ -3,6 +3,7 @@
 //! Reading the path of a call can take any time: its page may be on another node, or in a user's FUSE file system. So other
 //! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
 
+use super::death_signals::{DeathSignals, PR_SET_PDEATHSIG};
 use super::groups::SpreadGroups;
 use super::movers::Movers;
 use super::outbox::Outbox;
@@ -45,6 +46,7 @@ pub struct Gate {
     pub views: Arc<Views>,
     pub founders: Arc<Founders>,
     pub reapers: Arc<Reapers>,
+    pub death_signals: Arc<DeathSignals>,
     pub movers: Arc<Movers>,
     users: Arc<Users>,
     /// A copy of the listener for the readers.
@@ -67,6 +69,7 @@ impl Gate {
             users,
             views: Arc::default(),
             reapers: Arc::default(),
+            death_signals: Arc::default(),
             movers: Arc::default(),
             founders: Arc::default(),
             groups: Arc::new(groups),
@@ -119,7 +122,11 @@ impl Gate {
                 self.founders.note(tid, |pid| self.groups.is_own(pid));
                 self.groups.is_unmoved(tid, 0, &self.movers)
             }
-            Route::NoteReaper => {
+            Route::NoteFamily if call.args[0] as u32 == PR_SET_PDEATHSIG => {
+                self.death_signals.set(tid, call.args[1]);
+                true
+            }
+            Route::NoteFamily => {
                 self.reapers.set(tid, call.args[1] != 0);
                 !self.movers.may_descend_from(tid)
             }

@@ -69,6 +69,7 @@ pub struct Server {
     pub store: Store,
     /// From which run each session stems.
     pub founders: Arc<super::sessions::Founders>,
+    pub death_signals: Arc<super::death_signals::DeathSignals>,
     pub reapers: Arc<super::reapers::Reapers>,
     /// The leases of this node.
     pub beats: Beats,

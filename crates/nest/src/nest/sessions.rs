@@ -41,6 +41,19 @@ impl Nest {
         self.note(Request::SetReaper(pid, reaps))
     }
 
+    /// A thread of a process that has called PR_SET_PDEATHSIG on this node, and its signal. Later threads are preferred.
+    /// A change of credentials may have cleared the signal since. An init of 0.2.0 knows of none.
+    pub fn death_signal(&self, pid: Pid) -> io::Result<Option<(Pid, i32)>> {
+        const SINCE_VERSION: u32 = 10;
+        if self.0.version < SINCE_VERSION {
+            return Ok(None);
+        }
+        match self.0.connection.ask(Request::DeathSignal(pid), &[])?.answer {
+            Answer::DeathSignal(found) => Ok(found),
+            other => Err(unexpected(other)),
+        }
+    }
+
     /// The daemon gets the calls that copy the memory of these processes from now on.
     pub fn set_leaving(&self, pids: Vec<Pid>) -> io::Result<()> {
         self.note(Request::Leaving(pids))

@@ -47,8 +47,8 @@ pub(super) enum Test {
     Advice,
     /// It attaches to a thread, whose escort must give way first.
     Attaches,
-    /// It is PR_SET_CHILD_SUBREAPER.
-    Reaps,
+    /// It is PR_SET_CHILD_SUBREAPER or PR_SET_PDEATHSIG.
+    Family,
     /// Unless it has the [mark](crate::vmcopy::OWN_CALL) of dunlin's own copies.
     Unmarked,
     /// It is F_GETLK.
@@ -94,8 +94,9 @@ pub enum Route {
     NoteDomain,
     /// Notes from which run the new session stems. Passes it on if the caller may have a surrogate.
     NoteSession,
-    /// Notes whether the caller adopts orphans. Passes it on if the caller may have descendants on other nodes.
-    NoteReaper,
+    /// Notes whether the caller adopts orphans, or has a death signal. Passes it on if a subreaper may have descendants on
+    /// other nodes.
+    NoteFamily,
     /// Passes it on if it names another process, which may be moving or elsewhere.
     IfOtherMayMove,
 }
@@ -182,7 +183,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_sync,              None,      T::NoCookie,            R::IfServed,          A::Syncs),
         row(libc::SYS_syncfs,            None,      T::NoCookie,            R::IfServed,          A::Syncs),
         row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Signals),
-        row(libc::SYS_prctl,             None,      T::Reaps,               R::NoteReaper,        A::Signals),
+        row(libc::SYS_prctl,             None,      T::Family,              R::NoteFamily,        A::Signals),
         row(libc::SYS_process_vm_readv,  None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_process_vm_writev, None,      T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_landlock_create_ruleset, Some(444), T::NoCookie,      R::NoteRules,         A::Init),

@@ -4,6 +4,8 @@
 
 use crate::preflight::Preflight;
 use dunlin_nest::tasks::has_ended;
+use dunlin_process::error::CaptureError;
+use dunlin_process::image::Essence;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::surroundings::{is_young, nest_pid};
 use dunlin_process::tracee::death_signal;
@@ -15,8 +17,33 @@ use dunlin_sys::procfs::ProcDir;
 /// The first such child of a member of the process set.
 pub(super) fn signalled_child(
     preflight: &Preflight,
+    member: (Pid, i32),
+    process_set: &[(Pid, i32)],
+) -> Option<Obstacle> {
+    find(preflight, member, process_set, true)
+}
+
+impl Preflight {
+    /// Fails for a child that was forked, or has set its signal, since the plan. The essences are those of the process set.
+    pub(crate) fn check_death_signals<'a>(
+        &self,
+        essences: impl Iterator<Item = &'a Essence>,
+        process_set: &[(Pid, i32)],
+    ) -> Result<(), CaptureError> {
+        let member = |pid: Pid| process_set.iter().copied().find(|it| it.0 == pid);
+        let leaves_child = |it: &Essence| it.lineage.children.iter().any(|child| member(child.pid).is_none());
+        let mut parents = essences.filter(|it| it.threads.len() > 1 && leaves_child(it));
+        let found = parents.find_map(|it| find(self, member(it.lineage.pid)?, process_set, false));
+        found.map_or(Ok(()), |it| Err(CaptureError::Obstacles(vec![it])))
+    }
+}
+
+/// Init does not know a signal that a move has restored. `asks_all` finds that too, by a short stop of each child.
+fn find(
+    preflight: &Preflight,
     (pid, host): (Pid, i32),
     process_set: &[(Pid, i32)],
+    asks_all: bool,
 ) -> Option<Obstacle> {
     let dir = ProcDir::process(host);
     let later_threads = dir.threads().unwrap_or_default().into_iter().filter(|tid| *tid != host);
@@ -24,16 +51,27 @@ pub(super) fn signalled_child(
     let mut staying = children.filter(|child| process_set.iter().all(|it| it.1 != *child) && !has_ended(*child));
     staying.find_map(|host| {
         let child = nest_pid(host);
-        if preflight.hidden.kind(child).is_some() || lock(&preflight.busy).contains_key(&child) {
+        if preflight.hidden.kind(child).is_some() {
             return None;
         }
-        let signal = death_signal::of(host)
-            .inspect_err(|error| tracing::debug!(%child, %error, "its death signal is unknown"))
-            .ok()
-            .filter(|signal| *signal != 0)?;
+        let is_moving = lock(&preflight.busy).contains_key(&child);
+        let ask = || {
+            let answer = (!is_moving).then(|| death_signal::of(host))?;
+            answer
+                .inspect_err(|error| tracing::debug!(%child, %error, "it does not tell its death signal"))
+                .ok()
+        };
+        let signal = match preflight.nest.death_signal(child).ok().flatten() {
+            Some((thread, noted)) if thread == child => ask().unwrap_or(noted),
+            Some((_, noted)) => noted,
+            None => asks_all.then(ask)??,
+        };
+        if signal == 0 {
+            return None;
+        }
         let why = format!("it would stay, and get signal {signal} as if its parent had ended (PR_SET_PDEATHSIG)");
         let mut found = obstacle(pid, "family", format!("child {child}"), why, "move both (--tree)");
-        found.is_passing = is_young(host);
+        found.is_passing = is_moving || is_young(host);
         Some(found)
     })
 }

@@ -129,6 +129,8 @@ impl FrozenMove {
         let users = essences.map(|essence| (essence.lineage.pid, essence.traits.uids));
         let permitted = self.prepared.process_set.asker.permit_users(users);
         permitted.map_err(CaptureError::Obstacles)?;
+        let (essences, all) = (processes.iter().map(|it| &it.essence), &self.prepared.process_set);
+        mover.preflight.check_death_signals(essences, &all.members)?;
         if let Some(first) = processes.first_mut() {
             let images = self.prepared.process_set.plans().map(|plan| &plan.image);
             first.tmpfs_changes = tmpfs_changes(&around, images, self.prepared.acceptance.takes_tmpfs)?;

@@ -144,6 +144,7 @@ impl Server {
                 Answer::Done.into()
             }
             Request::Confined => Answer::Confined(self.users.confined()).into(),
+            Request::DeathSignal(pid) => Answer::DeathSignal(self.death_signals.of(pid)).into(),
             Request::Reapers => Answer::Reapers(self.reapers.all()).into(),
             Request::SetReaper(pid, reaps) => {
                 self.reapers.set(pid.0, reaps);
