@@ -200,7 +200,15 @@ fn memory_that_a_fork_wipes_is_empty_in_a_child_while_pages_are_elsewhere() {
         ..request(parent.pid, "n2")
     };
     lab.move_as(asked).unwrap();
+    assert_eq!(
+        parent.ask(&format!("memory.madvise({MADV_WIPEONFORK}, 40 << 20, 8192)")),
+        "None"
+    );
     let mut child = parent.fork("child");
+    assert_eq!(
+        [&mut child, &mut parent].map(|it| it.ask("memory[(40 << 20) + 4096]")),
+        ["0", "120"]
+    );
     assert_eq!(child.ask("memory[middle - 1:middle + 1]"), r"b'x\x00'");
     assert_eq!(parent.ask("memory[middle - 1:middle + 1]"), "b'xx'");
 }

@@ -11,6 +11,8 @@ use std::sync::Mutex;
 pub const VIEW_KIND: &str = "view";
 /// A record of this kind keeps the mount of a volume.
 pub const VOLUME_KIND: &str = "volume";
+/// A record of this kind keeps the userfaultfd of an address space that has pages on other nodes.
+pub const PAGING_KIND: &str = "uffd";
 
 /// What a label has.
 #[derive(Debug, Default)]

@@ -51,6 +51,8 @@ const FCNTL: (u32, [u32; 2]) = (libc::SYS_fcntl as u32, [55, 221]);
 const F_NOTIFY: u32 = 1026;
 
 const MADV_REMOVE: u32 = libc::MADV_REMOVE as u32;
+/// MADV_WIPEONFORK and MADV_GUARD_INSTALL. userfaultfd(2) reports neither, so a page that arrives later would undo them.
+pub const HIDING_ADVICE: [u32; 2] = [libc::MADV_WIPEONFORK as u32, 102];
 const MAPPING_KIND: u32 = (libc::MAP_SHARED | libc::MAP_ANONYMOUS) as u32;
 
 /// openat(2) is notified if it has the flags of shm_open(3) and sem_open(3): O_NOFOLLOW, and none but these. The name may
@@ -196,6 +198,9 @@ impl Filter {
         p.place(Label::Madvise);
         p.load(ARG2_LOW);
         p.jump_if(JUMP_EQ, MADV_REMOVE, Label::NotifyUnlessCookie);
+        for advice in HIDING_ADVICE {
+            p.jump_if(JUMP_EQ, advice, Label::Notify);
+        }
         p.jump_if(JUMP_EQ, crate::shared::MADV_RELEASE_CONSISTENCY, Label::Notify);
         p.ret(RET_ALLOW);
         p.place(Label::KillCall);

@@ -13,13 +13,15 @@ use super::store::Views;
 use super::users::{Kind, Users};
 use crate::mqueue::may_be_stand_in;
 use crate::shm;
+use crate::store::PAGING_KIND;
+use dunlin_proto::ids::LAST_OWN_PID;
 use dunlin_sys::description_locks::marks;
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::seccomp::{Answer, Answerer, Listener, Notification, Notified, Route};
+use dunlin_sys::seccomp::{Answer, Answerer, HIDING_ADVICE, Listener, Notification, Notified, Route};
 use dunlin_sys::vmcopy::{Span, gather};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::VecDeque;
@@ -109,6 +111,10 @@ impl Gate {
             }
             Route::IfSpread => self.groups.is_local(call.tid as i32, call.args[0] as i32),
             Route::IfOtherMayMove => !self.movers.has(tid, call.args[0] as i32),
+            // Init's own threads must not wait for the daemon.
+            Route::IfPaging => {
+                HIDING_ADVICE.contains(&(call.args[2] as u32)) && (tid <= LAST_OWN_PID || !self.views.has(PAGING_KIND))
+            }
             Route::IfInView => !self.views.may_have(tid),
             Route::IfProxy => !(self.views.may_have(tid) && is_pipe(tid, call.args[0] as i32)),
             Route::IfLockedElsewhere => !marks::concern(tid, call.args[0] as i32, self.views.may_have(tid)),

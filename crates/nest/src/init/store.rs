@@ -3,7 +3,7 @@
 
 use crate::mqueue::STAND_IN_KIND;
 use crate::shm::FORWARDING;
-use crate::store::{VIEW_KIND, VOLUME_KIND};
+use crate::store::{PAGING_KIND, VIEW_KIND, VOLUME_KIND};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use rustix::io::Errno;
@@ -32,7 +32,7 @@ pub struct Kept {
     pub callers: Vec<SocketAddr>,
 }
 
-/// The labels of the kinds [`VIEW_KIND`] and [`VOLUME_KIND`].
+/// The labels of the kinds [`VIEW_KIND`], [`VOLUME_KIND`] and [`PAGING_KIND`].
 #[derive(Debug, Default)]
 pub struct Views(Mutex<BTreeSet<String>>);
 
@@ -48,12 +48,13 @@ impl Views {
         self.has(VOLUME_KIND) || self.may_have(tid)
     }
 
-    fn has(&self, kind: &str) -> bool {
+    /// Whether there is a record of one of those kinds.
+    pub fn has(&self, kind: &str) -> bool {
         lock(&self.0).iter().any(|label| label.split('/').next() == Some(kind))
     }
 
     fn note(&self, label: &str) {
-        if let Some(VIEW_KIND | VOLUME_KIND) = label.split('/').next() {
+        if let Some(VIEW_KIND | VOLUME_KIND | PAGING_KIND) = label.split('/').next() {
             lock(&self.0).insert(label.into());
         }
     }

@@ -43,7 +43,8 @@ pub(super) enum Test {
     ShmOpen,
     /// Its paths are as close together as those of sem_open(3).
     SemOpen,
-    /// It removes pages of shared memory that may still be on their way, or asks for release consistency.
+    /// It removes pages of shared memory that may still be on their way, hides such pages, or asks for release
+    /// consistency.
     Advice,
     /// It attaches to a thread, whose escort must give way first.
     Attaches,
@@ -88,6 +89,8 @@ pub enum Route {
     IfServed,
     /// Passes it on if a process of another node may have a record lock of its file.
     IfLockedElsewhere,
+    /// Passes it on. Advice that [hides pages](super::HIDING_ADVICE) is passed on only while this node awaits some.
+    IfPaging,
     /// Notes whether the new rules of Landlock confine signals.
     NoteRules,
     /// Notes that the caller enforces rules of Landlock.
@@ -170,7 +173,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_mq_timedreceive,   None,      T::Always,              R::IfStandIn,         A::QueueCalls),
         row(libc::SYS_mq_notify,         None,      T::Always,              R::IfStandIn,         A::QueueCalls),
         row(libc::SYS_mq_getsetattr,     None,      T::Always,              R::IfStandIn,         A::QueueCalls),
-        row(libc::SYS_madvise,           None,      T::Advice,              R::Pass,              A::Advice),
+        row(libc::SYS_madvise,           None,      T::Advice,              R::IfPaging,          A::Advice),
         row(libc::SYS_fcntl,             None,      T::TestsLock,           R::IfLockedElsewhere, A::Locks),
         row(libc::SYS_link,              None,      T::SemOpen,             R::ByPath,            A::Segments),
         row(libc::SYS_ptrace,            None,      T::Attaches,            R::IfEscorted,        A::Escorts),

@@ -154,9 +154,10 @@ fn watching_a_directory_by_signals_is_refused() {
 }
 
 #[test]
-fn only_the_removal_of_shared_pages_is_notified() {
+fn only_advice_that_the_pager_misses_is_notified() {
     let advise = |advice: i32| run(ARCH_X86_64, nr::MADVISE as u32, [1 << 20, 4096, advice as u64, 0, 0, 0]).0;
     assert_eq!(advise(libc::MADV_REMOVE), RET_NOTIFY);
+    assert_eq!(advise(libc::MADV_WIPEONFORK), RET_NOTIFY);
     assert_eq!(advise(libc::MADV_DONTNEED), RET_ALLOW);
     assert_eq!(advise(libc::MADV_FREE), RET_ALLOW);
 }

@@ -3,11 +3,15 @@
 //! The kernel tells the pager only that a process has dropped pages, not whether the memory has lost them. So a call on
 //! memory whose pages are still coming waits until they are here. On a segment, the call fails as on memory that does not
 //! support it: other nodes would keep the pages.
+//!
+//! The pager is not told of [`HIDING_ADVICE`] at all. So the pages of its range are fetched first.
 
 use dunlin_nest::{Nest, Response};
 use dunlin_pager::spaces::Pager;
+use dunlin_process::tracee::injection::ERESTARTNOINTR;
 use dunlin_shm::SharedMemory;
-use dunlin_sys::seccomp::Answerer;
+use dunlin_sys::PAGE;
+use dunlin_sys::seccomp::{Answerer, HIDING_ADVICE};
 use dunlin_sys::shared::MADV_RELEASE_CONSISTENCY;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::calls::{Call, Handler};
@@ -17,8 +21,10 @@ use std::time::Duration;
 const EOPNOTSUPP: i32 = 95;
 /// How often to check whether the process still exists.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The longest range whose pages are fetched one by one. A call on a longer one waits for all pages of its process.
+const MAX_FETCHED_BYTES: u64 = 256 * PAGE;
 
-/// The handler of madvise(2). The nest's filter passes on only these two kinds of advice.
+/// The handler of madvise(2). The nest's filter passes on only these kinds of advice.
 pub fn handler(tasks: &Tasks, segments: Arc<SharedMemory>) -> Handler {
     let parts = (tasks.nest.clone(), tasks.pager.clone(), segments);
     let take = move |call: Call| {
@@ -27,11 +33,17 @@ pub fn handler(tasks: &Tasks, segments: Arc<SharedMemory>) -> Handler {
             if call.number(2) as u32 == MADV_RELEASE_CONSISTENCY {
                 return relax(&segments, call);
             }
+            if HIDING_ADVICE.contains(&(call.number(2) as u32)) {
+                return if fetch_range(call) {
+                    Response::Continue
+                } else {
+                    await_pages(&nest, &pager, call)
+                };
+            }
             if is_on_segment(&nest, &segments, call) {
                 return Response::Errno(EOPNOTSUPP);
             }
-            await_pages(&nest, &pager, call);
-            Response::Continue
+            await_pages(&nest, &pager, call)
         });
     };
     Handler {
@@ -56,11 +68,25 @@ fn is_on_segment(nest: &Nest, segments: &SharedMemory, call: &Call) -> bool {
     host.is_some_and(|host| segments.has_at(host, call.number(0), call.number(1)))
 }
 
-fn await_pages(nest: &Nest, pager: &Pager, call: &Call) {
-    let Ok(sender) = call.sender() else { return };
+/// Reads a byte of each page that a call names. Returns whether all are here then.
+fn fetch_range(call: &Call) -> bool {
+    let (start, length) = (call.number(0), call.number(1));
+    let mut pages = (start..start.saturating_add(length)).step_by(PAGE as usize);
+    length <= MAX_FETCHED_BYTES && pages.all(|page| call.read(page, &mut [0]).is_ok())
+}
+
+fn await_pages(nest: &Nest, pager: &Pager, call: &Call) -> Response {
+    let Ok(sender) = call.sender() else {
+        return Response::Continue;
+    };
     let host = || nest.host_pid(sender.process).ok().flatten();
     let Some(space) = host().and_then(|host| pager.space_of(host, CHECK_EVERY)) else {
-        return;
+        return Response::Continue;
     };
-    while space.wait_finished(CHECK_EVERY).is_none() && host().is_some() {}
+    while space.wait_finished(CHECK_EVERY).is_none() && host().is_some() {
+        if call.is_interrupted().unwrap_or(true) {
+            return Response::Errno(ERESTARTNOINTR);
+        }
+    }
+    Response::Continue
 }

@@ -35,6 +35,9 @@ impl Record for Beside {
     const VERSION: u16 = 2;
 }
 
+// The test of stored forms needs the literal above.
+const _: () = assert!(matches!(store::PAGING_KIND.as_bytes(), b"uffd"));
+
 /// What init keeps of one address space.
 pub struct Kept {
     /// The key of the record.
