@@ -190,11 +190,6 @@ impl Filter {
         p.load(ARG0_LOW + 4);
         p.jump_unless(JUMP_EQ, crate::vmcopy::OWN_CALL, Label::Notify);
         p.ret(RET_ALLOW);
-        p.place(Label::Prctl);
-        p.load(ARG0_LOW);
-        p.jump_if(JUMP_EQ, libc::PR_SET_CHILD_SUBREAPER as u32, Label::Notify);
-        p.jump_if(JUMP_EQ, libc::PR_SET_PDEATHSIG as u32, Label::Notify);
-        p.ret(RET_ALLOW);
         p.place(Label::Madvise);
         p.load(ARG2_LOW);
         p.jump_if(JUMP_EQ, MADV_REMOVE, Label::NotifyUnlessCookie);
@@ -221,7 +216,8 @@ impl Filter {
         }
         for call in NOTIFIED {
             match (call.narrow, call.test) {
-                (Some(nr), Test::NoCookie) => p.jump_if(JUMP_EQ, nr, Label::Notify),
+                (Some(nr), Test::Always | Test::NoCookie | Test::Unmarked) => p.jump_if(JUMP_EQ, nr, Label::Notify),
+                (Some(nr), Test::Family) => p.jump_if(JUMP_EQ, nr, Label::Prctl),
                 (Some(nr), Test::ForeignPidOrGroup) => p.jump_if(JUMP_EQ, nr, Label::PidOrGroup),
                 (Some(nr), Test::ForeignPid) => p.jump_if(JUMP_EQ, nr, Label::Pid),
                 (Some(_), test) => unreachable!("{test:?} has no 32-bit form"),
@@ -230,6 +226,11 @@ impl Filter {
         }
         p.ret(RET_ALLOW);
 
+        p.place(Label::Prctl);
+        p.load(ARG0_LOW);
+        p.jump_if(JUMP_EQ, libc::PR_SET_CHILD_SUBREAPER as u32, Label::Notify);
+        p.jump_if(JUMP_EQ, libc::PR_SET_PDEATHSIG as u32, Label::Notify);
+        p.ret(RET_ALLOW);
         p.place(Label::PidOrGroup);
         p.load(ARG0_LOW);
         p.jump_if(JUMP_GE, 0x8000_0000, Label::Notify);

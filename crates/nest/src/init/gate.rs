@@ -119,7 +119,7 @@ impl Gate {
             Route::IfProxy => !(self.views.may_have(tid) && is_pipe(tid, call.args[0] as i32)),
             Route::IfLockedElsewhere => !marks::concern(tid, call.args[0] as i32, self.views.may_have(tid)),
             Route::IfServed => {
-                !self.views.may_serve(tid) || i64::from(call.nr) == nr::SYNCFS && is_on_disk(tid, call.args[0] as i32)
+                !self.views.may_serve(tid) || call.number() == nr::SYNCFS && is_on_disk(tid, call.args[0] as i32)
             }
             Route::NoteRules if call.args[1] <= SCOPES_AT => true,
             Route::NoteRules if self.queue(call) => return true,

@@ -201,3 +201,18 @@ fn each_call_has_one_row_and_only_clones_and_notes_stay_with_init() {
         );
     }
 }
+
+#[test]
+fn calls_whose_arguments_need_no_translation_are_notified_at_both_entries() {
+    for (narrow, number) in [
+        (57, nr::SETPGID),
+        (172, nr::PRCTL),
+        (292, nr::INOTIFY_ADD_WATCH),
+        (344, nr::SYNCFS),
+        (347, libc::SYS_process_vm_readv),
+    ] {
+        assert_eq!(run(ARCH_I386, narrow, [1; 6]).0, RET_NOTIFY);
+        assert_eq!(Notified::at(ARCH_I386, narrow as i32).unwrap().number, number);
+    }
+    assert_eq!(run(ARCH_I386, 172, [libc::PR_SET_NAME as u64; 6]).0, RET_ALLOW);
+}
