@@ -271,13 +271,23 @@ fn a_parent_sees_the_signal_that_has_ended_its_child_elsewhere() {
     let (lab, workshop) = lab("families-fatal");
     let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
     let mut plain = parent.fork("plain");
-    assert_eq!(parent.ask("ctypes.CDLL(None).unshare(0x20000000)"), "0");
-    let pid = dunlin_proto::ids::Pid(parent.ask("fork_agent('init')").parse().unwrap());
-    let mut init = Agent::attach(&workshop, "init", pid);
-    assert_eq!(init.ask("os.setsid() or os.getpid()"), "1");
+    let [mut init, mut filtered] = ["init", "filtered"].map(|name| {
+        let unshares = "(c := ctypes.CDLL(None)).setns(own := os.open('/proc/self/ns/pid', 0), 0) or os.close(own) or c.unshare(0x20000000)";
+        assert_eq!(parent.ask(unshares), "0");
+        let pid = dunlin_proto::ids::Pid(parent.ask(&format!("fork_agent('{name}')")).parse().unwrap());
+        let mut init = Agent::attach(&workshop, name, pid);
+        assert_eq!(init.ask("os.setsid() or os.getpid()"), "1");
+        init
+    });
     for (child, end, code) in [
         (&mut plain, "signal.raise_signal(40)", "-40"),
         (&mut init, "ctypes.string_at(0)", "-11"),
+        // The filter has one instruction, which returns SECCOMP_RET_KILL_PROCESS.
+        (
+            &mut filtered,
+            "c.prctl(22, 2, (ctypes.c_long * 2)(1, ctypes.addressof(kill := ctypes.c_ulong(1 << 63 | 6))))",
+            "-31",
+        ),
     ] {
         lab.move_tree(child.pid, "n2");
         child.send(end);

@@ -69,7 +69,15 @@ pub fn die_by(thread: Stopped, host: i32, at: u64, signal: i32) -> Result<(), Tr
 
 /// Instructions that cause this signal, if any do. Only such a signal and SIGKILL end PID 1 of a namespace.
 pub fn fault_for(signal: i32) -> Option<&'static [u8]> {
-    let all: [(Signal, &[u8]); 5] = [
+    /// Turns PR_SET_SYSCALL_USER_DISPATCH on for all calls, and makes one.
+    const FORBIDDEN_CALL: &[u8] = &[
+        0xb8, 157, 0, 0, 0, // mov eax, prctl
+        0x6a, 59, 0x5f, 0x6a, 1, 0x5e, // push 59; pop rdi; push 1; pop rsi
+        0x31, 0xd2, 0x45, 0x31, 0xd2, 0x45, 0x31, 0xc0, // clear edx, r10d and r8d
+        0x0f, 0x05, 0x0f, 0x05, 0xf4, // syscall; syscall; hlt
+    ];
+    let all: [(Signal, &[u8]); 6] = [
+        (Signal::SYS, FORBIDDEN_CALL),
         (Signal::ILL, &[0x0f, 0x0b]),                         // ud2
         (Signal::TRAP, &[0xcc]),                              // int3
         (Signal::BUS, &[0x48, 0x0f, 0xba, 0xec, 0x3f, 0x50]), // bts rsp, 63; push rax
