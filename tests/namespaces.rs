@@ -75,6 +75,10 @@ fn sets_and_queues_move_with_their_waiters_and_adjustments() {
     );
     let mut holder = parent.fork("holder");
     assert_eq!(holder.ask("change(0, -3, 0x1000)"), "0");
+    // It keeps its adjustment, and loses the permission.
+    let without_rights = "libc.capset(struct.pack('2I', 0x20080522, 0), bytes(24))";
+    let read_only = "libc.semctl(s, 0, 1, struct.pack('20xI80x', 0o440))";
+    assert_eq!(holder.ask(&format!("{without_rights}, {read_only}")), "(0, 0)");
     does(
         &mut parent,
         &[
@@ -84,6 +88,7 @@ fn sets_and_queues_move_with_their_waiters_and_adjustments() {
     );
     for node in ["n2", "n3", "n1"] {
         it.lab.move_tree(parent.pid, node);
+        assert_eq!(holder.ask("change(1, 1, 0)"), "-1");
         assert_eq!(
             parent.ask("libc.semget(7, 0, 0) == s > 0, libc.semctl(s, 0, 12), got, libc.msgrcv(q, message, 2, 0, 0o4000), message[8:]"),
             format!("(True, 2, [], 2, b'{node}')"));

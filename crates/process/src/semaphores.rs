@@ -7,6 +7,7 @@ use crate::error::CaptureError;
 use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
+use dunlin_sys::ipc::saved::change_mode;
 use dunlin_sys::ipc::undo::{SemaphoreSet, Semop, SetAdjustments};
 use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::nr;
@@ -151,6 +152,30 @@ impl Adjuster<'_> {
         Ok(())
     }
 
+    /// Lets the process change these sets during `work`, because it may have lost that permission since it has got an
+    /// adjustment. All members of its IPC namespace must be stopped.
+    pub fn permitted<T>(&self, ids: &[i32], work: impl FnOnce(&Self) -> io::Result<T>) -> io::Result<T> {
+        let mut closed = self.sets(ids.iter().copied())?;
+        closed.retain(|(_, set)| !set.admits(|it| self.call(it)));
+        if closed.is_empty() {
+            return work(self);
+        }
+        let _section = dunlin_sys::critical::Section::begin();
+        let (namespace, mut modes) = (self.namespace()?, Vec::new());
+        let opened = in_ipc(namespace.as_fd(), || {
+            closed
+                .iter()
+                .try_for_each(|(id, _)| change_mode(*id, |mode| mode | 0o222).map(|old| modes.push((*id, old))))
+        });
+        let result = opened.and_then(|()| work(self));
+        in_ipc(namespace.as_fd(), || {
+            modes
+                .iter()
+                .try_for_each(|(id, old)| change_mode(*id, |_| *old).map(drop))
+        })?;
+        result
+    }
+
     /// One of these sets that the process may not change.
     pub fn forbidden(&self, all: &[SetAdjustments]) -> io::Result<Option<i32>> {
         let mut sets = self.sets(all.iter().map(|it| it.0))?.into_iter();
@@ -158,10 +183,11 @@ impl Adjuster<'_> {
     }
 
     fn sets(&self, ids: impl Iterator<Item = i32> + Send) -> io::Result<Vec<(i32, SemaphoreSet)>> {
-        read(
-            File::open(ProcDir::process(self.thread.tid()).path("ns/ipc"))?.as_fd(),
-            ids,
-        )
+        read(self.namespace()?.as_fd(), ids)
+    }
+
+    fn namespace(&self) -> io::Result<File> {
+        File::open(ProcDir::process(self.thread.tid()).path("ns/ipc"))
     }
 
     fn call(&self, semop: &Semop) -> i64 {

@@ -93,9 +93,10 @@ pub(super) fn make_objects(blanks: &[Blank], essences: &[&Essence], common: &Com
     }
     let mut adjusted = blanks.iter().zip(essences).filter(|(_, it)| !it.adjustments.is_empty());
     adjusted.try_for_each(|(blank, it)| {
+        let sets = Vec::from_iter(it.adjustments.iter().map(|set| set.0));
         blank
             .adjuster()
-            .write(&it.adjustments)
+            .permitted(&sets, |list| list.write(&it.adjustments))
             .map_err(refused(blank.tracee.pid, "IPC"))
     })
 }

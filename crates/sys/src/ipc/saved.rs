@@ -195,6 +195,14 @@ fn copy_messages(id: i32, about: &libc::msqid_ds) -> io::Result<Vec<ByteBuf>> {
     (0..about.msg_qnum as i64).map(copy).collect()
 }
 
+/// Changes the mode of a semaphore set. Returns the old one.
+pub fn change_mode(set: i32, change: impl FnOnce(u16) -> u16) -> io::Result<u16> {
+    let mut about = control_set(set, libc::IPC_STAT, None)?;
+    let old = about.sem_perm.mode;
+    about.sem_perm.mode = change(old);
+    control_set(set, libc::IPC_SET, Some(about)).map(|_| old)
+}
+
 /// IPC_STAT, IPC_SET or IPC_RMID.
 fn control_set(id: i32, command: i32, about: Option<libc::semid_ds>) -> io::Result<libc::semid_ds> {
     // SAFETY: all fields are integers, so zeros are a value.

@@ -293,7 +293,8 @@ impl Frozen {
             ObjectId::Semaphores(id) => Some(*id),
             ObjectId::Queue(_) => None,
         });
-        Ok((saved, self.adjuster()?.read(&Vec::from_iter(sets))?))
+        let sets = Vec::from_iter(sets);
+        Ok((saved, self.adjuster()?.permitted(&sets, |list| list.read(&sets))?))
     }
 
     /// If a signal for a thread has arrived meanwhile, its call is not repeated but fails with EINTR.
