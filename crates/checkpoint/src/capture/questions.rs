@@ -2,6 +2,7 @@
 
 use dunlin_process::confinement::landlock;
 use dunlin_process::confinement::landlock::Comparison;
+use dunlin_process::descriptors::timer::phases::{Period, Stopwatch, is_cpu_clock};
 use dunlin_process::image::{Signals, Timer};
 use dunlin_process::memory::protection::KeyQuestions;
 use dunlin_process::settings;
@@ -22,6 +23,7 @@ pub struct ProcessQuestions {
     actions: Buffer,
     interval: Buffer,
     timers: Vec<(PosixTimer, Call, Buffer, Call)>,
+    stopwatch: Stopwatch,
     brk: Call,
     dumpable: Call,
     securebits: Call,
@@ -64,19 +66,21 @@ impl ProcessQuestions {
             script.call("rt_sigaction", nr::RT_SIGACTION, &[signal, 0, into, 8]);
         }
         let interval = script.space(3 * 32);
-        for which in 0..3 {
-            script.call("getitimer", nr::GETITIMER, &[which, interval.address + which * 32]);
-        }
-        let timers = timers
-            .iter()
-            .map(|timer| {
-                let spec = script.space(32);
-                let id = timer.id as u64;
-                let time = script.attempt("timer_gettime", nr::TIMER_GETTIME, &[id, spec.address]);
-                let overrun = script.attempt("timer_getoverrun", nr::TIMER_GETOVERRUN, &[id]);
-                (*timer, time, spec, overrun)
-            })
-            .collect();
+        let (stopwatch, timers) = Stopwatch::around(script, |script| {
+            for which in 0..3 {
+                script.call("getitimer", nr::GETITIMER, &[which, interval.address + which * 32]);
+            }
+            timers
+                .iter()
+                .map(|timer| {
+                    let spec = script.space(32);
+                    let id = timer.id as u64;
+                    let time = script.attempt("timer_gettime", nr::TIMER_GETTIME, &[id, spec.address]);
+                    let overrun = script.attempt("timer_getoverrun", nr::TIMER_GETOVERRUN, &[id]);
+                    (*timer, time, spec, overrun)
+                })
+                .collect()
+        });
         let subreaper = script.bytes(&[0; 4]);
         script.attempt(
             "prctl",
@@ -87,6 +91,7 @@ impl ProcessQuestions {
             actions,
             interval,
             timers,
+            stopwatch,
             brk: script.call("brk", nr::BRK, &[0]),
             dumpable: script.attempt("prctl", nr::PRCTL, &[PR_GET_DUMPABLE, 0, 0, 0, 0]),
             securebits: script.attempt("prctl", nr::PRCTL, &[PR_GET_SECUREBITS, 0, 0, 0, 0]),
@@ -94,6 +99,31 @@ impl ProcessQuestions {
             subreaper,
             keys: KeyQuestions::ask(script),
             settings: settings::PROCESS.ask(script),
+        }
+    }
+
+    /// Lets the remaining times of periodic timers count from `now_ns` of the process's clock, without the delay of the last
+    /// move. That clock is `offset_ns` ahead of this daemon's.
+    pub fn keep_phases(
+        &self,
+        answers: &Answers<'_>,
+        signals: &mut Signals,
+        host: i32,
+        (now_ns, offset_ns): (i64, i64),
+    ) {
+        // Linux rounds the remaining time down to its unit.
+        let correct = |left: &mut u64, interval: u64, unit_ns: u64| {
+            if let Some(period) = Period::monotonic(host, interval * unit_ns).filter(|_| *left > 0)
+                && let Some((earliest, latest)) = self.stopwatch.expiration(answers, offset_ns, *left * unit_ns)
+            {
+                let due_ns = period.correct_between((earliest, latest.saturating_add_unsigned(unit_ns)));
+                *left = (due_ns.saturating_sub(now_ns - offset_ns).max(1) as u64).div_ceil(unit_ns);
+            }
+        };
+        let [interval, left] = &mut signals.interval_timers[0];
+        correct(left, *interval, 1000);
+        for timer in signals.timers.iter_mut().filter(|it| !is_cpu_clock(it.clock)) {
+            correct(&mut timer.remaining_ns, timer.interval_ns, 1);
         }
     }
 

@@ -1,10 +1,11 @@
 //! Restores signal actions and timers. All signals are blocked meanwhile, so pending signals stay pending.
 
 use crate::restore::Blank;
+use dunlin_process::descriptors::timer::phases::{Period, Stopwatch, is_cpu_clock};
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::image::{Signals, Timer};
 use dunlin_sys::nr;
-use dunlin_sys::script::Script;
+use dunlin_sys::script::{Call, Script};
 
 const SIGKILL: u64 = 9;
 const SIGSTOP: u64 = 19;
@@ -37,44 +38,66 @@ pub fn set_actions(blank: &Blank, before: Option<&[[u64; 4]]>, actions: &[[u64; 
     blank.tracee.run(blank.tracee.host, script, "setting signal actions")
 }
 
-/// Makes the timers. The first thread runs the scripts. `late_ns` is the time since their state was read.
-pub fn set_timers(blank: &Blank, signals: &Signals, late_ns: u64) -> Result<(), RestoreError> {
-    /// CLOCK_PROCESS_CPUTIME_ID and CLOCK_THREAD_CPUTIME_ID do not advance during a freeze. Other CPU clocks have
-    /// negative numbers.
-    const CPU_CLOCKS: [i32; 2] = [2, 3];
+/// Makes the timers. The first thread runs the scripts. Their state was read at `read_ns` of the process's clock, which
+/// was `late_ns` ago.
+pub fn set_timers(blank: &Blank, signals: &Signals, read_ns: i64, late_ns: u64) -> Result<(), RestoreError> {
     let mut timers: Vec<&Timer> = signals.timers.iter().collect();
     // If ids must be skipped, the lower ones must come first.
     timers.sort_by_key(|timer| timer.id);
+    let times = (read_ns, late_ns);
     for timer in timers {
-        let mut timer = timer.clone();
-        let stands_still = timer.clock < 0 || CPU_CLOCKS.contains(&timer.clock);
-        if timer.remaining_ns != 0 && !stands_still {
-            timer.remaining_ns = timer.remaining_ns.saturating_sub(late_ns).max(1);
-        }
-        make_timer(blank, &timer)?;
+        make_timer(blank, timer)?;
+        let value = [timer.interval_ns, timer.remaining_ns];
+        arm(
+            blank,
+            (value, 1),
+            (!is_cpu_clock(timer.clock)).then_some(times),
+            |script, value| script.call("timer_settime", nr::TIMER_SETTIME, &[timer.id as u64, 0, value, 0]),
+        )?;
     }
-    let mut script = Script::new(&blank.tracee.foothold.arena);
-    for (which, [interval, value]) in (0u64..).zip(&signals.interval_timers) {
-        if *value == 0 && *interval == 0 {
-            continue;
-        }
+    for (which, [interval, left]) in (0u64..).zip(signals.interval_timers).filter(|it| it.1 != [0, 0]) {
         // While the signal of a periodic ITIMER_REAL is pending, the kernel shows no remaining time. It starts the
         // timer again when the signal is taken. Here, a remaining time of 0 would turn the timer off.
-        let value = match (which, *value) {
-            (0, 0) => *interval,
-            (0, left) => left.saturating_sub(late_ns / 1000).max(1),
-            (_, left) => left,
-        };
-        let words = [
-            interval / 1_000_000,
-            interval % 1_000_000,
-            value / 1_000_000,
-            value % 1_000_000,
-        ];
-        let value = script.bytes(&words.map(u64::to_le_bytes).concat());
-        script.call("setitimer", nr::SETITIMER, &[which, value.address, 0]);
+        let value = [interval, if (which, left) == (0, 0) { interval } else { left }];
+        arm(blank, (value, 1000), (which == 0).then_some(times), |script, value| {
+            script.call("setitimer", nr::SETITIMER, &[which, value, 0])
+        })?;
     }
-    blank.tracee.run(blank.tracee.host, script, "setting interval timers")
+    Ok(())
+}
+
+/// Gives a timer its interval and remaining time, which count in units of `unit_ns`. `times` has those of [`set_timers`],
+/// unless the timer's clock has stood still. `set` adds the call, and gets the address of the value.
+fn arm(
+    blank: &Blank,
+    ([interval, left], unit_ns): ([u64; 2], u64),
+    times: Option<(i64, u64)>,
+    set: impl FnOnce(&mut Script<'_>, u64) -> Call,
+) -> Result<(), RestoreError> {
+    let (tracee, times, per_second) = (&blank.tracee, times.filter(|_| left > 0), 1_000_000_000 / unit_ns);
+    let still_left = times.map_or(left, |(_, late_ns)| left.saturating_sub(late_ns / unit_ns).max(1));
+    let words = [
+        interval / per_second,
+        interval % per_second,
+        still_left / per_second,
+        still_left % per_second,
+    ];
+    let mut script = Script::new(&tracee.foothold.arena);
+    let value = script.bytes(&words.map(u64::to_le_bytes).concat());
+    let (stopwatch, _) = Stopwatch::around(&mut script, |script| set(script, value.address));
+    let answers = script.run(&tracee.leader).during(tracee.pid, "setting a timer")?;
+    tracee.stopped.set(answers.stopped_by());
+    let (offset_ns, in_ns) = (blank.clock_offsets[0], |time: u64| time.saturating_mul(unit_ns));
+    if let Some((read_ns, _)) = times
+        && let Some(period) = Period::monotonic(tracee.host, in_ns(interval))
+        && let Some(real_ns) = stopwatch.expiration(&answers, offset_ns, in_ns(still_left))
+    {
+        period.remember_between(
+            real_ns,
+            read_ns.saturating_sub(offset_ns).saturating_add_unsigned(in_ns(left)),
+        );
+    }
+    Ok(())
 }
 
 /// Skips ids up to that of the first timer. This is done before the freeze, because it may take long on older kernels.
@@ -117,21 +140,7 @@ fn make_timer(blank: &Blank, timer: &Timer) -> Result<(), RestoreError> {
             return Err(no_number(blank));
         }
     }
-    let nanos = 1_000_000_000;
-    let words = [
-        timer.interval_ns / nanos,
-        timer.interval_ns % nanos,
-        timer.remaining_ns / nanos,
-        timer.remaining_ns % nanos,
-    ];
-    let mut script = Script::new(&blank.tracee.foothold.arena);
-    let spec = script.bytes(&words.map(u64::to_le_bytes).concat());
-    script.call(
-        "timer_settime",
-        nr::TIMER_SETTIME,
-        &[timer.id as u64, 0, spec.address, 0],
-    );
-    blank.tracee.run(blank.tracee.host, script, "setting a timer")
+    Ok(())
 }
 
 /// Creates a timer and returns its id. It has the requested id if the kernel supports that.

@@ -136,7 +136,7 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
     steps::mark("manners of threads");
     // Time passes for the process while it is frozen, so less is left of its timers by now.
     let late_ns = late_ns(blank, essence);
-    signals::set_timers(blank, &essence.signals, late_ns)?;
+    signals::set_timers(blank, &essence.signals, essence.clocks_ns[0], late_ns)?;
     steps::mark("timers");
     for thread in &essence.threads {
         if let Some(sleep) = thread.sleep {

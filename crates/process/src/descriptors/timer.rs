@@ -6,7 +6,7 @@
 //! The kernel does not tell whether a clock change has already cancelled a timer with TFD_TIMER_CANCEL_ON_SET. If it
 //! looks as if one has, the timer cannot move now.
 
-mod phases;
+pub mod phases;
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};

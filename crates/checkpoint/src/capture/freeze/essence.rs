@@ -85,6 +85,12 @@ impl Frozen {
         // Use the answer of the last script, because a SIGSTOP may take effect in any of them.
         let mut stopped_by = answers.stopped_by();
         let mut process = more.read(&answers);
+        more.keep_phases(
+            &answers,
+            &mut process.signals,
+            host,
+            (clocks_ns[0], self.source.clock_offsets[0]),
+        );
         let childless = of_children.is_some_and(|asked| answers.of(asked) == ECHILD);
         let attributes = threads::read_attributes(host, first.thread.tid(), &all_cpus)?;
         let mut confined = None;
