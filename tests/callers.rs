@@ -9,7 +9,7 @@ use dunlin_lab::{Lab, Options};
 
 /// A client that evaluates each line of its input and prints the result.
 const CALLERS: &str = "
-import socket, struct, sys
+import ctypes, socket, struct, sys
 all = []
 def call(address, port, said=b'', *more):
     s = socket.create_connection((address, port), 20)
@@ -20,6 +20,15 @@ def call(address, port, said=b'', *more):
         what(s)
     all.append(s)
     return name
+def call_deafly(address, port):
+    s, drop_all = socket.socket(), ctypes.c_long(6)
+    s.setsockopt(socket.SOL_SOCKET, 26, struct.pack('HQ', 1, ctypes.addressof(drop_all)))  # SO_ATTACH_FILTER
+    s.setblocking(False)
+    s.connect_ex((address, port))
+    s.settimeout(60)
+    all.append(s)
+def hear(s):
+    s.setsockopt(socket.SOL_SOCKET, 27, 0)  # SO_DETACH_FILTER
 def end(s):
     s.shutdown(socket.SHUT_WR)
 def reset(s):
@@ -239,4 +248,21 @@ fn unaccepted_connections_survive_the_death_of_the_sources_daemon() {
 #[test]
 fn unaccepted_connections_survive_the_death_of_the_destinations_daemon() {
     killed("callers-dest", false, 23);
+}
+
+#[test]
+fn a_listener_leaves_a_half_open_connection_whose_peer_does_not_answer() {
+    let (lab, workshop) = (
+        Lab::up("callers-deaf", &Options::default()),
+        Workshop::new("callers-deaf"),
+    );
+    let (mut server, _run) = Agent::start(&lab, &workshop, "server");
+    listen(&mut server, 8000);
+    let (mut client, [address, _]) = (callers(&lab), addresses(&lab));
+    ask(&mut client, &format!("call_deafly('{address}', 8000)"));
+    let repeated = r"bool(__import__('re').search(r',([3-9]|\d\d)\)', os.popen('ss -Htno state syn-recv').read()))";
+    crate::support::until("the answer was repeated", || server.ask(repeated) == "True");
+    lab.move_process(server.pid, "n2");
+    assert_eq!(ask(&mut client, "hear(all[0]) or all[0].send(b'late')"), "4");
+    assert_eq!(server.ask("greet(4)[2]"), "b'late'");
 }

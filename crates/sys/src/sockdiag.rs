@@ -57,7 +57,8 @@ pub struct InetSocket {
     pub inode: u32,
     /// The directions that shutdown(2) has closed: 1 receiving, 2 sending.
     pub shutdown: u8,
-    /// The number of TCP segments that it has sent. 0 unless [`SockDiag::connections`] has listed it.
+    /// The number of TCP segments that it has sent. 0 unless [`SockDiag::connections`] has listed it, or it is a
+    /// half-open connection, which has sent only SYN-ACKs.
     pub segments: u32,
 }
 
@@ -217,6 +218,9 @@ fn parse_socket(body: &[u8]) -> Option<InetSocket> {
     let port = |at: usize| u16::from_be_bytes([message[at], message[at + 1]]);
     let byte = |kind| attribute(body, kind).and_then(<[u8]>::first).copied().unwrap_or(0);
     let segments = attribute(body, INFO).and_then(|info| info.get(SEGMENTS_OUT..SEGMENTS_OUT + 4));
+    // A connection of TCP Fast Open has the same state, but is a full socket with attributes.
+    let is_half_open = message[1] == SYN_RECEIVED && attribute(body, SHUTDOWN).is_none();
+    let answers = if is_half_open { 1 + u32::from(message[3]) } else { 0 };
     Some(InetSocket {
         local: SocketAddr::new(address(8), port(4)),
         remote: SocketAddr::new(address(24), port(6)),
@@ -225,7 +229,7 @@ fn parse_socket(body: &[u8]) -> Option<InetSocket> {
         uid: u32_at(message, 64),
         inode: u32_at(message, 68),
         shutdown: byte(SHUTDOWN),
-        segments: segments.map_or(0, |value| u32_at(value, 0)),
+        segments: segments.map_or(answers, |value| u32_at(value, 0)),
     })
 }
 

@@ -28,6 +28,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+/// A peer counts as silent when it was sent so many SYN-ACKs. Linux sends the fourth after 7 s, or sooner if the SYN is repeated.
+const SILENT_AFTER: u32 = 4;
+
 /// The record of a batch of callers. Init keeps it with their descriptors. It says whose socket they are from, and has
 /// the state of those without a descriptor.
 #[derive(Debug, Serialize, Deserialize)]
@@ -127,9 +130,18 @@ impl Callers {
     }
 
     /// A port and peer of a connection whose handshake is under way at one of these ports, if there is one.
-    pub fn half_way(&mut self, ports: &BTreeSet<u16>) -> io::Result<Option<(u16, SocketAddr)>> {
+    /// A peer that has stopped answering does not count at a port for which `may_give_up` holds.
+    pub fn half_way(
+        &mut self,
+        ports: &BTreeSet<u16>,
+        may_give_up: impl Fn(u16) -> bool,
+    ) -> io::Result<Option<(u16, SocketAddr)>> {
         let found = self.list(&[sockdiag::SYN_RECEIVED, sockdiag::NEW_SYN_RECEIVED])?;
-        let found = found.iter().find(|socket| ports.contains(&socket.local.port()));
+        // A flood of SYNs must not repeat the question.
+        let mut answers = BTreeMap::new();
+        let mut may_give_up = |port| *answers.entry(port).or_insert_with(|| may_give_up(port));
+        let mut own = found.iter().filter(|socket| ports.contains(&socket.local.port()));
+        let found = own.find(|socket| socket.segments < SILENT_AFTER || !may_give_up(socket.local.port()));
         Ok(found.map(|socket| (socket.local.port(), socket.remote)))
     }
 
@@ -346,6 +358,18 @@ impl Accepted {
         });
         Ok(true)
     }
+}
+
+/// Whether the queue of a listener may have been full. It has then dropped the ACK of a peer that takes its connection for
+/// open. The listener's own count includes repeated SYNs, and the exact one is for the whole network of its process.
+pub fn may_have_overflowed(host: i32, listening: BorrowedFd<'_>) -> bool {
+    let is_exact_count_zero = || {
+        let text = ProcDir::process(host).text("net/netstat").ok()?;
+        let mut lines = text.lines().map(str::split_ascii_whitespace);
+        let (names, values) = (lines.next()?, lines.next()?);
+        Some(names.zip(values).any(|it| it == ("ListenOverflows", "0")))
+    };
+    tcp::has_dropped(listening).unwrap_or(true) && is_exact_count_zero() != Some(true)
 }
 
 /// Converts a caller from the form that is sent.

@@ -8,7 +8,7 @@ mod early;
 mod sealed;
 
 use crate::datapath::{Datapath, EdgeError, Hold};
-use crate::sockets::callers::Callers;
+use crate::sockets::callers::{Callers, may_have_overflowed};
 use crate::sockets::endpoints;
 use crate::sockets::error::{LeaveError, kernel};
 use crate::sockets::taken::{Taken, look_at};
@@ -127,7 +127,7 @@ impl Leaving {
         };
         let called = |fd: &OwnedFd| tcp::info(fd.as_fd()).is_ok_and(|info| info.waiting > 0);
         timers::wait_until(ACCEPT_WITHIN, ACCEPT_EVERY, || {
-            !watched.iter().any(called) && !matches!(self.callers.half_way(&ports), Ok(Some(_)))
+            !watched.iter().any(called) && !matches!(self.callers.half_way(&ports, |_| false), Ok(Some(_)))
         });
         Ok(())
     }
@@ -285,8 +285,12 @@ impl Leaving {
         };
         self.callers.open(datapath, first.host).map_err(first.kernel())?;
         let ports: BTreeSet<u16> = listening.iter().map(|taken| taken.look.port).collect();
+        let hears_all = |port| {
+            let mut same = listening.iter().filter(|taken| taken.look.port == port);
+            same.all(|taken| !may_have_overflowed(taken.host, taken.fd.as_fd()))
+        };
         // Check handshakes first, and complete connections after that. In this order, none is missed between the two.
-        if let Some((port, from)) = self.callers.half_way(&ports).map_err(first.kernel())? {
+        if let Some((port, from)) = self.callers.half_way(&ports, hears_all).map_err(first.kernel())? {
             return Err(LeaveError::Obstacles(vec![obstacle::obstacle(
                 first.owner.0,
                 "network",

@@ -121,6 +121,15 @@ pub struct Backlog {
     pub window_bytes: u32,
 }
 
+/// Whether a socket has ever dropped a packet. A listener does so while its queue is full.
+pub fn has_dropped(socket: BorrowedFd<'_>) -> io::Result<bool> {
+    const SO_MEMINFO: i32 = 55;
+    const DROPS_AT: usize = 32;
+    let mut numbers = [0; DROPS_AT + 4];
+    crate::socket::get(socket, SOL, SO_MEMINFO, &mut numbers)?;
+    Ok(numbers[DROPS_AT..] != [0; 4])
+}
+
 /// Reads the backlog of a connected socket.
 pub fn backlog(socket: BorrowedFd<'_>) -> io::Result<Backlog> {
     let raw: RawInfo = get_numbers(socket, TCP, libc::TCP_INFO)?;
