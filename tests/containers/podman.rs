@@ -119,6 +119,11 @@ fn a_container_of_podman_keeps_its_files_its_log_and_its_limits() {
         said(&it.lab.dunlin(&["can-move", &first.ppid.to_string(), "n2"]), 4),
         "would not be stopped",
     );
+    let child = it.lab.ps().into_iter().find(|row| row.ppid == first.pid).unwrap();
+    has(
+        said(&it.lab.dunlin(&["can-move", &child.pid.to_string(), "n2"]), 4),
+        "would not be stopped",
+    );
     must(&it.lab, &["move", "--tree", &pid, "n2"]);
     has(must(&it.lab, &["ps", "--json"]), &(48 << 20).to_string());
     must(&it.lab, &["run", "--", "sh", "-c", &format!("kill -9 -{pid}")]);

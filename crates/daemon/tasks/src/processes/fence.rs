@@ -11,6 +11,7 @@ use dunlin_nest::tasks::{children_of, has_ended, task};
 use dunlin_peers::events::{Events, What};
 use dunlin_peers::timers;
 use dunlin_process::obstacle::obstacle;
+use dunlin_process::surroundings::is_young;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use rustix::process::Signal;
@@ -42,7 +43,7 @@ pub fn fence_relatives(nest: &Nest, leaving: &[(Pid, i32)]) -> io::Result<()> {
     staying.copied().try_for_each(|host| nest.entangle(host))
 }
 
-/// Reports a container whose monitor would leave it. Other nodes would know of it, and it cannot get behind the fence.
+/// Reports a container that its monitor or one of its processes would leave. Other nodes would know of it, and it cannot get behind the fence.
 pub fn left_container(nest: &Nest, hidden: &HiddenTasks, leaving: &[(Pid, i32)]) -> Option<Obstacle> {
     let moving: BTreeSet<i32> = leaving.iter().map(|(_, host)| *host).collect();
     let is_left = |(pid, host): &(Pid, i32)| {
@@ -52,18 +53,26 @@ pub fn left_container(nest: &Nest, hidden: &HiddenTasks, leaving: &[(Pid, i32)])
             && !has_ended(*host)
     };
     leaving.iter().find_map(|(pid, host)| {
+        if nest.foreign_groups(*host).is_some() {
+            // The members of a PID namespace move together, and a new child joins the move of its tree later.
+            let own = task(*host).filter(|it| it.inner.is_none())?;
+            let children = children_of(*host).into_iter().filter(|child| !is_young(child.1));
+            let (other, _) = children.chain([(own.parent, own.parent_host)]).find(is_left)?;
+            let why =
+                "it would stay in its runtime's control group, and would not be stopped if this node were cut off";
+            let hint = "move the first process of the container with --tree";
+            return Some(obstacle(*pid, "family", format_args!("process {other}"), why, hint));
+        }
         let (child, _) = children_of(*host).into_iter().find(is_left)?;
         let why =
             "it is a container in its runtime's control group, and would not be stopped if this node were cut off";
-        let found = obstacle(
+        Some(obstacle(
             *pid,
             "family",
             format_args!("child {child}"),
             why,
             "move the container instead",
-        );
-        // The new child of a container joins the move later.
-        nest.foreign_groups(*host).is_none().then_some(found)
+        ))
     })
 }
 
