@@ -125,6 +125,20 @@ fn a_subreaper_gets_an_orphan_whose_group_is_on_another_node() {
     assert!(reaper.ask("os.waitpid(0, os.WNOHANG)").starts_with("ChildProcessError"));
     orphan.send("os._exit(3)");
     assert_eq!(reaper.ask("os.wait()"), format!("({}, {})", orphan.pid, 3 << 8));
+
+    // The filter has one instruction, which returns SECCOMP_RET_ALLOW.
+    let filter = "(ctypes.c_long * 2)(1, ctypes.addressof(allow := ctypes.c_long(0x7fff << 48 | 6)))";
+    let child = reaper.fork("kept");
+    assert_eq!(reaper.ask(&format!("ctypes.CDLL(None).prctl(22, 2, {filter})")), "0");
+    for pid in [child.pid, reaper.pid] {
+        until("it is refused", || {
+            it.lab
+                .can_move(pid, None)
+                .iter()
+                .any(|it| it.why.contains("could not adopt"))
+        });
+    }
+    it.lab.move_tree(reaper.pid, "n3");
 }
 
 #[test]

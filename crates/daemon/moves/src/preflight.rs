@@ -5,6 +5,7 @@ mod discovery;
 mod examination;
 mod outsider;
 mod partners;
+mod reapers;
 mod sessions;
 mod sharing;
 

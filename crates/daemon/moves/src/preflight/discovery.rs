@@ -153,6 +153,7 @@ impl Preflight {
         // The sockets of a process with an obstacle are not known. Their other ends would seem to be left behind.
         let knows_all_sockets = obstacles.is_empty();
         obstacles.extend(self.torn_sessions(process_set));
+        obstacles.extend(super::reapers::parted(self, process_set));
         obstacles.extend(fence::left_container(&self.nest, &self.hidden, process_set));
         obstacles.extend(
             sources
