@@ -112,6 +112,12 @@ pub fn template(fd: BorrowedFd<'_>) -> io::Result<Result<UnixSocket, &'static st
     let Ok(peer) = getpeername(fd) else {
         return Ok(Err("a unix socket that is not connected cannot be relayed"));
     };
+    let is_of_server = socket::what(fd)?.kind != socket::DATAGRAM && name_of(getsockname(fd)?).is_some();
+    if is_of_server && crate::labels::check_caller(fd).is_err() {
+        return Ok(Err(
+            "its caller has a security label of its own, and a relay would show that of the daemon",
+        ));
+    }
     template_with(fd, peer.and_then(name_of))
 }
 
