@@ -1,18 +1,19 @@
 //! Turns the requests of the kernel into calls.
 
-use super::boundaries::WALK_PATIENCE;
+mod attributes;
+mod names;
+mod opens;
+
 use super::callers::Caller;
-use super::handles::Wanted;
 use super::locks::{Asked, range};
 use super::transfers::Transfer;
-use super::{View, replies, sockets};
+use super::{View, replies};
 use dunlin_files::control::{Expectation, IDENTIFY};
-use dunlin_files::wire::{AttributeChange, EntryName, FIRST_SCAFFOLD, FileAnswer, FileCall, MAX_DATA, NewEntry, ROOT};
+use dunlin_files::wire::{AttributeChange, EntryName, FileAnswer, FileCall, MAX_DATA, NewEntry};
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, FileType, Filesystem, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
-    TimeOrNow, WriteFlags,
+    BsdFileFlags, Errno, FileHandle, Filesystem, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags,
+    Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
 };
 use std::ffi::OsStr;
 use std::io;
@@ -20,7 +21,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 /// What a view needs of the kernel. Linux 6.6 has all of it.
 const NEEDED: InitFlags = InitFlags::FUSE_POSIX_LOCKS
@@ -77,62 +78,6 @@ impl Kernel {
         self.0.state().expected.get(&request.pid()).cloned()
     }
 
-    fn make(&self, request: &Request, at: EntryName, what: NewEntry, umask: u32, reply: ReplyEntry) {
-        match (self.expected(request), what) {
-            (Some(Expectation::Socket(_)), NewEntry::Directory(_)) => sockets::new_scaffold(replies::FOR_EVER, reply),
-            (Some(Expectation::Socket(node)), _) => {
-                self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
-            }
-            (_, what @ NewEntry::Special(mode, _)) if replies::kind(mode) == FileType::Socket => {
-                let (caller, device) = (Caller::of(request), self.1);
-                self.0.run(move |view| {
-                    let call = match view.binds_at_root(caller, &at, mode & 0o7777) {
-                        true => FileCall::Lookup(at),
-                        false => FileCall::Make { at, what, umask },
-                    };
-                    view.call(caller, Some(caller.rights()), call, replies::entry(device, None, reply));
-                });
-            }
-            (_, what) => self.checked(
-                request,
-                FileCall::Make { at, what, umask },
-                replies::entry(self.1, None, reply),
-            ),
-        }
-    }
-
-    fn remove(&self, request: &Request, at: EntryName, is_directory: bool, reply: ReplyEmpty) {
-        self.checked(request, FileCall::Remove { at, is_directory }, replies::empty(reply));
-    }
-
-    fn open_as(&self, request: &Request, node: u64, flags: OpenFlags, is_directory: bool, reply: ReplyOpen) {
-        let wanted = Wanted {
-            node,
-            flags: flags.0 as u32,
-            is_directory,
-        };
-        if self.expected(request) != Some(Expectation::Blank(node)) {
-            return self.0.open(Caller::of(request), wanted, reply);
-        }
-        self.0.run(move |view| {
-            let (handle, how) = view.opened(wanted, None, None);
-            reply.opened(handle, how);
-        });
-    }
-
-    fn create_as(&self, request: &Request, at: EntryName, (flags, mode, umask): (i32, u32, u32), reply: ReplyCreate) {
-        let (caller, flags, device) = (Caller::of(request), flags as u32, self.1);
-        self.0.run(move |view| {
-            let rights = Some(caller.rights());
-            view.call(
-                caller,
-                rights.clone(),
-                FileCall::Create { at, flags, mode, umask },
-                replies::created(device, rights, flags, reply),
-            );
-        });
-    }
-
     fn sync(&self, request: &Request, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
         let opening = self.0.opening(handle.0);
         self.unchecked(
@@ -166,37 +111,7 @@ impl Filesystem for Kernel {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (at, state) = (at(parent, name), self.0.state());
-        if let Some(found) = state
-            .pins
-            .get(&(at.parent, at.name.clone()))
-            .and_then(|node| state.pinned.get(node))
-        {
-            self.0.caches.devices().note(found.node, self.1);
-            let generation = Generation(found.generation);
-            return reply.entry_with_ttls(&Duration::ZERO, &replies::FOR_EVER, &replies::attr(found), generation);
-        }
-        let kept = state.kept.node_at(&at);
-        drop(state);
-        match self.expected(request) {
-            Some(Expectation::Name(name, node)) if name == at && kept.is_some_and(|it| it != node) => {
-                reply.error(Errno::ENOMEM)
-            }
-            Some(Expectation::Rename([_, to], _)) if to == at => match kept {
-                Some(node) => self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply)),
-                None => reply.error(Errno::ENOENT),
-            },
-            // Another thread has followed the rename already.
-            Some(Expectation::Rename([from, _], node)) if from == at && kept != Some(node) => {
-                reply.error(Errno::ENOMEM)
-            }
-            Some(Expectation::Name(name, node) | Expectation::Rename([name, _], node)) if name == at => {
-                self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
-            }
-            Some(Expectation::Socket(_)) if at.parent == ROOT => sockets::new_scaffold(Duration::ZERO, reply),
-            Some(Expectation::Socket(_)) => reply.error(Errno::ENOENT),
-            _ => self.0.look_up(Caller::of(request), self.1, at, reply),
-        }
+        self.find(request, at(parent, name), reply);
     }
 
     fn forget(&self, _: &Request, node: INodeNo, times: u64) {
@@ -208,23 +123,7 @@ impl Filesystem for Kernel {
     }
 
     fn getattr(&self, request: &Request, node: INodeNo, handle: Option<FileHandle>, reply: ReplyAttr) {
-        if let Some(FileHandle(handle)) = handle.filter(|it| self.0.caches.ledger().lacks_lease(node.0, it.0)) {
-            let call = FileCall::Renew(self.0.opening(handle));
-            return self.unchecked(request, call, replies::renewed(handle, reply));
-        }
-        if node.0 >= FIRST_SCAFFOLD {
-            return reply.attr(&replies::FOR_EVER, &sockets::scaffold(node.0));
-        }
-        let caller = Caller::of(request);
-        self.unchecked(request, FileCall::Attributes(node.0), move |view, mut result| {
-            if let Ok(FileAnswer::Node(found)) = &result {
-                if replies::is_directory(found) {
-                    view.boundaries.await_mounts(caller, WALK_PATIENCE);
-                }
-                result = view.before_use(caller, node.0, found.mode).and(result);
-            }
-            replies::attributes(node.0, reply)(view, result);
-        });
+        self.attributes(request, node, handle, reply);
     }
 
     fn setattr(
@@ -319,12 +218,7 @@ impl Filesystem for Kernel {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let (caller, names) = (Caller::of(request), [at(parent, name), at(new_parent, new_name)]);
-        if let Some(Expectation::Rename(..)) = self.expected(request) {
-            self.0.note_rename(&names);
-            return reply.ok();
-        }
-        self.0.run(move |view| view.rename(caller, names, flags.bits(), reply));
+        self.rename_as(request, [at(parent, name), at(new_parent, new_name)], flags, reply);
     }
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
@@ -361,14 +255,7 @@ impl Filesystem for Kernel {
         _: Owner,
         reply: ReplyCreate,
     ) {
-        match self.expected(request) {
-            Some(Expectation::Blank(node)) => self.unchecked(
-                request,
-                FileCall::Hold(node),
-                replies::created(self.1, None, flags as u32, reply),
-            ),
-            _ => self.create_as(request, at(parent, OsStr::new("")), (flags, mode, umask), reply),
-        }
+        self.create_nameless(request, at(parent, OsStr::new("")), (flags, mode, umask), reply);
     }
 
     fn read(
@@ -450,17 +337,7 @@ impl Filesystem for Kernel {
     }
 
     fn getxattr(&self, request: &Request, INodeNo(node): INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let call = FileCall::GetExtended {
-            node,
-            name: Some(name.as_bytes().to_vec()),
-        };
-        match name.as_bytes() {
-            b"system.posix_acl_access" if !self.0.state().with_acl.contains(&node) => reply.error(Errno::ENODATA),
-            b"system.posix_acl_access" | b"security.capability" => {
-                self.unchecked(request, call, replies::extended(size, reply))
-            }
-            _ => self.checked(request, call, replies::extended(size, reply)),
-        }
+        self.get_extended(request, node, name, size, reply);
     }
 
     fn listxattr(&self, request: &Request, INodeNo(node): INodeNo, size: u32, reply: ReplyXattr) {
@@ -481,34 +358,11 @@ impl Filesystem for Kernel {
         _: u32,
         reply: ReplyEmpty,
     ) {
-        if name == "system.posix_acl_access" {
-            self.0.state().with_acl.insert(node);
-        }
-        let (name, value, flags) = (name.as_bytes().to_vec(), Some(value.to_vec()), flags as u32);
-        self.checked(
-            request,
-            FileCall::SetExtended {
-                node,
-                name,
-                value,
-                flags,
-            },
-            replies::empty(reply),
-        );
+        self.set_extended(request, node, name, (Some(value.to_vec()), flags as u32), reply);
     }
 
     fn removexattr(&self, request: &Request, INodeNo(node): INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (name, value, flags) = (name.as_bytes().to_vec(), None, 0);
-        self.checked(
-            request,
-            FileCall::SetExtended {
-                node,
-                name,
-                value,
-                flags,
-            },
-            replies::empty(reply),
-        );
+        self.set_extended(request, node, name, (None, 0), reply);
     }
 
     fn getlk(
