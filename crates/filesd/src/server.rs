@@ -130,7 +130,7 @@ impl Server {
         let coherence =
             coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));
         Ok(Server {
-            table: Table::new(root)?,
+            table: Table::new(root)?.with_subvolumes(),
             covers: Covers::default(),
             movable: None,
             offsets: Offsets::new(flag),

@@ -25,6 +25,9 @@ pub struct FileSystems {
     pub root: Option<(u64, u64)>,
     /// Those of its working directory.
     pub cwd: Option<(u64, u64)>,
+    /// The subvolumes of a view in which it works or has a file open, each with its device and its tag.
+    #[serde(default)]
+    pub subvolumes: Vec<(u64, u64)>,
 }
 
 /// A row of /proc/PID/mountinfo.

@@ -11,6 +11,8 @@ use std::io;
 
 /// Each can take seven rules.
 const MAX_MOUNTS: usize = 512;
+/// How many descriptors are searched for subvolumes.
+const MAX_DESCRIPTORS: usize = 64;
 const VIEW: &str = "fuse.dunlin";
 /// How the types begin of file systems that can show the same files on two nodes.
 const SPANNING: [&str; 10] = [
@@ -69,7 +71,19 @@ pub(super) fn read(dir: &ProcDir) -> io::Result<FileSystems> {
     for mount in mounts.iter_mut().filter(|it| it.kind == "btrfs") {
         mount.device = subvolume(dir, &mount.point).unwrap_or(mount.device);
     }
-    Ok(FileSystems { mounts, root, cwd })
+    let views = BTreeSet::from_iter(mounts.iter().filter(|it| it.kind == VIEW).map(|it| it.device));
+    let open = (0..MAX_DESCRIPTORS).filter(|_| !views.is_empty());
+    let held = open
+        .filter_map(|number| identify(dir.path(&format!("fd/{number}"))))
+        .chain(cwd);
+    let tagged = held.filter(|it| views.contains(&it.0) && tags::subvolume_in(it.1).is_some());
+    let subvolumes = Vec::from_iter(BTreeSet::from_iter(tagged.map(|it| (it.0, it.1 & tags::BITS))));
+    Ok(FileSystems {
+        mounts,
+        root,
+        cwd,
+        subvolumes,
+    })
 }
 
 /// Each subvolume has a device number of its own, which mountinfo does not show.
@@ -88,11 +102,16 @@ pub(super) struct Pairing {
     root: Option<(Numbers, Numbers)>,
     /// All mounts of the source.
     mounts: Vec<MountedDevice>,
+    /// See [`FileSystems::subvolumes`].
+    subvolumes: Vec<Numbers>,
+    /// The devices of the destination in which mounts with different devices meet.
+    merged: BTreeSet<u64>,
 }
 
 impl Pairing {
     pub fn new(there: &FileSystems, here: &FileSystems) -> Pairing {
         let mut pairs: Vec<(MountedDevice, MountedDevice)> = Vec::new();
+        let mut merged = BTreeSet::new();
         for new in &here.mounts {
             let Some(old) = there.mounts.iter().find(|it| it.point == new.point) else {
                 continue;
@@ -103,11 +122,17 @@ impl Pairing {
             };
             if !pairs.iter().any(is_taken) {
                 pairs.push((old.clone(), new.clone()));
+            } else if pairs
+                .iter()
+                .any(|it| it.1.device == new.device && it.0.device != old.device)
+            {
+                merged.insert(new.device);
             }
         }
         // A view can show several devices as one. Then the one keeps its number on which the process works.
         if let Some((old, new)) = there.cwd.zip(here.cwd)
             && (old.1 ^ new.1) & !tags::BITS == 0
+            && (tags::subvolume_in(new.1) != Some(old.0) || merged.contains(&new.0))
             && pairs.iter().all(|it| it.0.device != old.0)
             && let Some(pair) = pairs.iter_mut().find(|it| it.1.device == new.0 && it.1.kind == VIEW)
         {
@@ -122,6 +147,8 @@ impl Pairing {
             pairs,
             root: there.root.zip(here.root),
             mounts: there.mounts.clone(),
+            subvolumes: there.subvolumes.clone(),
+            merged,
         }
     }
 
@@ -162,8 +189,36 @@ impl Pairing {
                     .iter()
                     .filter_map(|(old, new)| rule_of_top(old, new, earlier)),
             )
+            .chain(
+                self.pairs
+                    .iter()
+                    .flat_map(|(old, new)| self.rules_of_subvolumes(old, new, earlier)),
+            )
             .chain(rules)
             .collect()
+    }
+
+    /// A process that was executed in a view knows the files of subvolumes with their tags, and any other without.
+    fn rules_of_subvolumes(&self, old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Vec<Rule> {
+        let was_untagged = earlier.contains(&Rule::of_subvolumes(old.device));
+        if new.kind == "btrfs" {
+            let held = self.subvolumes.iter().filter(|it| it.0 == old.device && !was_untagged);
+            let tagged = |it: &Numbers| {
+                let plain = Rule::of_device(tags::subvolume_in(it.1)?, shown(earlier, *it).0);
+                Some(Rule { change: it.1, ..plain })
+            };
+            return held.filter_map(tagged).collect();
+        }
+        let knows_tags = earlier.iter().any(|it| it.mask == 0 && it.change != 0);
+        // After chroot(2), only the root directory tells.
+        let is_root = self
+            .root
+            .is_some_and(|(_, root)| root.0 == new.device && tags::subvolume_in(root.1) == Some(old.device));
+        let untags =
+            was_untagged && [VIEW, ""].contains(&&*new.kind) || is_root || (&*old.kind, &*new.kind) == ("btrfs", VIEW);
+        // The rule for a merged device may show the number of a subvolume too.
+        let is_exact = !knows_tags && !self.merged.contains(&new.device);
+        Vec::from_iter((untags && is_exact).then(|| Rule::of_subvolumes(new.device)))
     }
 }
 
@@ -204,6 +259,8 @@ fn rules_of(old: &MountedDevice, new: &MountedDevice, mounts: &[MountedDevice], 
     let (magic, of_files) = match LOCAL.iter().find(|it| it.0 == old.kind) {
         // A file has the tag twice if another mount of it has taken that number too.
         Some(&(_, magic, true)) if old.id != 0 => (magic, vec![tag, 2 * tag, tags::of_mount(old.id)]),
+        // Only the file service of 0.2.0 gives the files of subvolumes no tags of their own.
+        Some(&("btrfs", magic, _)) if old.id != 0 => (magic, vec![tag, 2 * tag]),
         Some(&(_, magic, _)) => (magic, Vec::new()),
         None => (
             whole.map_or(0, |it| it.magic),
@@ -244,7 +301,7 @@ mod tests {
         FileSystems {
             mounts: mounts.iter().map(mount).collect(),
             root: Some(root),
-            cwd: None,
+            ..FileSystems::default()
         }
     }
 

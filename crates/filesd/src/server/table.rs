@@ -5,6 +5,7 @@
 
 mod change_times;
 mod inheritance;
+mod subvolumes;
 mod tops;
 
 pub use inheritance::Holds;
@@ -99,6 +100,7 @@ pub(crate) struct Table {
     root: Arc<InodeEntry>,
     share: u64,
     inner: Mutex<Inner>,
+    subvolumes: Option<subvolumes::Subvolumes>,
 }
 
 #[derive(Default)]
@@ -168,6 +170,7 @@ impl Table {
             root: Arc::new(InodeEntry::of(root)?.0),
             share: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / SHARES,
             inner: Mutex::default(),
+            subvolumes: None,
         })
     }
 
@@ -219,13 +222,14 @@ impl Table {
     }
 
     fn hold_file(&self, holder: u64, user: u32, node: InodeEntry) -> Result<u64> {
+        let tagged = tops::number_of(node.key).or_else(|| self.number_in_subvolume(node.key));
         let mut inner = lock(&self.inner);
         if let Some(number) = inner.numbers.get(&node.key).copied() {
             return inner.hold_node(holder, number).map(|()| number);
         }
         inner.charge(holder, user, self.share)?;
         // Programs compare inode numbers, and SQLite stops writing if that of its file has changed.
-        let mut number = tops::number_of(node.key).unwrap_or(inner.numbering.of(node.key.file));
+        let mut number = tagged.unwrap_or(inner.numbering.of(node.key.file));
         while number <= ROOT || number >= FIRST_SCAFFOLD || inner.nodes.contains_key(&number) {
             number = number.wrapping_add(tags::of_device(node.key.file.0));
         }

@@ -1,5 +1,7 @@
 //! The rules of a shim, and their form in its memory.
 
+use super::tags;
+
 /// The digit is the version of the layout.
 const SIGNATURE: [u8; 8] = *b"dnlnstt2";
 /// The length of a rule, and of the head before them.
@@ -30,7 +32,7 @@ pub struct Rule {
     pub mask: u64,
     /// See `mask`.
     pub inode: u64,
-    /// The device that the program sees.
+    /// The device that the program sees. 0 in the rule [for subvolumes](Rule::of_subvolumes).
     pub shown: u64,
     /// The bits that it sees inverted in the inode number.
     pub change: u64,
@@ -45,6 +47,16 @@ impl Rule {
             device,
             shown,
             ..Rule::default()
+        }
+    }
+
+    /// The rule that gives each file with the [tag of a subvolume](tags::of_subvolume) its own numbers back.
+    pub fn of_subvolumes(device: u64) -> Rule {
+        let (mask, inode) = tags::SUBVOLUME;
+        Rule {
+            mask,
+            inode,
+            ..Rule::of_device(device, 0)
         }
     }
 
@@ -64,7 +76,10 @@ pub fn shown(rules: &[Rule], (device, inode): Numbers) -> Numbers {
     let rule = rules
         .iter()
         .find(|it| it.device == device && inode & it.mask == it.inode);
-    rule.map_or((device, inode), |it| (it.shown, inode ^ it.change))
+    rule.map_or((device, inode), |it| match (it.shown, tags::subvolume_in(inode)) {
+        (0, Some(subvolume)) => (subvolume, inode & !tags::BITS),
+        _ => (it.shown, inode ^ it.change),
+    })
 }
 
 /// A table of a new generation. It has each device as stat(2) and as statx(2) give it.
