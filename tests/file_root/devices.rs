@@ -1,7 +1,9 @@
 //! Each file system of a file root has a device number of its own on other nodes.
 
+use super::identities::NUMBERS;
 use super::{Apart, does};
-use crate::support::until;
+use crate::support::{agent::Agent, program, until};
+use dunlin_proto::ids::Pid;
 
 /// A new program tells which of these paths have equal devices.
 const GROUPS: &str = "(lambda all: [all.index(it) for it in all])(os.popen('stat -c %d . top/a top/a/in top/b again top/a/back').readlines())";
@@ -35,6 +37,66 @@ fn programs_stop_at_the_mounts_of_their_first_node() {
     });
     does(&mut first, &[&map("renamed"), "renamed[0]", "top[0] = 7"]);
     assert_eq!(first.ask("renamed[0]"), "7");
+
+    // Beside a sandbox, the view makes no mount.
+    does(
+        &mut first,
+        &["os.popen('exec unshare -m sh -c \"echo; exec sleep infinity\"').readline()"],
+    );
+    it.at_home("mv renamed lost");
+    until("the mount is lost", || {
+        first.ask("os.path.exists('renamed')") == "False"
+    });
+    let opened = first.ask("open('lost/b/file', 'r+b')");
+    assert!(opened.contains("busy"), "{opened}");
+    does(&mut first, &["os.system('rm -rf --one-file-system lost 2>/dev/null')"]);
+    assert_eq!(it.at_home("find lost -type f"), "lost/b/file\n");
+}
+
+#[test]
+fn subvolumes_keep_their_numbers_and_are_not_entered_unnoticed() {
+    let it = Apart::new("root-subvolumes");
+    it.at_home(
+        "PATH=$PATH:/usr/sbin; truncate -s 128M image; mkfs.btrfs -q image 2>&1; mkdir disk; mount -o loop image disk; \
+         cd disk; mkdir top; for new in top/a top/b; do btrfs subvolume create $new; touch $new/file; done; touch top/file",
+    );
+    let mut agent = it.agent("agent");
+    let look = "[numbers(name) for name in '. file .. ../file ../b ../b/file ../..'.split()]";
+    does(&mut agent, &["os.chdir('disk/top/a')", NUMBERS, look]);
+    let before = agent.ask(look);
+    for node in ["n2", "n3", "n1", "n2"] {
+        it.lab.move_process(agent.pid, node);
+        assert_eq!(agent.ask(look), before, "{node}");
+    }
+
+    // A new program has no shim.
+    let mut says = |line: &str| agent.ask(&format!("os.popen('cd ../..; {line} 2>&1').read()"));
+    assert_eq!(says("find top/b -xdev -type f"), "'top/b/file\\n'");
+    assert_eq!(says("find top -type f | wc -l"), "'3\\n'");
+    for line in [
+        "du -sx top",
+        "tar --one-file-system -cf all top",
+        "rm -rf --one-file-system top",
+    ] {
+        let said = says(line);
+        assert!(said.contains("top/a") && said.contains("top/b"), "{line}: {said}");
+    }
+    assert_eq!(it.at_home("cd disk/top; find -type f | sort"), "./a/file\n./b/file\n");
+
+    // It gets one when it comes home.
+    let (script, workshop) = (program("agent.py"), it.workshop.path(""));
+    let start = format!("os.spawnl(os.P_NOWAIT, '/usr/bin/python3', 'python3', {script:?}, {workshop:?}, 'late')");
+    let pid = Pid(agent.ask(&start).parse().unwrap());
+    let (mut late, look) = (
+        Agent::attach(&it.workshop, "late", pid),
+        "numbers('.'), numbers('file')",
+    );
+    does(&mut late, &[NUMBERS, look]);
+    let before = late.ask(look);
+    for node in ["n1", "n3"] {
+        it.lab.move_process(pid, node);
+        assert_eq!(late.ask(look), before, "{node}");
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::process::Command;
 
 const CONNECT: &str = "import sqlite3; connect = lambda name: sqlite3.connect(name, timeout=0, isolation_level=None)";
 /// The numbers of a file by stat(2) and by statx(2).
-const NUMBERS: &str = "out = (ctypes.c_uint32 * 64)(); numbers = lambda name: (ctypes.CDLL(None).statx(-100, name.encode(), 0, \
+pub(super) const NUMBERS: &str = "out = (ctypes.c_uint32 * 64)(); numbers = lambda name: (ctypes.CDLL(None).statx(-100, name.encode(), 0, \
                        0x7ff, out), [os.stat(name)[1:3], (out[8] | out[9] << 32, os.makedev(out[34], out[35]))])[1]";
 
 #[test]
@@ -181,4 +181,13 @@ fn the_shim_of_the_last_release_is_taken_over_after_an_upgrade() {
     }
     let refused = format!("{:?}", lab.move_as(request(agent.pid, "n2")).unwrap_err());
     assert!(refused.contains("does not know its stat shim"), "{refused}");
+    let walker = start(
+        &lab,
+        "n1",
+        &[],
+        "exec find / -xdev -exec sh -c 'echo ready; exec sleep infinity' ';'",
+    );
+    until_it_says(&lab, walker, "ready");
+    let refused = format!("{:?}", lab.move_as(request(walker, "n2")).unwrap_err());
+    assert!(refused.contains("stays on one file system"), "{refused}");
 }

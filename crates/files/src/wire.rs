@@ -384,6 +384,9 @@ pub struct NodeAttributes {
     /// How often the mounts of a file root have changed.
     #[serde(default)]
     pub mounts: u64,
+    /// Whether it is a directory of a file root with another device number than the one above it.
+    #[serde(default)]
+    pub is_boundary: bool,
 }
 
 /// New attributes. `None` keeps one.

@@ -11,6 +11,7 @@ pub mod table;
 pub mod tags;
 #[cfg(test)]
 mod tests;
+pub mod walkers;
 
 use crate::PAGE;
 use std::mem::offset_of;

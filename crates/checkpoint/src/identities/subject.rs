@@ -11,8 +11,8 @@ use dunlin_process::space::{Mapping, MappingKind, Space};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::stat_shim::legacy;
 use dunlin_sys::stat_shim::table::{self, Numbers};
+use dunlin_sys::stat_shim::{legacy, walkers};
 use rustix::fs::{FileType, OFlags};
 use rustix::mm::ProtFlags;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,12 +62,14 @@ impl Subject<'_> {
 
     /// Release 0.2.0 neither renews the table of this shim, nor finds the calls for its own.
     pub fn obstacle_of_older(&self, pid: Pid) -> Option<Obstacle> {
+        const UPGRADE: &str = "install this version of dunlin on the destination";
+        let line = ProcDir::process(self.host).bytes("cmdline").unwrap_or_default();
+        if walkers::stays_on_one_file_system(&line) {
+            let why = "it stays on one file system, and the destination would change the device numbers of its files";
+            return Some(obstacle(pid, "file", format_args!("process {pid}"), why, UPGRADE));
+        }
         tables(self.space).next()?;
-        self.refusal(
-            pid,
-            "the destination does not know its stat shim",
-            "install this version of dunlin on the destination",
-        )
+        self.refusal(pid, "the destination does not know its stat shim", UPGRADE)
     }
 
     /// The obstacle for a process whose numbers cannot be kept, if it has a database open.

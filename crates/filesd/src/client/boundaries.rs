@@ -1,6 +1,8 @@
 //! Notices that a view may lack the mount of a file system, and holds up programs while the daemon makes it. See "Devices" in
 //! docs/design/files.md.
 
+mod unmounted;
+
 use super::callers::{Caller, DAEMON_PATIENCE};
 use crate::daemon::Daemon;
 use dunlin_files::control::{FileSet, Wish};
@@ -17,6 +19,7 @@ pub(super) struct Boundaries {
     daemon: Arc<Daemon>,
     state: Mutex<State>,
     changed: Condvar,
+    pub unmounted: unmounted::Unmounted,
 }
 
 #[derive(Default)]
@@ -31,17 +34,19 @@ struct State {
 
 impl Boundaries {
     pub fn new(set: FileSet, daemon: Arc<Daemon>) -> Arc<Boundaries> {
-        let (state, changed) = Default::default();
+        let (state, changed, unmounted) = Default::default();
         Arc::new(Boundaries {
             set,
             daemon,
             state,
             changed,
+            unmounted,
         })
     }
 
     /// For attributes that have just come from the server.
     pub fn note(self: &Arc<Self>, found: &NodeAttributes) {
+        self.unmounted.note(found);
         let now = (found.generation, found.mounts);
         let before = lock(&self.state).seen.replace(now);
         if let Some(before) = before.filter(|it| *it != now) {

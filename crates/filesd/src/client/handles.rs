@@ -15,6 +15,8 @@ use std::sync::Arc;
 pub(super) struct Wanted {
     pub node: u64,
     pub flags: u32,
+    /// The index of its device.
+    pub device: usize,
     pub is_directory: bool,
 }
 
@@ -24,6 +26,9 @@ impl View {
         self.run(move |view| {
             if wanted.is_directory {
                 view.boundaries.await_mounts(caller, DAEMON_PATIENCE);
+            }
+            if let Err(error) = view.check_device(caller, node, wanted.device) {
+                return reply.error(replies::error(Err(error)));
             }
             let spare = view.caches.ledger().take_spare(node, purpose, caller.thread);
             if let Some((opening, grant)) = spare {

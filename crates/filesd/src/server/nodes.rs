@@ -2,9 +2,10 @@
 
 use super::table::stat_of;
 use super::{CallContext, link_of};
-use dunlin_files::local::{Inode, MAX_EXTENDED, attributes_of, set_times};
+use dunlin_files::local::{Inode, MAX_EXTENDED, attributes_of, set_times, stat_at};
 use dunlin_files::wire::{AttributeChange, NodeAttributes};
-use rustix::fs::{self, AtFlags, FileType, Gid, Mode, Statx, Uid, XattrFlags};
+use dunlin_sys::stat_shim::tags;
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, Statx, StatxAttributes, Uid, XattrFlags};
 use rustix::io::Result;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
@@ -39,6 +40,7 @@ impl CallContext<'_> {
         NodeAttributes {
             generation: self.holder,
             mounts: self.coherence.map_or(0, |it| it.mounts.load(Ordering::SeqCst)),
+            is_boundary: self.movable.is_none() && is_boundary(file, stat),
             has_acl: !is_link && has_extended(file, ACL),
             ..own
         }
@@ -107,6 +109,12 @@ impl CallContext<'_> {
             None => fs::removexattr(link_of(&held.file), name),
         })
     }
+}
+
+/// Only the top of a mount or of a Btrfs subvolume can be one.
+fn is_boundary(file: &OwnedFd, stat: &Statx) -> bool {
+    (stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) || stat.stx_ino == tags::LAST_ROOT)
+        && stat_at(file, b"..").is_ok_and(|above| Inode::of(&above).0 != Inode::of(stat).0)
 }
 
 pub(super) fn has_extended(file: &OwnedFd, name: &str) -> bool {

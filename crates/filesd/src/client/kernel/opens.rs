@@ -13,6 +13,7 @@ impl Kernel {
         let wanted = Wanted {
             node,
             flags: flags.0 as u32,
+            device: self.1,
             is_directory,
         };
         if self.expected(request) != Some(Expectation::Blank(node)) {
