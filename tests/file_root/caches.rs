@@ -43,6 +43,34 @@ fn warm_without(it: &Apart, node: &str, agent: &mut Agent, command: &str) -> Str
 }
 
 #[test]
+fn a_mapping_of_a_cached_file_sees_later_writers() {
+    let it = with_memory("cache-mapped");
+    let [mut reader, mut writer] = ["reader", "writer"].map(|name| it.agent(name));
+    it.at_home("printf 0 >memory/file");
+    it.lab.move_process(reader.pid, "n2");
+    it.lab.move_process(writer.pid, "n3");
+    until("the handle is cached", || {
+        does(
+            &mut reader,
+            &["file = open('memory/file'); os.pread(file.fileno(), 1, 0)"],
+        );
+        // cachestat(2).
+        reader.ask("ctypes.CDLL(None).syscall(451, file.fileno(), bytes(16), out := (ctypes.c_long * 5)(), 0), out[0]")
+            == "(0, 1)"
+    });
+    does(
+        &mut reader,
+        &["pages = mmap.mmap(file.fileno(), 1, prot=mmap.PROT_READ); pages[0]"],
+    );
+    for byte in ["b'1'", "b'2'", "b'3'"] {
+        does(&mut writer, &[&format!("open('memory/file', 'r+b', 0).write({byte})")]);
+        until("it sees the other node's write", || reader.ask("pages[:]") == byte);
+    }
+    it.at_home("printf 4 1<>memory/file");
+    until("it sees the write at home", || reader.ask("pages[:]") == "b'4'");
+}
+
+#[test]
 fn a_reader_sees_each_kind_of_writer_at_once() {
     let it = with_memory("cache-writers");
     let [mut near, mut reader, mut third] = ["near", "reader", "third"].map(|name| it.agent(name));

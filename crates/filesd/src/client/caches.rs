@@ -3,6 +3,8 @@
 //! Attributes are dropped at once. That stops every path and every read at this service. A name needs the lock of its
 //! directory, which a request may hold that waits for the server. So names have a thread of their own, while any are stale.
 
+mod open_files;
+
 use super::callers::await_replies_taken;
 use super::devices::Devices;
 use super::ledger::{Ledger, Stale, TAKEN_WITHIN};
@@ -28,6 +30,7 @@ const REPEATS: [Duration; 2] = [Duration::from_millis(20), TAKEN_WITHIN];
 
 pub(super) struct Caches {
     kernel: Arc<KernelCaches>,
+    open_files: Mutex<open_files::OpenFiles>,
     jobs: Sender<Job>,
 }
 
@@ -49,7 +52,11 @@ impl Caches {
             devices: Devices::default(),
             unattended: Mutex::new(Some(queue)),
         });
-        Caches { kernel, jobs }
+        Caches {
+            kernel,
+            open_files: Mutex::default(),
+            jobs,
+        }
     }
 
     fn submit(&self, job: Job) {
@@ -102,6 +109,7 @@ impl Caches {
     }
 
     pub fn close(&self, node: u64, handle: u64) {
+        self.unwatch(node, handle);
         let mut ledger = self.ledger();
         if ledger.close(node, handle) {
             self.kernel.drop_attributes(node);
@@ -177,6 +185,7 @@ impl Caches {
             term_ends = spoke + TERM;
             has_room(changes.room);
             let done = self.drop_stale(|ledger| ledger.receive(&changes));
+            self.drop_changed(&changes);
             let left = term_ends.saturating_duration_since(Instant::now());
             done.recv_timeout(left).map_err(|_| io::ErrorKind::TimedOut)?;
             self.ledger().confirm();

@@ -23,6 +23,7 @@ pub(super) struct Wanted {
 impl View {
     pub(super) fn open(self: &Arc<Self>, caller: Caller, wanted: Wanted, reply: ReplyOpen) {
         let (Wanted { node, flags, .. }, purpose) = (wanted, (wanted.flags, caller.user));
+        let shared = self.clone();
         self.run(move |view| {
             if wanted.is_directory {
                 view.boundaries.await_mounts(caller, DAEMON_PATIENCE);
@@ -49,6 +50,7 @@ impl View {
                     }
                     let (handle, how) = view.opened(wanted, Some((opening, rights)), grant);
                     view.caches.ledger().add_spare(node, opening, purpose, grant);
+                    shared.watch_content(node, (handle.0, flags), grant);
                     reply.opened(handle, how);
                 },
             );

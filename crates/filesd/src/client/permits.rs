@@ -59,7 +59,8 @@ impl View {
         (offset, length): (u64, u32),
     ) -> Result<Option<PageRead>> {
         let is_uncached = || self.state().handles.get(&handle).is_some_and(|it| it.is_uncached);
-        let new = || (is_uncached() && has_mapped(caller, node)).then(|| self.count_as_mapped(node));
+        let may_change = || is_uncached() || self.caches.has_changed(node);
+        let new = || (may_change() && has_mapped(caller, node)).then(|| self.count_as_mapped(node));
         let read = self
             .pages(node)
             .or_else(new)
