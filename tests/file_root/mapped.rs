@@ -36,6 +36,20 @@ fn make_volume(it: &Apart) -> impl Fn(&str) {
     }
 }
 
+#[test]
+fn a_mapping_reaches_what_is_added_under_a_new_owner() {
+    let it = Apart::new("mapped-growth");
+    let (move_volume, [mut writer, mut mapper]) = (make_volume(&it), agents(&it, ["n1", "n2"]));
+    let maps = "file = open('pages', 'w+b'); file.truncate(1 << 20); pages = mmap.mmap(file.fileno(), 0)";
+    does(&mut mapper, &[maps, "pages[0]", "file.truncate(1)"]);
+    move_volume("n3");
+    does(
+        &mut writer,
+        &["os.pwrite(os.open('pages', os.O_WRONLY), b'x', (1 << 20) - 1)"],
+    );
+    assert_eq!(mapper.ask("pages[-1:]"), "b'x'");
+}
+
 fn begin(all: &mut [Agent], kind: &str) {
     // SQLite has no queue for its lock.
     let pause = if kind == "Words" { 0.0 } else { 0.03 };

@@ -31,7 +31,13 @@ pub enum SessionState {
         reply: Vec<u8>,
     },
     /// The selected file is a node.
-    Node { number: u64, holds: Holds },
+    Node {
+        number: u64,
+        holds: Holds,
+        /// The holders that hear of its growth.
+        #[serde(default)]
+        mappers: Vec<u64>,
+    },
     /// It has an opening.
     Opening {
         number: u64,
@@ -88,7 +94,8 @@ impl Server {
         }
         let about = |file: &OwnedFd| Result::Ok((Some(Inode::of(&stat_of(file)?)), fs::fcntl_getfl(file)?.bits()));
         for (number, node, holds) in self.table.all_nodes() {
-            all.push((Some(node.key.inode()), SessionState::Node { number, holds }));
+            let mappers = self.permits.mappers(node.key.inode(), number);
+            all.push((Some(node.key.inode()), SessionState::Node { number, holds, mappers }));
         }
         for (number, opening, holds) in self.table.all_openings() {
             let ((file, flags), node) = (about(&opening.file)?, opening.node);
@@ -164,9 +171,13 @@ impl Server {
                 let session = lock(&self.sessions).get(&node).cloned().ok_or(Errno::INVAL)?;
                 *lock(session.lanes.get(lane as usize).ok_or(Errno::INVAL)?) = (number, reply);
             }
-            SessionState::Node { number, holds } => {
+            SessionState::Node { number, holds, mappers } => {
                 let own = fs::open(link_of(selected?), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-                self.table.inherit_node(number, InodeEntry::of(own)?.0, holds)?;
+                let entry = InodeEntry::of(own)?.0;
+                for holder in mappers.into_iter().filter(|it| self.table.has_holder(*it)) {
+                    self.permits.send_sizes(entry.key.inode(), (holder, number));
+                }
+                self.table.inherit_node(number, entry, holds)?;
             }
             SessionState::Opening {
                 number,

@@ -139,6 +139,11 @@ impl Permits {
         self.has_sizes.notify_all();
     }
 
+    /// The holders that hear of the growth of a node.
+    pub fn mappers(&self, file: Inode, node: u64) -> Vec<u64> {
+        lock(&self.sizes).holders(file, node)
+    }
+
     /// Waits a moment for a recall or a new size, unless the holder is gone. Returns whether there is a new size.
     pub fn await_recall(&self, table: &Table, holder: u64) -> bool {
         lock(&self.sizes).confirm(holder);

@@ -32,6 +32,12 @@ impl Sizes {
         });
     }
 
+    /// The holders that have mapped a file as this node.
+    pub fn holders(&self, file: Inode, node: u64) -> Vec<u64> {
+        let all = self.0.get(&file).into_iter().flat_map(HashMap::keys);
+        all.filter(|party| party.1 == node).map(|party| party.0).collect()
+    }
+
     pub fn has_others(&mut self, file: Inode, own: ClientInode) -> bool {
         self.others(file, own).next().is_some()
     }
