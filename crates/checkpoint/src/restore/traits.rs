@@ -166,8 +166,8 @@ fn set_directories(blank: &Blank, traits: &Traits, kit: &Kit<'_>) -> Result<(), 
     let has_other = dir.link("root").is_ok_and(|it| it.parent().is_some());
     let root = (traits.root.path != b"/" || has_other).then_some((&traits.root, "root"));
     for (directory, place) in root.into_iter().chain([(&traits.cwd, "cwd")]) {
-        let (flags, enter) = (rustix::fs::OFlags::DIRECTORY, || kit.files.enter(directory, &rights));
-        let fd = kit.common.deleted_directories.reopen_or(directory, flags, enter);
+        let enter = || kit.files.enter(directory, &rights);
+        let fd = kit.common.deleted_directories.share_or(directory, enter);
         let fd = fd.map_err(|error| RestoreError::Obstacles(vec![missing(pid, directory, &error)]))?;
         // A former surrogate of the process is already in the directory, and may lack the permission to enter it again.
         let (wanted, has) = (rustix::fs::fstat(&fd), rustix::fs::stat(dir.path(place)));

@@ -28,13 +28,31 @@ impl DeletedDirectories {
         flags: OFlags,
         open: impl FnOnce() -> Result<OwnedFd, FileError>,
     ) -> Result<OwnedFd, FileError> {
+        // A file server cannot open a deleted directory. A second new one would be another directory.
+        self.again_or(file, |first| Ok(reopen(first, flags - OFlags::PATH)?), open)
+    }
+
+    /// The same for a working or root directory, which needs no description of its own.
+    pub fn share_or(
+        &self,
+        file: &FileRef,
+        open: impl FnOnce() -> Result<OwnedFd, FileError>,
+    ) -> Result<OwnedFd, FileError> {
+        self.again_or(file, OwnedFd::try_clone, open)
+    }
+
+    fn again_or(
+        &self,
+        file: &FileRef,
+        again: impl FnOnce(&OwnedFd) -> io::Result<OwnedFd>,
+        open: impl FnOnce() -> Result<OwnedFd, FileError>,
+    ) -> Result<OwnedFd, FileError> {
         let Some(id) = file.carried.filter(|_| file.is_deleted_directory()) else {
             return open();
         };
         let (key, mut made) = ((id, file.is_outside), lock(&self.0));
-        // A file server cannot open a deleted directory.
-        if let Some(again) = made.get(&key).and_then(|first| reopen(first, flags).ok()) {
-            return Ok(again);
+        if let Some(first) = made.get(&key) {
+            return again(first).map_err(FileError::Open);
         }
         let first = open()?;
         made.insert(key, first.try_clone().map_err(FileError::NotRemade)?);
@@ -82,4 +100,37 @@ fn make_below(parent: &OwnedFd, name: &str, depth: usize) -> io::Result<OwnedFd>
     });
     unlinkat(parent, name, AtFlags::REMOVEDIR)?;
     last
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_cannot_be_opened_again_is_not_made_twice() {
+        let file = FileRef {
+            path: b"/gone".into(),
+            size: 0,
+            modified_ns: 0,
+            mode: 0o040_700,
+            inode: 2,
+            device: 0,
+            handle: None,
+            served: None,
+            volume: None,
+            carried: Some(FileId(1, 2)),
+            is_outside: false,
+        };
+        // Like a deleted directory on NFS, a socket cannot be opened through /proc.
+        let make = || Ok(std::os::unix::net::UnixDatagram::unbound().unwrap().into());
+        let (all, inode) = (DeletedDirectories::default(), |fd: OwnedFd| {
+            rustix::fs::fstat(fd).unwrap().st_ino
+        });
+        let first = inode(all.reopen_or(&file, OFlags::empty(), make).unwrap());
+        assert_eq!(inode(all.share_or(&file, make).unwrap()), first);
+        assert!(matches!(
+            all.reopen_or(&file, OFlags::empty(), make),
+            Err(FileError::Open(_))
+        ));
+    }
 }
