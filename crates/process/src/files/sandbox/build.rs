@@ -3,6 +3,7 @@
 use super::loose::{self, Loose};
 use super::outer::Outer;
 use super::paths::{AS_PATH, at, bind, copy_of, open_below};
+use super::renames::find_point;
 use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, VolumeTop};
 use super::tmpfs;
 use crate::files::cached_type;
@@ -88,6 +89,7 @@ pub(super) fn namespace(
             point,
             flags,
             is_loose,
+            directory,
         } in &table.mounts
         {
             let mut make = || {
@@ -121,7 +123,7 @@ pub(super) fn namespace(
                     None => new_place("root".into())?,
                     Some(_) if *is_loose => {
                         let name = format!("loose-{}", staged.len());
-                        staged.push((Path::new(STAGE).join(&name), &**point));
+                        staged.push((Path::new(STAGE).join(&name), &**point, *directory));
                         match cached_type(tree.as_fd())? {
                             FileType::Directory => new_place(name)?,
                             _ => fs::openat(&stage, name, OFlags::CREATE | OFlags::CLOEXEC, Mode::empty())?,
@@ -134,7 +136,7 @@ pub(super) fn namespace(
                             .map_err(io::Error::other)?
                         {
                             rest if rest == Path::new("") => below.try_clone()?,
-                            rest => open_below(below, rest, AS_PATH)?,
+                            rest => find_point(below, rest, *directory)?,
                         }
                     }
                 };

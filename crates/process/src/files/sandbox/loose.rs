@@ -1,7 +1,8 @@
 //! The mounts that root of a user namespace has made itself. The kernel locks all mounts of a namespace that gets a new owner,
 //! so these are attached afterwards.
 
-use super::paths::{AS_PATH, at, bind, open_below};
+use super::paths::{AS_PATH, at, bind};
+use super::renames::find_point;
 use super::table::MountTable;
 use dunlin_sys::namespace::users::give_mounts;
 use dunlin_sys::namespace::{attach_mount, in_mounts};
@@ -31,17 +32,21 @@ pub(super) fn narrow(table: &mut MountTable, has_owner: bool) {
     }
 }
 
-/// Loose mounts that are in no directory yet, each with its point.
-pub(super) struct Loose(Vec<(OwnedFd, PathBuf)>);
+/// Loose mounts that are in no directory yet, each with its point and the directory of that.
+pub(super) struct Loose(Vec<(OwnedFd, PathBuf, Option<u64>)>);
 
 impl Loose {
     /// Copies the mounts at these paths of a namespace. Their flags are locked, so `owner` cannot widen them.
-    pub fn take(namespace: BorrowedFd<'_>, owner: &File, paths_and_points: &[(PathBuf, &Path)]) -> io::Result<Loose> {
+    pub fn take(
+        namespace: BorrowedFd<'_>,
+        owner: &File,
+        paths_and_points: &[(PathBuf, &Path, Option<u64>)],
+    ) -> io::Result<Loose> {
         in_mounts(give_mounts(owner, namespace)?.as_fd(), || {
             let root = fs::open("/", AS_PATH, Mode::empty())?;
             paths_and_points
                 .iter()
-                .map(|(path, point)| Ok((bind(&root, path)?, point.into())))
+                .map(|(path, point, directory)| Ok((bind(&root, path)?, point.into(), *directory)))
                 .collect()
         })
         .map(Loose)
@@ -50,8 +55,8 @@ impl Loose {
     pub fn attach(self, namespace: BorrowedFd<'_>) -> io::Result<()> {
         in_mounts(namespace, || {
             let root = fs::open("/", AS_PATH, Mode::empty())?;
-            self.0.iter().try_for_each(|(tree, point)| {
-                open_below(&root, point, AS_PATH)
+            self.0.iter().try_for_each(|(tree, point, directory)| {
+                find_point(&root, point, *directory)
                     .and_then(|place| attach_mount(tree, place))
                     .map_err(at(point))
             })

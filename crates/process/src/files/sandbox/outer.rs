@@ -148,6 +148,7 @@ impl<'a> Outer<'a> {
                         parent: Some(index),
                         point,
                         is_loose: false,
+                        directory: None,
                         ..above.clone()
                     });
                     table

@@ -2,6 +2,7 @@
 
 use dunlin_sys::namespace::in_mounts;
 use dunlin_sys::procfs::mounts::MountInfo;
+use dunlin_sys::stat_shim::tags;
 use rustix::fs::{self, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
@@ -47,6 +48,14 @@ pub(super) fn place_of(file: impl AsFd) -> io::Result<(u64, (u64, u64))> {
         stat.stx_mnt_id,
         (fs::makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino),
     ))
+}
+
+/// Opens a mount point below `top`. It comes with the number that [`Mount::directory`](super::table::Mount::directory) has.
+pub(super) fn open_point(top: impl AsFd, path: &Path) -> io::Result<(OwnedFd, u64)> {
+    let (above, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidData)?;
+    let directory = open_below(top, above, AS_PATH)?;
+    let (_, (_, inode)) = place_of(&directory)?;
+    Ok((open_below(directory, name, AS_PATH)?, inode & !tags::BITS))
 }
 
 /// The top of a mount, unless another one hides it.

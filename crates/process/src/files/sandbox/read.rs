@@ -1,7 +1,7 @@
 //! Reads the mounts of a namespace.
 
 use super::outer::{Outer, mounts_of};
-use super::paths::{AS_PATH, at, copy_of, mount_of, open_below, visible, whole};
+use super::paths::{AS_PATH, at, copy_of, mount_of, open_below, open_point, place_of, visible, whole};
 use super::renames::{Renames, just_renamed};
 use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, TmpfsChanges};
 use super::{Viewers, loose, tmpfs};
@@ -82,6 +82,10 @@ impl Reader<'_> {
             && !self.all.iter().any(is_hidden)
             && seen.as_ref().is_some_and(|top| !loose::is_locked(self.namespace, top));
         let flags = flags_of(mount)?.bits();
+        let directory = match parent.filter(|_| seen.is_some() && !in_hidden) {
+            Some(parent) => self.directory_of(mount, &self.table.mounts[parent])?,
+            None => None,
+        };
         let (system, top) = match seen.filter(|_| is_outer) {
             Some(top) => (
                 self.push(0, FileSystem::Outer(self.outer.describe(mount, &top)?)),
@@ -96,8 +100,25 @@ impl Reader<'_> {
             point: mount.point.clone(),
             flags,
             is_loose,
+            directory,
         });
         Ok(Some(self.table.mounts.len() - 1))
+    }
+
+    /// See [`Mount::directory`]. inotify(7) reports all renames on the node of a file root.
+    fn directory_of(&self, mount: &MountInfo, parent: &Mount) -> io::Result<Option<u64>> {
+        let is_in_view = self
+            .all
+            .iter()
+            .any(|it| it.id == mount.parent && it.kind == "fuse.dunlin");
+        let stays = self.table.outer(parent).is_none_or(|it| it.served.is_some());
+        if !is_in_view || !stays || mount.point.ancestors().take(2).any(|it| it == parent.point) {
+            return Ok(None);
+        }
+        let (top, directory) = open_point(self.root, &mount.point)?;
+        (place_of(top)?.0 == mount.id)
+            .then_some(Some(directory))
+            .ok_or_else(just_renamed)
     }
 
     fn push(&mut self, device: u64, system: FileSystem) -> usize {

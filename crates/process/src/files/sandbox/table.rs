@@ -71,6 +71,9 @@ pub(super) struct Mount {
     pub flags: u32,
     /// Whether root of its user namespace may take it off, and would uncover no other mount by that.
     pub is_loose: bool,
+    /// The inode number of the directory of its point, without tags, if another node can rename that unnoticed.
+    #[serde(default)]
+    pub directory: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
