@@ -159,6 +159,28 @@ fn locks_and_offsets_are_not_split_silently() {
 }
 
 #[test]
+fn a_file_that_travels_as_a_copy_loses_no_change_of_a_third_process() {
+    let (lab, workshop) = set_up("shm-departure");
+    let [mut owner, mut third] = ["owner", "third"].map(|name| sharer(&lab, "n1", &workshop, name));
+    run(
+        &mut owner,
+        "file = open('/dev/shm/f', 'w+b', 0); file.write(b'a' * (8 << 20))",
+    );
+    run(&mut third, "import errno; c = ctypes.CDLL(None, use_errno=True)");
+    // EBUSY tells it that the freeze has begun.
+    third.send(
+        "any(iter(lambda: c.chmod(b'/dev/shm/f', 0o644) and ctypes.get_errno() == errno.EBUSY, True)), \
+         open('/dev/shm/f', 'r+b', 0).write(b'x')",
+    );
+    let mut nodes = ["n2", "n1"].into_iter().cycle();
+    lab.until("it has met a freeze", |_| {
+        lab.move_process(owner.pid, nodes.next().unwrap());
+        third.answer_within(std::time::Duration::from_secs(2)).is_some()
+    });
+    assert_eq!(owner.ask("os.pread(file.fileno(), 2, 0)"), "b'xa'");
+}
+
+#[test]
 fn private_mappings_on_two_other_nodes_keep_their_content() {
     let (lab, workshop) = set_up("shm-private");
     let [mut one, mut two, mut three] = agents(&lab, &workshop);

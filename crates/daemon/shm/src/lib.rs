@@ -13,6 +13,7 @@
 //! next daemon goes on.
 
 mod deaths;
+mod departure;
 mod forecast;
 mod gate;
 mod handover;
@@ -29,6 +30,7 @@ mod table;
 mod union;
 mod upkeep;
 
+pub use departure::Departure;
 pub use forecast::WriteRate;
 pub use lifecycle::ShmSubsystem;
 pub use programs::obstacles::Candidate;

@@ -22,7 +22,7 @@ use mounting::Service;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, linkat, openat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -142,6 +142,8 @@ pub(super) struct NestShm {
     ipc: File,
     /// The segments of an earlier daemon that this one cannot serve.
     unrestored: Mutex<Vec<Memory>>,
+    /// The inodes that a [`Departure`](crate::Departure) holds.
+    pub(super) departing: Mutex<BTreeSet<u64>>,
     /// Where inodes were last seen.
     last_paths: Mutex<BTreeMap<u64, Vec<u8>>>,
 }
@@ -159,6 +161,7 @@ impl NestShm {
             service,
             ipc: File::open(ProcDir::process(nest.init_pid()).path("ns/ipc"))?,
             unrestored: Mutex::default(),
+            departing: Mutex::default(),
             last_paths: Mutex::default(),
         })
     }

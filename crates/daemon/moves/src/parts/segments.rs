@@ -2,7 +2,7 @@
 
 use crate::Needs;
 use crate::error::{ArrivalError, during};
-use crate::parts::{DestinationPart, Part, Sent, SourcePart};
+use crate::parts::{Captured, DestinationPart, Part, Sent, SourcePart};
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::source::Plan;
@@ -10,11 +10,12 @@ use dunlin_files::shm::store;
 use dunlin_pager::segments::Window;
 use dunlin_process::descriptors::{Common, DescriptionKind, Files};
 use dunlin_process::error::CaptureError;
+use dunlin_process::files::FileId;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::image::space::{Mapping, MappingKind, Space};
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{MoveId, SegmentId, Slot};
-use dunlin_shm::SharedMemory;
+use dunlin_shm::{Departure, SharedMemory};
 use rustix::fs::OFlags;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ impl SegmentsPart {
 
 impl Part for SegmentsPart {
     fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
-        Box::new(self.clone())
+        Box::new(Leaving(self.0.clone(), Departure::new(self.0.clone())))
     }
 
     fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
@@ -59,20 +60,30 @@ impl Part for SegmentsPart {
     }
 }
 
-impl SourcePart for SegmentsPart {
+struct Leaving(Arc<SharedMemory>, Departure);
+
+impl SourcePart for Leaving {
     fn freeze(&mut self, stopped: &[Frozen]) -> Result<(), CaptureError> {
-        let mut copied = stopped
-            .iter()
-            .flat_map(|frozen| &frozen.source.plan.image.files.nameless);
-        if copied.any(|file| self.0.has(Memory::File(file.id))) {
+        if copied(stopped).any(|id| self.0.has(Memory::File(id))) {
             return Err(CaptureError::Changed(
                 "another node has just opened its file in /dev/shm",
             ));
         }
+        copied(stopped).try_for_each(|id| self.1.hold(id))?;
         let mut mappings = stopped
             .iter()
             .flat_map(|frozen| mapped(&frozen.source.plan.image.space));
         mappings.next().map_or(Ok(()), |_| self.0.release_writes())
+    }
+
+    /// The plans are up to date now.
+    fn parked(&mut self, stopped: &[Frozen], _: &mut Captured) -> Result<(), CaptureError> {
+        self.1.keep_only(|id| copied(stopped).any(|it| it == id));
+        copied(stopped).try_for_each(|id| self.1.hold(id))
+    }
+
+    fn abort(&mut self) {
+        self.1.keep_only(|_| false);
     }
 
     fn leaves(&mut self, host: i32) {
@@ -127,6 +138,14 @@ impl DestinationPart for SegmentsPart {
         }
         Ok(())
     }
+}
+
+/// The files that travel as copies.
+fn copied(stopped: &[Frozen]) -> impl Iterator<Item = FileId> {
+    stopped
+        .iter()
+        .flat_map(|frozen| &frozen.source.plan.image.files.nameless)
+        .map(|file| file.id)
 }
 
 /// The mappings of segments.

@@ -52,10 +52,19 @@ impl NestShm {
         let Some(Label::Held | Label::Segment(_)) = store::label_of(file)? else {
             return Ok(());
         };
+        self.refuse_departing(file)?;
         let memory = self.memory_of(file)?;
         match lock(&self.unrestored).contains(&memory) {
             true => Err(rustix::io::Errno::IO.into()),
             false => Ok(store::make_private(file)?),
+        }
+    }
+
+    /// Fails with EBUSY while a move holds the file.
+    pub fn refuse_departing(&self, file: &impl AsFd) -> rustix::io::Result<()> {
+        match lock(&self.departing).contains(&rustix::fs::fstat(file)?.st_ino) {
+            true => Err(rustix::io::Errno::BUSY),
+            false => Ok(()),
         }
     }
 
@@ -73,7 +82,8 @@ impl NestShm {
         }
     }
 
-    pub(super) fn in_use(&self, inode: u64) -> io::Result<OwnedFd> {
+    /// The inode of the store that a program has open or mapped.
+    pub fn in_use(&self, inode: u64) -> io::Result<OwnedFd> {
         Ok(self.store.find(&self.mount()?.handle_of(inode)?)?)
     }
 

@@ -50,7 +50,13 @@ impl Served<'_> {
                 return Err(if is_elsewhere { Errno::AGAIN } else { Errno::STALE });
             }
         }
-        let (segment, flags) = (self.segment(file)?, OFlags::from_bits_retain(flags));
+        let flags = OFlags::from_bits_retain(flags);
+        let segment = match self.segment(file) {
+            // A move holds the file. Only truncate(2) has just this flag, and it must not wait.
+            Err(Errno::BUSY) if rustix::fs::fstat(file)?.st_nlink == 0 => return Err(Errno::STALE),
+            Err(Errno::BUSY) if flags != OFlags::WRONLY => return Err(Errno::AGAIN),
+            found => found?,
+        };
         let status = ProcDir::process(self.thread).status().map_err(|_| Errno::SRCH)?;
         if self.sharing.programs.injected_in(status.tgid).is_some() {
             return Ok(());

@@ -120,6 +120,12 @@ impl Union {
         let stat = Some(fs::fstat(&file)?)
             .filter(|stat| stat.st_ino == *inode)
             .ok_or(Errno::NOENT)?;
+        self.shm.refuse_departing(&file)?;
+        if let ShmChange::Rename(to, _) = change
+            && let Ok(replaced) = store.open(to)
+        {
+            self.shm.refuse_departing(&replaced)?;
+        }
         let as_caller = |act: &dyn Fn() -> Result<()>| rights.lend(act).map_err(errno)?;
         match (change, subject) {
             (ShmChange::Edit(edit), _) => {
