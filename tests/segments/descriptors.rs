@@ -234,4 +234,13 @@ fn a_moved_descriptor_can_be_mapped_privately() {
     lab.until("it is found", |_| opener.ask("bytes(raw[::4096])") == "b'ddd'");
     let refusal = printed(&lab, &["move", &child.pid.to_string(), "n3"]);
     assert!(refusal.contains("private mapping"), "{refusal}");
+
+    // This program gets no mark.
+    run(&mut parent, "other = shm_create('/g', 1); other[0] = 7");
+    let maps = "import mmap, os; print(mmap.mmap(os.open('/dev/shm/g', os.O_RDWR), 1, mmap.MAP_PRIVATE)[0])";
+    let ended = lab
+        .node("n3")
+        .run(&["env", "DUNLIN_STAT_SHIM=off", "python3", "-c", maps])
+        .wait();
+    assert_eq!(ended.stdout, "7\n");
 }
