@@ -43,8 +43,8 @@ fn the_holder_of_a_record_lock_is_named() {
         &["volumes", "add", &near.pid.to_string(), &format!("{OWN}/data")],
     );
     it.lab.move_process(far.pid, "n2");
-    let ask = "import struct; ask = lambda *lock: \
-               {struct.unpack('hhqqi4x', fcntl.fcntl(f, fcntl.F_GETLK, struct.pack('hhqq8x', *lock))) for f in files}";
+    let ask = "import struct; ask = lambda *lock, how=fcntl.F_GETLK: \
+               {struct.unpack('hhqqi4x', fcntl.fcntl(f, how, struct.pack('hhqq8x', *lock))) for f in files}";
     for agent in [&mut holder, &mut near, &mut far] {
         does(agent, &["files = [open(name) for name in ('pid', 'data/pid')]", ask]);
     }
@@ -54,6 +54,11 @@ fn the_holder_of_a_record_lock_is_named() {
         it.lab.move_process(holder.pid, node);
         for asker in [&mut near, &mut far] {
             assert_eq!(asker.ask("ask(fcntl.F_WRLCK, 0, 0, 0)"), held, "{node}");
+            assert_eq!(
+                asker.ask("ask(fcntl.F_WRLCK, 0, 0, 0, how=fcntl.F_OFD_GETLK)"),
+                held,
+                "{node}"
+            );
             assert_eq!(asker.ask("ask(fcntl.F_WRLCK, os.SEEK_END, 0, -5)"), held, "{node}");
             assert_eq!(asker.ask("ask(fcntl.F_WRLCK, 0, 6, 0)"), "{(2, 0, 6, 0, 0)}", "{node}");
             assert_eq!(asker.ask("ask(fcntl.F_RDLCK, 0, 0, 0)"), "{(2, 0, 0, 0, 0)}", "{node}");

@@ -1,6 +1,7 @@
 //! Locks of byte ranges that belong to an open file description (F_OFD_SETLK). See fcntl(2).
 
 pub mod marks;
+pub mod requests;
 
 use crate::{Errno, check};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -52,6 +53,11 @@ impl Query {
             start: u64::try_from(start.min(start.checked_add(length)?)).ok()?,
             length: length.unsigned_abs(),
         })
+    }
+
+    /// Whether it names a process, which the kernel refuses for the lock of a description.
+    pub fn has_pid(&self) -> bool {
+        self.0[24..28] != [0; 4]
     }
 
     /// Fills in the lock that is in the way, with the PID of its holder.

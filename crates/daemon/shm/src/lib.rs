@@ -20,6 +20,7 @@ mod handover;
 mod joining;
 mod lifecycle;
 mod lifetime;
+mod locks;
 mod names;
 mod nest_shm;
 mod notified;
@@ -202,6 +203,7 @@ impl SharedMemory {
         if let Some(union) = &self.union {
             union.serve_peers(handlers);
             served::serve_peers(self, handlers);
+            self.serve_locks(handlers);
         }
     }
 

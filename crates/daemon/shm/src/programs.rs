@@ -2,6 +2,7 @@
 
 mod attaching;
 pub mod futexes;
+mod locks;
 mod mappings;
 pub mod obstacles;
 pub mod private;

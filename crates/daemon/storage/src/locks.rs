@@ -30,26 +30,30 @@ pub fn handler(nest: &Nest, roots: &Arc<FileRoots>) -> io::Result<Handler> {
 
 /// `None` leaves the call to the kernel.
 fn answer(roots: &Arc<FileRoots>, call: &Call) -> Option<Response> {
-    // The PIDs of the nest mean nothing in another namespace.
-    call.is_in_nests(NamespaceKind::Pid).ok()?.then_some(())?;
+    const F_OFD_GETLK: u32 = 36;
+    /// No record lock counts as the caller's own.
+    const NO_PROCESS: i32 = -1;
+    // An inner namespace is on one node, and Linux gives the PID 0 for a holder outside it.
+    let sees_holder = call.is_in_nests(NamespaceKind::Pid).ok()?;
     let (mut query, address) = (Query::default(), call.number(2));
     call.read(address, &mut query.0).ok()?;
+    let process = match call.number(1) as u32 {
+        F_OFD_GETLK if query.has_pid() => return None,
+        F_OFD_GETLK => NO_PROCESS,
+        _ => call.status().ok()?.tgid,
+    };
     let file = call.descriptor(0).ok()?;
     fcntl_getfl(&file).ok().filter(|it| !it.contains(OFlags::PATH))?;
     let Range { write, start, length } = query.range(file.as_fd())?;
     let (wanted, (device, inode)) = (RangeLock { write, start, length }, identify(proc_fd(&file))?);
     let order = match roots.served_devices().into_iter().find(|it| it.1 == device) {
-        Some((set, _)) => Order::TestLock(
-            set,
-            (inode, handle_of(file.as_fd()).ok()?),
-            call.status().ok()?.tgid,
-            wanted,
-        ),
+        Some((set, _)) => Order::TestLock(set, (inode, handle_of(file.as_fd()).ok()?), process, wanted),
         None => Order::TestOwnLock((device, inode), wanted),
     };
     let (Fulfilled::Holder(found), _) = roots.link().ok()?.ask(&order, None).ok()? else {
         return None;
     };
+    let found = found.map(|(lock, pid)| (lock, if sees_holder { pid } else { pid.min(0) }));
     query.answer(found.map(|(RangeLock { write, start, length }, pid)| (Range { write, start, length }, pid)));
     call.write(address, &query.0).ok().map(|()| Response::Value(0))
 }

@@ -34,6 +34,8 @@ pub(super) enum Label {
     AllowResidue,
     Refused,
     Fcntl,
+    Flock,
+    WideLock,
     Madvise,
     Mmap,
     Openat,
