@@ -3,11 +3,10 @@
 //! This decides nothing. A side whose partner is not listed is woken, and asks for itself.
 
 use super::Relays;
-use super::export::RelayExport;
+use super::relay::export::RelayExport;
 use dunlin_peers::failure;
 use dunlin_peers::request;
 use dunlin_peers::timers;
-use dunlin_process::relaying::Role;
 use dunlin_proto::ids::Slot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -38,7 +37,7 @@ pub(super) fn list(relays: &Relays, node: Slot) -> RelayList {
 /// A dead node lists nothing.
 pub(super) fn take(relays: &Relays) {
     look_for_silent_changes(relays);
-    release_parcels(relays);
+    release_passed_fds(relays);
     super::named::forwarders::tell(relays);
     let mut nodes = BTreeSet::from_iter(relays.users_of(|_| true));
     // No proxy is held during the request, because that would keep its pipe open.
@@ -63,22 +62,18 @@ pub(super) fn take(relays: &Relays) {
 /// The kernel announces neither the close of a datagram socket, nor the new size of a terminal.
 fn look_for_silent_changes(relays: &Relays) {
     for export in relays.exports.lock().all::<RelayExport>() {
-        match export.role() {
-            Role::Datagrams if relays.openings.has_lost_peer(export.inode().number) => export.announce(),
-            Role::Terminal => export.look_soon(),
-            _ => {}
-        }
+        export.kind.poll_original(relays, export);
     }
 }
 
 /// Closes the descriptors in flight whose relays have ended with another node, or without a daemon.
-fn release_parcels(relays: &Relays) {
+fn release_passed_fds(relays: &Relays) {
     let has_ended = |id: &u64| {
         relays.proxies(|it| it.id == *id).is_empty() && relays.exports.lock().get::<RelayExport>(*id).is_none()
     };
-    for id in relays.parcels.relays().into_iter().filter(has_ended) {
+    for id in relays.passed_fds.relays().into_iter().filter(has_ended) {
         let relays = relays.me.upgrade();
-        let release = move || relays.iter().for_each(|it| it.parcels.release_all(id));
-        failure::log("closing descriptors in flight", timers::spawn("parcels", release));
+        let release = move || relays.iter().for_each(|it| it.passed_fds.release_all(id));
+        failure::log("closing descriptors in flight", timers::spawn("passed_fds", release));
     }
 }

@@ -1,40 +1,33 @@
 //! Carries the bytes of pipes, unix sockets and terminals between nodes, when one of their users has moved away.
 //! [`streams`] does that for the standard streams of `dunlin run`. See docs/design/relays.md.
 //!
-//! The kernel object stays at its *origin*. There, an [`export`] keeps the description that a moved process had. The
-//! process has a [`proxy`] instead, whose [`pump`] exchanges bytes with the export. The two sides are one *relay*.
-//! [`dunlin_cluster::relay`] decides what each side does, and these modules carry it out.
+//! The kernel object stays at its *origin*. There, an *export* keeps the description that a moved process had. The
+//! process has a *proxy* instead, whose *pump* exchanges bytes with the export. The two sides are one *relay*.
+//! [`dunlin_cluster::relay`] decides what each side does, `relay` carries it out, and `kinds` has what differs
+//! between pipes, sockets, terminals and watches.
 //!
 //! A relay ends when the last process closes its proxy, or when one of the two nodes dies. It need not know how a move
 //! ends, because the copy of a process that does not run closes its descriptors. Init has copies of everything that
 //! the daemon holds, so programs only wait while there is no daemon.
 
-mod agreed;
 mod appetite;
-mod buffers;
-mod carriers;
 mod census;
-mod events;
-mod export;
-mod fifos;
+mod kinds;
 mod lifecycle;
-mod loopback;
 pub mod messages;
 mod named;
 mod openers;
 mod opening;
-mod parcels;
+mod passed_fds;
 mod passing;
-mod proxy;
-mod pump;
 mod readers;
-mod run_pipes;
+mod relay;
+mod socket_calls;
 pub mod streams;
 mod transfer;
-mod watches;
 
+pub use kinds::acceptor::HeldAcceptors;
 pub use lifecycle::RelaysSubsystem;
-pub use named::acceptor::HeldAcceptors;
 
 use dunlin_cluster::relay::{Directions, Exchange};
 use dunlin_nest::Nest;
@@ -52,9 +45,12 @@ use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, socket_inode};
 use dunlin_tasks::Tasks;
-use export::RelayExport;
+use kinds::acceptor::{self, Acceptor};
+use kinds::{datagrams, fifo, inotify};
 use messages::{CloseRelay, OpenRelay, WakeRelay};
-use proxy::{FlushError, Intake, Proxy};
+use relay::Kind;
+use relay::export::RelayExport;
+use relay::proxy::{FlushError, Proxy};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -80,7 +76,7 @@ pub struct Relays {
     queues: Arc<dyn SharedQueues + Send + Sync>,
     roots: Arc<FileRoots>,
     openings: opening::Openings,
-    parcels: parcels::Parcels,
+    passed_fds: passed_fds::PassedFdsTable,
     forwarders: named::forwarders::Forwarders,
     nest: Nest,
     peers: Arc<Peers>,
@@ -106,12 +102,12 @@ impl Relays {
         RelayExport::restore_all(&tasks.nest, &exports)?;
         let proxies = Proxy::restore_all(&tasks.nest)?;
         let openings = opening::Openings::new(tasks.nest.init_pid())?;
-        let parcels = parcels::Parcels::restore(&tasks.nest)?;
+        let passed_fds = passed_fds::PassedFdsTable::restore(&tasks.nest)?;
         Ok(Arc::new_cyclic(|me| Relays {
             queues,
             roots,
             openings,
-            parcels,
+            passed_fds,
             forwarders: Default::default(),
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
@@ -129,7 +125,7 @@ impl Relays {
         dunlin_peers::timers::every("relays", self, CHECK_EVERY, |relays| census::take(relays))?;
         let mut proxies = self.proxies(|_| true).into_iter();
         proxies.try_for_each(|proxy| self.start(proxy))?;
-        named::calls::serve(self);
+        socket_calls::serve(self);
         Ok(())
     }
 
@@ -137,10 +133,10 @@ impl Relays {
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         named::origin::serve(self, handlers);
-        named::unconnected::serve(self, handlers);
+        socket_calls::unconnected::serve(self, handlers);
         named::forwarders::serve(self, handlers);
-        watches::origin::serve(self, handlers);
-        fifos::origin::serve(self, handlers);
+        inotify::origin::serve(self, handlers);
+        fifo::origin::serve(self, handlers);
         passing::serve(self, handlers);
         handlers.add(self, move |relays, from, OpenRelay { id, original, courier }| {
             RelayExport::open(relays, id, from, &original, courier).map_err(failed)
@@ -152,21 +148,7 @@ impl Relays {
         });
         handlers.add(self, |relays, from, request: CloseRelay| {
             if let Some(export) = relays.export(request.id, from) {
-                if request.has_read_all {
-                    export.drop_input();
-                }
-                if let Some(is_reset) = request.is_reset {
-                    dunlin_peers::failure::log("ending a relayed connection", export.set_reset(is_reset));
-                }
-                let (inode, is_listener) = (export.inode().number, export.role() == Role::Acceptor);
-                export.close(relays);
-                // The news of the server's exit waits for this reply.
-                if is_listener
-                    && relays.forwarders.lead_to(inode)
-                    && matches!(relays.openings.relations(inode), Ok(None))
-                {
-                    named::forwarders::tell(relays);
-                }
+                export.kind.clone().close_export(relays, export, &request);
             }
             Ok(())
         });
@@ -192,7 +174,7 @@ impl Relays {
             let inode = socket_inode(link.as_os_str().as_encoded_bytes()).map(u64::from);
             self.proxies(|it| Some(it.near.number) == inode)
                 .iter()
-                .for_each(|it| it.set_intake(Intake::Open));
+                .for_each(|it| acceptor::open(it));
         }
     }
 
@@ -241,10 +223,9 @@ impl Relays {
     /// tells whether it was done in time. What is late is still delivered. `None` if there is nothing to wait for.
     pub fn flush_output(&self) -> Option<impl FnOnce() -> bool + Send + use<>> {
         let soon = Instant::now() + FLUSH_WITHIN;
-        // Nothing tells the pump that a listener was closed.
-        let mut flushes = self.flush(|proxy| {
-            proxy.has_output() || matches!(proxy.original.role, Role::Listener | Role::Acceptor | Role::Door)
-        });
+        // Nothing announces the close of a proxy without bytes, such as a listener.
+        let has_no_bytes = |role: Role| !role.reads() && !role.writes();
+        let mut flushes = self.flush(|proxy| proxy.has_output() || has_no_bytes(proxy.original.role));
         (!flushes.is_empty()).then_some(move || {
             flushes.retain(|(proxy, ticket)| {
                 let is_late = |deadline| matches!(proxy.await_flush(*ticket, deadline), Err(FlushError::Late));
@@ -261,12 +242,12 @@ impl Relays {
         self.exports
             .lock()
             .all::<RelayExport>()
-            .any(|export| !export.is_stream() && !is_of_file_root(export.role()))
+            .any(|export| !export.is_stream() && !export.kind.is_of_file_root())
     }
 
     /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.
     pub fn originals(&self) -> Vec<(u64, Original, bool)> {
-        let all = self.proxies(|proxy| !is_of_file_root(proxy.original.role)).into_iter();
+        let all = self.proxies(|proxy| !proxy.kind.is_of_file_root()).into_iter();
         let remote = all.filter(|proxy| proxy.far_node() == proxy.original.origin);
         remote
             .map(|proxy| (proxy.near.number, proxy.original, proxy.stream.is_some()))
@@ -297,11 +278,7 @@ impl Relays {
     }
 
     fn start(&self, proxy: Arc<Proxy>) -> io::Result<()> {
-        match proxy.original.role {
-            Role::Acceptor => named::acceptor::start(self, proxy),
-            Role::Door => fifos::door::start(self, proxy),
-            _ => pump::start(self, proxy),
-        }
+        proxy.kind.clone().start(self, proxy)
     }
 
     fn flush(&self, which: impl Fn(&Proxy) -> bool) -> Vec<(Arc<Proxy>, u64)> {
@@ -314,22 +291,15 @@ impl Relays {
         all.values().filter(|proxy| which(proxy)).cloned().collect()
     }
 
-    /// The door of the named pipe with this device and inode.
-    fn door(&self, fifo: Option<(u64, u64)>) -> Option<Arc<Proxy>> {
-        fifo.and_then(|_| {
-            self.proxies(|it| it.fifo == fifo && it.original.role == Role::Door)
-                .pop()
-        })
-    }
-
     fn export(&self, id: u64, node: Slot) -> Option<Arc<RelayExport>> {
         let export = self.exports.lock().get::<RelayExport>(id);
         export.filter(|export| export.node() == node)
     }
 }
 
-fn is_of_file_root(role: Role) -> bool {
-    matches!(role, Role::Acceptor | Role::Watcher) || role.is_of_fifo()
+/// Gives the modules that the kinds are built on a kind for a new relay.
+fn kind_of(role: Role, is_of_run: bool) -> Arc<dyn Kind> {
+    kinds::of(role, is_of_run)
 }
 
 fn directions(role: Role) -> Directions {
@@ -350,12 +320,12 @@ impl Relaying for Relays {
         let table = self.exports.lock();
         table
             .all::<RelayExport>()
-            .any(|export| export.inode().number == inode && !is_of_file_root(export.role()))
+            .any(|export| export.inode().number == inode && !export.kind.is_of_file_root())
     }
 
     fn original_of(&self, inode: u64) -> Option<Original> {
         // A connection that was closed before its relay began has no inode, and neither has a file.
-        let is_it = |proxy: &Proxy| inode != 0 && proxy.near.number == inode && proxy.original.role != Role::Acceptor;
+        let is_it = |proxy: &Proxy| inode != 0 && proxy.near.number == inode && !proxy.is::<Acceptor>();
         Some(
             self.proxies(|proxy| is_it(proxy) && proxy.stream.is_none())
                 .pop()?
@@ -369,7 +339,7 @@ impl Relaying for Relays {
 
     fn listener_of(&self, acceptor: Inode) -> Option<Original> {
         Some(
-            self.proxies(|proxy| proxy.near == acceptor && proxy.original.role == Role::Acceptor)
+            self.proxies(|proxy| proxy.near == acceptor && proxy.is::<Acceptor>())
                 .pop()?
                 .original,
         )
@@ -380,7 +350,7 @@ impl Relaying for Relays {
     }
 
     fn accept_for(&self, original: &Original, near: BorrowedFd<'_>, name: (u64, &[u8])) -> io::Result<()> {
-        named::acceptor::make(self, original, near, name)
+        acceptor::make(self, original, near, name)
     }
 
     fn bind_abstract(&self, socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
@@ -396,21 +366,19 @@ impl Relaying for Relays {
         for passed in self.proxies(|it| it.passed_by.get() == Some(&proxy.id)) {
             passed.may_have_left.store(true, SeqCst);
         }
-        if proxy.original.role == Role::Acceptor && !matches!(*lock(&proxy.intake), Intake::Held(_)) {
-            return Err("it has just got its name");
-        }
+        proxy.kind.check_leaving()?;
         proxy
             .await_flush(ticket, Instant::now() + FLUSH_WITHIN)
             .map_err(FlushError::in_words)
     }
 
     fn settle_fifo(&self, file: (u64, u64)) -> Result<(), &'static str> {
-        fifos::flush(self, |proxy| proxy.fifo == Some(file)).map_err(FlushError::in_words)
+        fifo::flush(self, |proxy| fifo::file_of(proxy) == Some(file)).map_err(FlushError::in_words)
     }
 
     fn has_message(&self, inode: u64) -> bool {
         let proxy = self.proxies(|proxy| proxy.near.number == inode).pop();
-        proxy.is_some_and(|proxy| proxy.has_message().unwrap_or(false))
+        proxy.is_some_and(|proxy| datagrams::has_message(&proxy).unwrap_or(false))
     }
 
     fn reclaim(&self, original: &Original) -> io::Result<OwnedFd> {
@@ -422,24 +390,15 @@ impl Relaying for Relays {
                 export.ok_or_else(closed)?.fd.try_clone()?
             }
         };
-        if original.role == Role::Watcher {
-            return watches::is_instance(&fd).then_some(fd).ok_or_else(closed);
-        }
-        let only_writes = rustix::fs::fcntl_getfl(&fd)?.contains(rustix::fs::OFlags::WRONLY);
-        // A connection that the daemon has accepted belongs to its caller, until its server takes it.
-        let inode = Inode::of(&fd)?;
-        let is_kept = matches!(original.holder, Holder::Relay(_)) && inode.number == original.inode.number;
-        let is_same = (is_kept || inode == original.inode) && only_writes == (original.role == Role::Writer);
+        let is_same = kind_of(original.role, false).is_original(original, &fd)?;
         is_same.then_some(fd).ok_or_else(closed)
     }
 
     fn connect(&self, original: &Original, user: u32, near: OwnedFd, far: OwnedFd) -> io::Result<OwnedFd> {
-        if original.role == Role::Peer {
-            transfer::check_socket_counts()?;
-        }
+        kind_of(original.role, false).check_kernel()?;
         let _connecting = lock(&self.connecting);
         // All writers of a pipe on this node share one proxy, which keeps their writes in order.
-        if original.role == Role::Writer {
+        if original.role.writes() && !original.role.reads() {
             for proxy in self.proxies(|proxy| proxy.writes_to(original)) {
                 if let Some(fd) = proxy.add_user()? {
                     return Ok(fd);
@@ -452,9 +411,7 @@ impl Relaying for Relays {
         let opened = self.peers.ask(original.origin, &OpenRelay { id, original, courier });
         opened.map_err(io::Error::other)?;
         let proxy = Proxy::new(&self.nest, id, (original, None), Inode::of(&near)?, far)?;
-        if original.role == Role::Datagrams && rustix::net::getpeername(&near).is_err() {
-            proxy.set_stand_ins(&self.nest, proxy::stand_ins::StandIns::of(&near))?;
-        }
+        proxy.kind.inspect_near(&self.nest, &proxy, &near)?;
         if let Some(courier) = courier {
             proxy.courier.get_or_init(|| courier);
         }
@@ -462,13 +419,13 @@ impl Relaying for Relays {
     }
 
     fn connect_watcher(&self, original: &Original, local: Option<OwnedFd>) -> io::Result<OwnedFd> {
-        watches::connect(self, original, local)
+        inotify::connect(self, original, local)
     }
 
     fn local_watches(&self, inode: u64) -> io::Result<Option<OwnedFd>> {
         let proxy = self.proxies(|proxy| proxy.near.number == inode).pop();
         proxy
-            .and_then(|proxy| proxy.local_watches.get().map(OwnedFd::try_clone))
+            .and_then(|proxy| proxy.kind_as::<inotify::Inotify>()?.local.get().map(OwnedFd::try_clone))
             .transpose()
     }
 
@@ -477,7 +434,7 @@ impl Relaying for Relays {
             return None;
         };
         self.peers
-            .ask(original.origin, &watches::origin::LastNumber { id })
+            .ask(original.origin, &inotify::origin::LastNumber { id })
             .ok()
     }
 
@@ -487,7 +444,7 @@ impl Relaying for Relays {
         };
         Ok(self
             .peers
-            .ask(original.origin, &watches::origin::LastWatch { id })
+            .ask(original.origin, &inotify::origin::LastWatch { id })
             .map_err(io::Error::other)?
             > 0)
     }

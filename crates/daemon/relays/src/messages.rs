@@ -59,7 +59,7 @@ pub struct WakeRelay {
 
 request!(WakeRelay, "relay-wake", bool);
 
-/// Asks for one descriptor of a parcel. The reply has its open flags, or the reason why it cannot cross.
+/// Asks for one descriptor of a message. The reply has its open flags, or the reason why it cannot cross.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FetchDescriptor {
     pub(super) relay: u64,

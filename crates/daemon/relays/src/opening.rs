@@ -3,7 +3,7 @@
 
 use crate::Relays;
 use crate::messages::CloseRelay;
-use crate::proxy::Proxy;
+use crate::relay::proxy::Proxy;
 use dunlin_process::relaying::{Inode, Original};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::critical::Section;

@@ -1,12 +1,12 @@
-//! Brings the descriptors of a [parcel](super::parcels) to the node that delivers its message. Each object stays where it is,
+//! Brings [passed descriptors](super::passed_fds) to the node that delivers their message. Each object stays where it is,
 //! and is relayed or served. An attempt that is repeated does no harm, because an unused relay ends.
 
-use super::export::RelayExport;
 use super::messages::{FetchDescriptor, PassedObject};
 use super::opening::Opening;
-use super::proxy::Proxy;
-use super::transfer::{UNUSED, check_socket_counts};
-use super::{Relays, is_of_file_root};
+use super::relay::export::RelayExport;
+use super::relay::proxy::Proxy;
+use super::transfer::UNUSED;
+use super::{Relays, kind_of};
 use dunlin_cluster::relay::Enclosure;
 use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::failure;
@@ -14,7 +14,7 @@ use dunlin_peers::watcher::reopen;
 use dunlin_process::descriptors::passed::PassedFile;
 use dunlin_process::descriptors::template::Template;
 use dunlin_process::files::proc_fd;
-use dunlin_process::relaying::{Inode, Original, Relaying, Role};
+use dunlin_process::relaying::{Inode, Original, Relaying};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
 use dunlin_storage::roots::Root;
@@ -48,23 +48,23 @@ impl Passed {
 
 pub(super) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
     handlers.add(relays, |relays, from, request: FetchDescriptor| {
-        let Some(parcel) = relays
-            .parcels
+        let Some(passed) = relays
+            .passed_fds
             .get(request.relay, request.position)
             .filter(|it| it.record.node == from)
         else {
             return Ok(Err("its relay has ended".into()));
         };
-        let Some(fd) = parcel.descriptors.get(usize::from(request.index)) else {
-            return Ok(Err("its parcel lacks it".into()));
+        let Some(fd) = passed.descriptors.get(usize::from(request.index)) else {
+            return Ok(Err("its message lacks it".into()));
         };
         // A user's file system can hold up one request, but no more.
-        let mut lender = parcel
+        let mut lender = passed
             .lender
             .try_lock()
             .map_err(|_| failure(FailureKind::Other, "an earlier request still waits", None))?;
         Ok(
-            offer(relays, (request.id, from), (fd, parcel.record.owner), &mut lender)
+            offer(relays, (request.id, from), (fd, passed.record.owner), &mut lender)
                 .map_err(|error| format!("{:?}: {error}", std::fs::read_link(proc_fd(fd)).unwrap_or_default())),
         )
     });
@@ -93,7 +93,7 @@ fn offer(
     }
     let (role, template) = Template::of(fd.as_fd())?.map_err(io::Error::other)?;
     let is_named_pipe = matches!(template, Template::Pipe(_)) && std::fs::read_link(proc_fd(fd))?.is_absolute();
-    let is_special = |it: Original| it.role == Role::Terminal || is_of_file_root(it.role);
+    let is_special = |it: Original| !kind_of(it.role, false).can_be_passed();
     if is_named_pipe || relays.original_of(Inode::of(fd)?.number).is_some_and(is_special) {
         return Err(io::Error::other(
             "a named pipe, an inotify instance or a relayed terminal cannot be passed",
@@ -169,9 +169,7 @@ fn open(
     opening.original = Some(*original);
     let courier = (courier != original.inode.owner).then_some(courier);
     relays.check_room_with(original.inode.owner, courier)?;
-    if original.role == Role::Peer {
-        check_socket_counts()?;
-    }
+    kind_of(original.role, false).check_kernel()?;
     let (near, far) = template.proxy(original, relays.openings.network.as_fd(), true)?;
     template.set_options(&near)?;
     fcntl_setfl(&near, flags & (OFlags::NONBLOCK | OFlags::APPEND))?;

@@ -4,8 +4,8 @@
 //! A forwarder passes its callers to the original listener.
 
 use super::origin::connect_to;
-use crate::export::RelayExport;
 use crate::opening::Opening;
+use crate::relay::export::RelayExport;
 use crate::{CHECK_EVERY, RETRY_AFTER, Relays};
 use dunlin_peers::failure::{failure, log};
 use dunlin_peers::timers;

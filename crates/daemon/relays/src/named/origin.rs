@@ -2,7 +2,7 @@
 
 use super::senders::SenderName;
 use crate::Relays;
-use crate::export::RelayExport;
+use crate::relay::export::RelayExport;
 use dunlin_files::wire::EntryName;
 use dunlin_peers::failure::failure;
 use dunlin_peers::watcher::readiness;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 /// Connects to the socket file with this number. The reply can be the error number of connect(2).
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ConnectByName {
+pub(crate) struct ConnectByName {
     pub id: u64,
     pub file: u64,
     /// The type of the socket.
@@ -45,7 +45,7 @@ impl Request for ConnectByName {
 
 /// Makes a socket file with a listener. The reply has the number of the file.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ListenByName {
+pub(crate) struct ListenByName {
     pub id: u64,
     pub kind: u32,
     pub at: EntryName,
@@ -58,7 +58,7 @@ request!(ListenByName, "relay-listen", (Original, u64));
 
 /// Accepts a caller at the listener of an acceptor. A repeated request gets the same one.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct FetchCaller {
+pub(crate) struct FetchCaller {
     pub acceptor: u64,
     pub id: u64,
 }
@@ -70,7 +70,7 @@ impl Request for FetchCaller {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum FetchedCaller {
+pub(crate) enum FetchedCaller {
     One(NamedConnection),
     Nobody,
     /// The listener is gone.
@@ -79,7 +79,7 @@ pub(super) enum FetchedCaller {
 
 /// One end of a connection, and what it shows of the other.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct NamedConnection {
+pub(crate) struct NamedConnection {
     pub original: Original,
     /// A datagram socket shows none.
     pub peer: Option<Rights>,
@@ -101,7 +101,7 @@ pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
 }
 
 /// The error that a program gets.
-pub(super) fn number_of(error: &io::Error) -> i32 {
+pub(crate) fn number_of(error: &io::Error) -> i32 {
     error.raw_os_error().unwrap_or_else(|| {
         tracing::warn!(%error, "a program of another node cannot connect to a unix socket");
         Errno::NOBUFS.raw_os_error()
@@ -121,7 +121,7 @@ fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<N
 }
 
 /// `relay` is the id of the new export, and the node of its proxy.
-pub(super) fn connect_to(
+pub(crate) fn connect_to(
     relays: &Relays,
     relay: (u64, Slot),
     kind: u32,
@@ -198,7 +198,7 @@ fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<Fetc
 }
 
 /// The export counts for the limit of `user`.
-pub(super) fn export(
+pub(crate) fn export(
     relays: &Relays,
     (id, node): (u64, Slot),
     role: Role,

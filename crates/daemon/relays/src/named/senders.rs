@@ -14,7 +14,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum SenderName {
+pub(crate) enum SenderName {
     /// Without the zero byte at its start.
     Abstract(Vec<u8>),
     /// An address, and the number of its file.
@@ -55,7 +55,7 @@ impl SenderName {
 }
 
 /// Connects the far end of a proxy to the client's socket.
-pub(super) fn answer_by(far: &OwnedFd, client: OwnedFd) -> io::Result<()> {
+pub(crate) fn answer_by(far: &OwnedFd, client: OwnedFd) -> io::Result<()> {
     Ok(match file_of(client.as_fd()) {
         Ok(file) => connect(far, &SocketAddrUnix::new(proc_fd(&file))?),
         Err(_) => connect(far, &getsockname(client)?),
