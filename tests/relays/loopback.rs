@@ -84,7 +84,9 @@ fn each_kind_of_end_reaches_the_other_side() {
 
 #[test]
 fn a_close_keeps_its_kind_after_an_aborted_move_and_a_restart() {
-    let setup = format!("{SETUP}; all = [(connect('::1'), connect('::1'), socket.socketpair()) for _ in range(3)]");
+    let setup = format!(
+        "{SETUP}; all = [(connect('::1'), connect('::1'), socket.socketpair()) for _ in range(3)]; post = socket.socketpair()"
+    );
     let (lab, _workshop, mut parent, mut child) = pair("loop-linger", &setup);
     does(&mut parent, &["all = [[it[0] for it in some] for some in all]"]);
     does(
@@ -96,9 +98,9 @@ fn a_close_keeps_its_kind_after_an_aborted_move_and_a_restart() {
         ],
     );
     lab.move_process(child.pid, "n2");
-    let mut closes = |child: &mut Agent| {
+    let closes = |parent: &mut Agent, child: &mut Agent| {
         child.send("hard, soft, unix = all.pop(); linger(hard, 1); linger(soft, 0); unix.recv(1); unix.close()");
-        does(&mut parent, &["hard, soft, unix = all.pop(); unix.send(b'x')"]);
+        does(parent, &["hard, soft, unix = all.pop(); unix.send(b'x')"]);
         assert_eq!(child.answer(), "done");
         does(child, &["hard.send(b'y'), soft.send(b'z')"]);
         assert_eq!(parent.ask("hard.recv(1) + soft.recv(1)"), "b'yz'");
@@ -106,7 +108,7 @@ fn a_close_keeps_its_kind_after_an_aborted_move_and_a_restart() {
         assert!(parent.ask("hard.recv(1)").starts_with("ConnectionResetError"));
         assert_eq!(parent.ask("soft.recv(1), unix.recv(1)"), "(b'', b'')");
     };
-    closes(&mut child);
+    closes(&mut parent, &mut child);
 
     // Only the freeze sees a descriptor in flight.
     does(
@@ -117,10 +119,21 @@ fn a_close_keeps_its_kind_after_an_aborted_move_and_a_restart() {
             "os.dup2(b.fileno(), 99); b.close()",
         ],
     );
+    // This connection waits in a proxy during the move.
+    does(
+        &mut parent,
+        &["kept, sent = connect('::1'); socket.send_fds(post[0], [b'x'], [sent.fileno()]); sent.close()"],
+    );
+    does(&mut child, &["select.select([post[1]], [], [])"]);
     assert!(!lab.dunlin(&["move", &child.pid.to_string(), "n3"]).status.success());
-    closes(&mut child);
+    closes(&mut parent, &mut child);
+    does(
+        &mut child,
+        &["got = socket.socket(fileno=socket.recv_fds(post[1], 1, 1)[1][0]); linger(got, 1); got.close()"],
+    );
+    assert!(parent.ask("kept.recv(1)").starts_with("ConnectionResetError"));
 
     lab.signal_daemon("n2", SIGKILL);
     lab.start_daemon("n2");
-    closes(&mut child);
+    closes(&mut parent, &mut child);
 }

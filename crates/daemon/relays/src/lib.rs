@@ -43,7 +43,7 @@ use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_storage::roots::FileRoots;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::{ProcDir, socket_inode};
+use dunlin_sys::procfs::{ProcDir, descriptor_numbers, socket_inode};
 use dunlin_tasks::Tasks;
 use kinds::acceptor::{self, Acceptor};
 use kinds::{datagrams, fifo, inotify};
@@ -178,10 +178,29 @@ impl Relays {
         }
     }
 
-    /// A move is given up, whose processes have the proxies of these originals. Their next close is that of a program.
-    pub fn note_stay(&self, originals: &[Original]) {
-        for proxy in self.proxies(|it| originals.contains(&it.original)) {
-            proxy.may_have_left.store(false, SeqCst);
+    /// The move of the stopped processes with these PIDs on this machine is given up. So the next close of their sockets,
+    /// and of those that wait in them, is that of a program.
+    pub fn note_stay(&self, hosts: &[i32]) {
+        let marked = self.proxies(|it| it.near.is_socket && it.may_have_left.load(SeqCst));
+        if marked.is_empty() {
+            return;
+        }
+        let mut sockets = BTreeSet::new();
+        for (thread, numbers) in hosts.iter().copied().map(descriptor_numbers) {
+            let dir = ProcDir::process(thread);
+            let links = numbers.iter().flat_map(|number| dir.link(&format!("fd/{number}")));
+            sockets.extend(links.filter_map(|link| socket_inode(link.as_os_str().as_encoded_bytes()).map(u64::from)));
+        }
+        let open = BTreeSet::from_iter(
+            marked
+                .iter()
+                .filter(|it| sockets.contains(&it.near.number))
+                .map(|it| it.id),
+        );
+        for proxy in marked {
+            if open.contains(&proxy.id) || proxy.passed_by.get().is_some_and(|id| open.contains(id)) {
+                proxy.may_have_left.store(false, SeqCst);
+            }
         }
     }
 

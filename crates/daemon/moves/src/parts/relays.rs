@@ -10,9 +10,7 @@ use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::source::Plan;
-use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::error::CaptureError;
-use dunlin_process::relaying::Original;
 use dunlin_proto::ids::MoveId;
 use dunlin_relays::{HeldAcceptors, Relays};
 use std::sync::Arc;
@@ -31,7 +29,7 @@ impl Part for RelaysPart {
         Box::new(Leaving {
             relays: self.0.clone(),
             acceptors: HeldAcceptors::default(),
-            originals: Vec::new(),
+            hosts: Vec::new(),
         })
     }
 
@@ -43,8 +41,8 @@ impl Part for RelaysPart {
 struct Leaving {
     relays: Arc<Relays>,
     acceptors: HeldAcceptors,
-    /// Of the relayed descriptions of the stopped processes.
-    originals: Vec<Original>,
+    /// The PIDs of the stopped processes on this machine.
+    hosts: Vec<i32>,
 }
 
 impl SourcePart for Leaving {
@@ -60,11 +58,7 @@ impl SourcePart for Leaving {
     }
 
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
-        for description in stopped.iter().flat_map(|it| &it.source.plan.image.files.descriptions) {
-            if let DescriptionKind::Relayed(relayed) = &description.kind {
-                self.originals.push(relayed.original);
-            }
-        }
+        self.hosts = stopped.iter().map(|it| it.source.host).collect();
         let processes = rest(stopped)?;
         // Processes that stay may share their proxies, and their memory may just have become a segment.
         for image in stopped.iter().map(|frozen| &frozen.source.plan.image) {
@@ -75,7 +69,7 @@ impl SourcePart for Leaving {
 
     fn abort(&mut self) {
         self.acceptors = HeldAcceptors::default();
-        self.relays.note_stay(&std::mem::take(&mut self.originals));
+        self.relays.note_stay(&std::mem::take(&mut self.hosts));
     }
 
     fn commit(&mut self, _: &[Frozen]) {
