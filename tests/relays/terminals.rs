@@ -69,6 +69,19 @@ fn lines_settings_and_output_are_as_on_one_node() {
     assert_eq!(parent.ask("screen(5)"), r"b'a\nb\r\n'");
     assert_eq!(parent.ask("termios.tcgetattr(s)"), child.ask("cooked"));
 
+    // Raw output waits for room while its writer restores the settings.
+    does(&mut child, &["tty.setraw(s)"]);
+    let is_raw = "not termios.tcgetattr(s)[1] & termios.OPOST";
+    until("it is raw", || parent.ask(is_raw) == "True");
+    does(&mut parent, &["termios.tcflow(s, termios.TCOOFF)"]);
+    does(
+        &mut child,
+        &[r"os.write(s, b'c\n'); termios.tcsetattr(s, termios.TCSANOW, cooked); os.write(s, b'd\n')"],
+    );
+    until("it is restored", || parent.ask(is_raw) == "False");
+    does(&mut parent, &["termios.tcflow(s, termios.TCOON)"]);
+    assert_eq!(parent.ask("screen(5)"), r"b'c\nd\r\n'");
+
     let refusal = format!("{:?}", lab.can_move(parent.pid, None));
     assert!(refusal.contains("on another node uses its terminal"), "{refusal}");
     does(&mut parent, &["os.close(m)"]);

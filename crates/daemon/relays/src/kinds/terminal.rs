@@ -103,8 +103,10 @@ pub(super) fn catch_up(relays: &Relays, socket: &Proxy) {
 struct Line {
     /// The settings in the last request or reply.
     told: Option<TtyState>,
-    /// At the origin: whether the present request has switched on the processing of output.
+    /// At the origin: whether it was the proxy that has switched on the processing of output. Raw output may then wait.
     was_raw: bool,
+    /// At the origin: whether the output begins with an LF whose CR was left out.
+    lacks_return: bool,
 }
 
 /// poll(2) waits for the line discipline, and shows an end of file (Ctrl-D).
@@ -164,42 +166,61 @@ fn adds_returns(settings: &TtyState) -> bool {
     OutputModes::from_bits_retain(settings.modes[OUTPUT]).contains(OutputModes::OPOST | OutputModes::ONLCR)
 }
 
-/// Delivers unprocessed what a program has written before it left raw mode. An LF without a CR is of that time.
-fn deliver_raw(step: &mut Step<'_>) -> io::Result<()> {
+/// Delivers unprocessed what a program has written before it left raw mode. An LF without a CR is of that time. Returns
+/// whether none of that is left.
+fn deliver_raw(step: &mut Step<'_>, to: &OwnedFd) -> io::Result<bool> {
     let bytes = step.turn.undelivered()?;
     let Some(last) = (0..bytes.len()).rfind(|at| bytes[*at] == b'\n' && !bytes[..*at].ends_with(b"\r")) else {
-        return Ok(());
+        return Ok(true);
     };
-    let to = without_blocking(step)?;
+    // Each change of the settings wakes the export.
+    if !readiness(to)?.contains(PollFlags::OUT) {
+        return Ok(false);
+    }
     let process = |is_on: bool| {
-        let mut settings = tcgetattr(&to)?;
+        let mut settings = tcgetattr(to)?;
         settings.output_modes.set(OutputModes::OPOST, is_on);
-        tcsetattr(&to, OptionalActions::Now, &settings)
+        tcsetattr(to, OptionalActions::Now, &settings)
     };
-    // If the daemon dies here, the proxy repeats its change.
+    let _section = Section::begin();
     process(false)?;
-    let poured = or_nothing(pour(step.turn.outlet(), &to, last + 1));
+    let poured = or_nothing(pour(step.turn.outlet(), to, last + 1));
     process(true)?;
-    poured.map(drop)
+    Ok(poured? > last)
 }
 
-/// Both terminals put a CR before each LF (ONLCR). So that of the proxy is left out.
-fn deliver_output(step: &mut Step<'_>) -> io::Result<()> {
-    let (from, to) = (step.turn.outlet(), without_blocking(step)?);
-    if tcgetattr(&to)?
-        .output_modes
-        .contains(OutputModes::OPOST | OutputModes::ONLCR)
-    {
-        let bytes = step.turn.undelivered()?;
+impl Line {
+    /// Both terminals put a CR before each LF (ONLCR). So that of the proxy is left out.
+    fn deliver_output(&mut self, step: &mut Step<'_>) -> io::Result<()> {
+        let (from, to) = (step.turn.outlet(), without_blocking(step)?);
+        let is_processed = adds_returns(&state(to.as_fd())?);
+        if self.lacks_return {
+            let sent = match is_processed {
+                true => pour(from, &to, 1),
+                false => rustix::io::write(&to, b"\r"),
+            };
+            self.lacks_return = or_nothing(sent)? == 0;
+        }
+        if self.lacks_return || is_processed && self.was_raw && !deliver_raw(step, &to)? {
+            return Ok(());
+        }
+        let bytes = if is_processed {
+            step.turn.undelivered()?
+        } else {
+            Vec::new()
+        };
         let mut rest = &bytes[..];
-        while let Some(length) = rest.windows(2).position(|pair| pair == b"\r\n") {
-            if or_nothing(pour(from, &to, length))? < length {
+        loop {
+            let length = rest.windows(2).position(|pair| pair == b"\r\n").unwrap_or(ALL_BYTES);
+            let poured = or_nothing(pour(from, &to, length))?;
+            self.lacks_return &= poured == 0;
+            if poured < length {
                 return Ok(());
             }
             rest = &rest[length + discard(from, 1)?..];
+            self.lacks_return = true;
         }
     }
-    or_nothing(pour(from, &to, ALL_BYTES)).map(drop)
 }
 
 impl Carrier for Line {
@@ -209,7 +230,7 @@ impl Carrier for Line {
         } else {
             changed(step.turn.end, step.turn.notes())?
         };
-        self.was_raw = false;
+        self.was_raw &= self.told.as_ref().is_some_and(adds_returns);
         let change = self.told.filter(|_| !step.is_origin());
         let settings_before = change.map(|it| agreed(step.turn.notes(), it)).transpose()?;
         Ok(self.told.map(|it| Enclosures {
@@ -232,7 +253,7 @@ impl Carrier for Line {
             let theirs = told
                 .settings_before
                 .map_or(theirs, |before| merge(theirs, &before, &own));
-            self.was_raw = adds_returns(&theirs) && !adds_returns(&own);
+            self.was_raw |= adds_returns(&theirs) && !adds_returns(&own);
             return set_settings(end, &with_extproc(theirs, own.modes[LOCAL])).map(|()| false);
         }
         if essence(&theirs) != essence(&own) && changed(step.turn.end, step.turn.notes())?.is_none() {
@@ -263,10 +284,7 @@ impl Carrier for Line {
             return Ok(false);
         }
         if step.is_origin() {
-            if std::mem::take(&mut self.was_raw) {
-                deliver_raw(step)?;
-            }
-            return deliver_output(step).map(|()| true);
+            return self.deliver_output(step).map(|()| true);
         }
         // A program clears the flag when it restores its old settings.
         let own = state(step.turn.end)?;
