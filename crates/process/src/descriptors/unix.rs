@@ -77,7 +77,8 @@ pub struct UnixSocket {
     pub owner: (u32, u32, u32),
     /// The user id and group id that SO_PEERCRED returns.
     pub peer_credentials: (u32, u32),
-    /// In a connection to a named socket: the process that SO_PEERCRED returns.
+    /// The process that SO_PEERCRED returns, in a connection to a named socket or a pair that one of several moving
+    /// processes has made.
     #[serde(default)]
     pub peer_process: Option<Pid>,
     /// The name by which others find it.
@@ -147,6 +148,7 @@ impl Kind for Box<UnixSocket> {
             Ok(socket) => socket,
             Err(refusal) => return Ok(Err(refusal)),
         };
+        socket.peer_process = socket.peer_process.or(self.peer_process);
         let waiting = match queue(look, &socket)? {
             Ok(waiting) => waiting,
             Err(refusal) => return Ok(Err(refusal)),
@@ -258,6 +260,7 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         true => Some(nest_pid(
             rustix::net::sockopt::socket_peercred(fd)?.pid.as_raw_nonzero().get(),
         )),
+        false if !is_frozen && !is_named && relations.peer.is_some() => maker(look, fd),
         false => None,
     };
     Ok(Ok(UnixSocket {
@@ -267,6 +270,15 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         name,
         ..socket
     }))
+}
+
+/// Which of several moving processes has made a pair, if that can make it again with the same user and group.
+fn maker(look: &Look<'_>, fd: BorrowedFd<'_>) -> Option<Pid> {
+    let moving = Some(&look.around.moving).filter(|all| all.len() > 1)?;
+    let peer = rustix::net::sockopt::socket_peercred(fd).ok()?;
+    let host = Some(peer.pid.as_raw_nonzero().get()).filter(|host| moving.contains(host))?;
+    let status = ProcDir::process(host).status().ok()?;
+    ((status.uids[1], status.gids[1]) == (peer.uid.as_raw(), peer.gid.as_raw())).then(|| Pid(status.nest_pid()))
 }
 
 fn relations_of(look: &Look<'_>) -> io::Result<Relations> {

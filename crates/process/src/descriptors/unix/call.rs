@@ -26,7 +26,7 @@ use std::os::fd::{AsFd, OwnedFd};
 const AF_UNIX: u16 = 1;
 const WHAT: &str = "connecting unix sockets";
 
-/// Makes the connections to named sockets that do not exist yet. All processes must have their users.
+/// Makes the missing connections to named sockets, and the pairs whose maker is known. All processes must have their users.
 ///
 /// The daemon makes a call that no blank can make, as one without /proc or one that has changed its user since.
 pub fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
@@ -65,6 +65,15 @@ pub fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), Resto
         let (near, far) = connect(server.pid, sides, ends, &name.address, kit)?;
         let kept = kit.common.unix.keep([(accepted.inode, near), (peer, far)]);
         kept.during(server.pid, "dup")?;
+    }
+    for (_, socket) in missing.values() {
+        let is_pair = socket.name.is_none() && matches!(socket.state, UnixState::Connected(_) | UnixState::Alone);
+        if is_pair
+            && !kit.common.unix.has(socket.inode)
+            && let Some(maker) = sockets.blanks.iter().find(|it| Some(it.pid) == socket.peer_process)
+        {
+            kit.common.unix.pair_by(maker, socket)?;
+        }
     }
     Ok(())
 }

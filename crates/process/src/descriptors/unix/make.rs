@@ -68,6 +68,17 @@ impl Making {
         self.far.contains_key(&inode)
     }
 
+    /// Has a process make the pair of this socket, and keeps it until it is needed.
+    pub(super) fn pair_by(&mut self, maker: &Tracee, socket: &UnixSocket) -> Result<(), RestoreError> {
+        let (near, far) = pair(maker, socket.socket_type(), socket.peer_credentials)?;
+        if let UnixState::Connected(peer) = socket.state {
+            return self.keep([(socket.inode, near), (peer, far)]).during(maker.pid, "dup");
+        }
+        self.ready.insert(socket.inode, near);
+        self.far.insert(socket.inode, far);
+        Ok(())
+    }
+
     /// Keeps both ends of a connection until they are needed.
     pub(super) fn keep(&mut self, ends: [(u64, OwnedFd); 2]) -> io::Result<()> {
         let [(one, near), (other, far)] = &ends;
@@ -109,7 +120,7 @@ pub(super) fn make(
     }
     let making = &mut kit.common.unix;
     let fd = match (socket.state, making.ready.remove(&socket.inode)) {
-        (UnixState::Connected(_), Some(fd)) => fd,
+        (UnixState::Connected(_) | UnixState::Alone, Some(fd)) => fd,
         (UnixState::Idle | UnixState::Listening(_), _) => in_network(tracee, || {
             socket_with(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)
         })
