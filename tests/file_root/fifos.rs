@@ -4,6 +4,14 @@ use super::{Apart, does};
 use crate::support::agent::Agent;
 use crate::support::until;
 
+/// `narrow` makes a 32-bit call, and `low` gives it a string. The code loads eax, ebx, ecx and edx for `int 0x80`.
+pub(super) const NARROW: [&str; 4] = [
+    "import ctypes, mmap; page = mmap.mmap(-1, 4096, mmap.MAP_PRIVATE | 0x40, 7)",
+    "page.write(bytes.fromhex('5389f889f387cacd805bc3')); at = ctypes.addressof(ctypes.c_char.from_buffer(page))",
+    "narrow = ctypes.CFUNCTYPE(ctypes.c_int)(at)",
+    "low = lambda text: (at + page.tell(), page.write(text + bytes(1)))[0]",
+];
+
 /// Two agents on these nodes, and the pipes `a` and `b`.
 fn pair(name: &str, nodes: [&str; 2]) -> (Apart, [Agent; 2]) {
     let it = Apart::new(name);
@@ -123,6 +131,17 @@ fn openers_wait_and_fail_as_on_one_node() {
     away.send("open(openat2(b'c'), 'wb', 0).write(b'how')");
     assert_eq!(home.ask("open('c').read()"), "'how'");
     assert_eq!(away.answer(), "3");
+
+    does(&mut away, &NARROW);
+    for (name, call) in [
+        ("open", "5, low(b'open'), 1"),
+        ("openat", "295, -100, low(b'openat'), 1"),
+    ] {
+        does(&mut home, &[&format!("os.mkfifo('{name}')")]);
+        away.send(&format!("open(narrow({call}), 'wb', 0).write(b'32')"));
+        assert_eq!(home.ask(&format!("open('{name}').read()")), "'32'");
+        assert_eq!(away.answer(), "2");
+    }
 
     away.send("open('b', 'w', 1).write('late')");
     it.lab.move_process(away.pid, "n3");

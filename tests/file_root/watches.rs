@@ -1,5 +1,6 @@
 //! An inotify instance reports the changes of its file root on every node.
 
+use super::fifos::NARROW;
 use super::{Apart, OWN, does};
 use crate::support::agent::Agent;
 use crate::support::commands::{must, start};
@@ -138,4 +139,25 @@ fn a_move_repeats_no_number_and_opens_no_watched_directory() {
         assert_eq!(removed, format!("(0, [({number}, '')])"));
         it.lab.move_process(agent.pid, next);
     }
+}
+
+#[test]
+fn a_new_watch_of_the_file_root_reports_its_changes_or_fails() {
+    let it = Apart::new("watch-unrelayed");
+    let mut agent = it.agent("watcher");
+    does(&mut agent, &SETUP);
+    does(
+        &mut agent,
+        &["shared = sys.argv[1] + '/inbox'; os.makedirs(shared + '/more'); watch(shared)"],
+    );
+    it.lab.move_process(agent.pid, "n2");
+    assert_eq!(
+        agent.ask("watch('.'), watch('none'), watch(shared + '/more')"),
+        "('ENOSPC', 'ENOENT', 2)"
+    );
+
+    does(&mut agent, &NARROW);
+    assert_eq!(agent.ask("narrow(292, n := narrow(291), low(b'.'), 0x100)"), "1");
+    it.at_home("mkdir new");
+    assert_eq!(agent.ask("os.read(n, 32)[16:19], narrow(293, n, 1)"), "(b'new', 0)");
 }

@@ -1,7 +1,7 @@
 //! Answers the calls of inotify(7) that programs make in a view.
 
 use super::origin::{AddWatch, LastNumber, LastWatch, OpenWatcher, RemoveWatch};
-use super::{Inotify, NewWatch, error_number, last_number, new_instance, new_proxy};
+use super::{Inotify, NewWatch, error_number, is_instance, last_number, new_instance, new_proxy};
 use crate::opening::Opening;
 use crate::relay::proxy::Proxy;
 use crate::{RETRY_AFTER, Relays, SILENT_AT_MOST};
@@ -13,13 +13,14 @@ use dunlin_process::relaying::Inode;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
+use dunlin_sys::rights::Rights;
 use dunlin_sys::seccomp::Answerer;
 use dunlin_tasks::calls::{Call, Handler, fail};
 use rustix::fs::inotify::{WatchFlags, remove_watch};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::Errno;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 impl Relays {
@@ -41,12 +42,38 @@ fn answer(relays: &Relays, call: &Call) -> io::Result<Response> {
         nr::INOTIFY_INIT1 => return open(relays, call, OFlags::from_bits_retain(call.number(0) as u32)),
         _ => return open(relays, call, OFlags::empty()),
     };
-    let near = Inode::of(call.descriptor(0)?)?;
+    let instance = call.descriptor(0)?;
+    let near = Inode::of(&instance)?;
     let proxy = relays.proxies(|it| it.near == near && it.is::<Inotify>()).pop();
     match proxy.as_deref().and_then(|it| Some((it, it.kind_as::<Inotify>()?))) {
         Some((proxy, kind)) => Ok(Response::Value(change(relays, call, proxy, kind)?.into())),
+        None if call.nr == nr::INOTIFY_ADD_WATCH && is_instance(&instance) && is_of_other_node(relays, call) => {
+            tracing::info!(thread = %call.tid(), "an inotify instance that is not relayed cannot watch the files of another node");
+            // Programs take this for the limit of watches, and poll.
+            Err(Errno::NOSPC.into())
+        }
         None => Ok(Response::Continue),
     }
+}
+
+/// The file of an inotify_add_watch(2), with O_PATH.
+fn watched(call: &Call, rights: &Rights) -> io::Result<OwnedFd> {
+    let mut flags = OFlags::empty();
+    flags.set(
+        OFlags::NOFOLLOW,
+        call.number(2) as u32 & WatchFlags::DONT_FOLLOW.bits() != 0,
+    );
+    call.file(1, flags, rights)
+}
+
+/// Whether that file is in the caller's view of its file root.
+fn is_of_other_node(relays: &Relays, call: &Call) -> bool {
+    let place = || {
+        let root = relays.roots.node_of(call.tid())?;
+        let file = watched(call, &call.file_rights().ok()?).ok()?;
+        Some((identify(proc_fd(&file))?.0, root))
+    };
+    place().is_some_and(|place| relays.roots.devices().contains(&place))
 }
 
 fn open(relays: &Relays, call: &Call, flags: OFlags) -> io::Result<Response> {
@@ -71,9 +98,8 @@ fn open(relays: &Relays, call: &Call, flags: OFlags) -> io::Result<Response> {
 /// The origin watches the files of the file root, and this node all others. One sequence numbers the watches of both.
 fn add(relays: &Relays, call: &Call, proxy: &Proxy, kind: &Inotify) -> io::Result<i32> {
     let (id, origin) = (proxy.id, proxy.far_node());
-    let (mask, rights, mut flags) = (call.number(2) as u32, call.file_rights()?, OFlags::empty());
-    flags.set(OFlags::NOFOLLOW, mask & WatchFlags::DONT_FOLLOW.bits() != 0);
-    let found = call.file(1, flags, &rights)?;
+    let (mask, rights) = (call.number(2) as u32, call.file_rights()?);
+    let found = watched(call, &rights)?;
     let (device, file) = identify(proc_fd(&found)).ok_or(Errno::NOENT)?;
     let mut known = lock(&kind.last_watch);
     let last = match *known {
