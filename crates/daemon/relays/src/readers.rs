@@ -4,16 +4,17 @@ use super::Relays;
 use super::appetite::Appetite;
 use super::transfer::WINDOW_BYTES;
 use dunlin_nest::tasks::descendants_of;
-use dunlin_process::files::identify;
 use dunlin_process::relaying::Inode;
 use dunlin_process::waiting::{self, Wait};
 use dunlin_proto::ids::Pid;
+use dunlin_sys::holders::{self, Access, Descriptor, Others, identify};
 use dunlin_sys::inspect::thread_time;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
-use dunlin_sys::procfs::{ProcDir, descriptor_numbers};
-use rustix::fs::OFlags;
+use rustix::fs::{Mode, OFlags};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Instant;
 
 /// The pause after a search of the nest is so many times as long as the search.
@@ -60,8 +61,26 @@ impl Readers {
         }
     }
 
-    /// Whether a search has just shown that no process can read the object.
-    pub fn are_gone(&mut self, relays: &Relays) -> bool {
+    /// Whether only dunlin can read the object. `kept` is a description of it that the daemon and init have.
+    pub fn are_only_ours(&mut self, relays: &Relays, kept: BorrowedFd<'_>) -> bool {
+        let (Some(references), Some(own)) = (holders::references(kept), Descriptor::own(kept)) else {
+            return self.are_gone(relays);
+        };
+        if references == 2 && holders::descriptions(kept, Access::Read).is_some_and(|all| all <= 1) {
+            return true;
+        }
+        if !self.are_gone(relays) {
+            return false;
+        }
+        // The two may have more descriptors, as of a run's input. What is left then is in flight, or outside the nest.
+        let used = thread_time();
+        let ours = Vec::from_iter(holders::descriptors_of([own.process, relays.nest.init_pid()], own.file));
+        self.next_search += thread_time().saturating_sub(used) * SEARCH_SHARE;
+        holders::count(kept, Access::Read, &ours) == Some(Others::NONE)
+    }
+
+    /// Whether a search has just shown that no process of the nest can read the object.
+    fn are_gone(&mut self, relays: &Relays) -> bool {
         let has_one = self.known.iter().any(|(_, host, fd)| self.flags(*host, *fd).is_some());
         !has_one && self.search(relays, MAX_PASSES) && self.known.is_empty()
     }
@@ -103,14 +122,17 @@ impl Readers {
         self.known_demand(relays)
     }
 
-    fn known_demand(&self, relays: &Relays) -> u64 {
-        let number = match self.object {
+    fn inode(&self) -> u64 {
+        match self.object {
             Object::Unnamed(Inode { number, .. }) => Inode::terminal(number).map_or(number, |(_, inode)| inode),
             Object::Fifo((_, number), _) => number,
-        };
+        }
+    }
+
+    fn known_demand(&self, relays: &Relays) -> u64 {
         let programs = self.known.iter().filter(|(pid, ..)| !(relays.is_unsettled)(*pid));
         let demands = programs.filter_map(|(_, host, fd)| {
-            let wait = waiting::for_input(*host, *fd, number);
+            let wait = waiting::for_input(*host, *fd, self.inode());
             // The flags come second, because the program may change them just before it waits.
             let flags = self.flags(*host, *fd)?;
             // Servers often try their named pipe now and then, without any wait.
@@ -141,9 +163,14 @@ impl Readers {
         let is_complete = (0..MAX_LISTINGS).any(|_| {
             let mut new = descendants_of(relays.nest.init_pid());
             new.retain(|(_, host)| seen.insert(*host));
-            for (pid, host) in &new {
-                let found = self.descriptors_of(*host, passes).into_iter();
-                self.known.extend(found.map(|(thread, fd)| (*pid, thread, fd)));
+            // The user of a named pipe is often the youngest process, and the only one.
+            for (pid, host) in new.iter().rev() {
+                let found = self.descriptors_of(*host, passes);
+                let are_all = self.known.is_empty() && self.are_all(&found);
+                self.known.extend(found.iter().map(|it| (*pid, it.thread, it.number)));
+                if are_all {
+                    return true;
+                }
             }
             new.is_empty()
         });
@@ -151,19 +178,33 @@ impl Readers {
         is_complete
     }
 
-    /// The descriptors by which a process reads the object, each after a thread that shows it.
+    /// Whether the kernel counts no user of a named pipe but these.
+    fn are_all(&self, found: &[Descriptor]) -> bool {
+        let (Object::Fifo(file, writes), Some(first)) = (self.object, found.first()) else {
+            return false;
+        };
+        let access = if writes { Access::Write } else { Access::Read };
+        let Ok(path) = rustix::fs::open(first.link(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) else {
+            return false;
+        };
+        Descriptor::own(&path).is_some_and(|it| it.file == file)
+            && holders::count(path.as_fd(), access, found) == Some(Others::NONE)
+    }
+
+    /// The descriptors by which a process reads the object.
     ///
     /// /proc shows one descriptor at a time. So a pass misses one that gets another number meanwhile, as the input of
     /// a shell does at each redirection. Only a pass during which the process has slept is certain.
-    fn descriptors_of(&self, host: i32, passes: usize) -> Vec<(i32, i32)> {
+    fn descriptors_of(&self, host: i32, passes: usize) -> Vec<Descriptor> {
         let mut links = 0;
         for left in (0..passes).rev() {
             let before = (left > 0).then(|| sleep_of(host)).flatten();
-            let (thread, mut numbers) = descriptor_numbers(host);
-            links += numbers.len();
-            numbers.retain(|fd| self.flags(thread, *fd).is_some());
-            if !numbers.is_empty() || links >= MAX_LINKS || before.is_some() && before == sleep_of(host) {
-                return numbers.into_iter().map(|fd| (thread, fd)).collect();
+            let all = holders::descriptors(host).inspect(|_| links += 1);
+            let found = Vec::from_iter(
+                all.filter(|it| it.file.1 == self.inode() && self.flags(it.thread, it.number).is_some()),
+            );
+            if !found.is_empty() || links >= MAX_LINKS || before.is_some() && before == sleep_of(host) {
+                return found;
             }
         }
         Vec::new()
