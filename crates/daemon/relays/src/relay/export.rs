@@ -17,7 +17,7 @@ use dunlin_sys::mutex::lock;
 use rustix::fs::{OFlags, fcntl_getfl};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -309,7 +309,7 @@ impl RelayExport {
             return Ok(());
         }
         let has_rivals = self.rivals(&relays.exports.lock()).next().is_some();
-        if self.record().is_exclusive || has_rivals || !readers.are_gone(relays) {
+        if self.record().is_exclusive || has_rivals || !readers.are_only_ours(relays, self.fd.as_fd()) {
             return Ok(());
         }
         let table = relays.exports.lock();

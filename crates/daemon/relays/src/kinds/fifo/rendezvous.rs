@@ -17,10 +17,11 @@ use crate::{FLUSH_WITHIN, Relays};
 use dunlin_peers::timers;
 use dunlin_peers::watcher::reopen;
 use dunlin_process::files::{identify, proc_fd};
+use dunlin_sys::holders::{self, Access, Descriptor};
 use dunlin_sys::mutex::lock;
 use rustix::fs::OFlags;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -197,7 +198,11 @@ impl PartnerSearch {
         });
         for way in [READERS, WRITERS] {
             let may_hold = has_newcomer || self.presence[way] != Presence::Gone;
-            if now[way] < Presence::Coming && may_hold && !self.holders[way].are_gone_now(relays) {
+            if now[way] < Presence::Coming
+                && may_hold
+                && self.may_have_user(way)
+                && !self.holders[way].are_gone_now(relays)
+            {
                 now[way] = if self.holders[way].knows_one() {
                     Presence::There
                 } else {
@@ -209,6 +214,17 @@ impl PartnerSearch {
         if now[READERS] != Presence::Gone {
             self.used_at = Instant::now();
         }
+    }
+
+    /// `false` if the kernel counts no end in this direction but that of the relay.
+    fn may_have_user(&self, way: usize) -> bool {
+        let relay = self.relay.upgrade().and_then(|it| Descriptor::own(&it.far));
+        let others = holders::count(
+            self.proxy.far.as_fd(),
+            [Access::Read, Access::Write][way],
+            relay.as_slice(),
+        );
+        others.is_none_or(|it| it.descriptions > 0)
     }
 
     fn meet(&mut self, relays: &Relays, way: usize, relay: Option<u64>) -> io::Result<FifoPartner> {
