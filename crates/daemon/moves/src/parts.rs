@@ -4,8 +4,8 @@
 //! of [`Parts::new`], and name none of them. Each method does nothing by default.
 
 mod adjustments;
-mod caches;
 mod catalog;
+mod files;
 mod locks;
 mod relays;
 mod segments;
@@ -27,7 +27,9 @@ use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::descriptors::{Common, Files};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Essence, Lineage, Plan as ProcessPlan};
+use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::ids::MoveId;
+use dunlin_storage::roots::Root;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::surrogates::tasks::KnownRelatives;
 use std::sync::Arc;
@@ -38,12 +40,13 @@ pub(super) struct Parts(Vec<Box<dyn Part>>);
 impl Parts {
     /// The order matters:
     ///
+    /// - Files are written back before the others prepare, because that may take long.
     /// - Streams are settled before the packets of sockets are held, because that may wait for another node.
     /// - Sockets follow the commit before locks, which may wait long for the other side.
     /// - Sockets are after streams and relays, so that they are checked while those are [captured](capture).
-    pub(super) fn new(tasks: &Tasks, needs: &Needs, router: &Arc<Router>) -> Parts {
+    pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs, router: &Arc<Router>) -> Parts {
         Parts(vec![
-            Box::new(caches::CachesPart::new(tasks)),
+            Box::new(files::FilesPart(tasks.clone())),
             Box::new(catalog::CatalogPart::new(tasks, needs)),
             Box::new(streams::StreamsPart::new(needs)),
             Box::new(terminals::TerminalsPart::new(tasks)),
@@ -91,8 +94,8 @@ pub(super) type SourceParts = Vec<Box<dyn SourcePart>>;
 /// any of them, also one that has failed.
 pub(super) trait SourcePart {
     /// The destination is ready. Does slow work before the freeze, and returns how many files the freeze will open.
-    fn prepare(&mut self, _: &Outlook<'_>) -> usize {
-        0
+    fn prepare(&mut self, _: &Outlook<'_>) -> Result<usize, CaptureError> {
+        Ok(0)
     }
 
     /// These processes are stopped next: holds back what is on its way to them. For a tree that is stopped first, this is
@@ -110,6 +113,11 @@ pub(super) trait SourcePart {
     /// and after it.
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
         rest(stopped)
+    }
+
+    /// All are captured, and the user may move them. A part may add to their states.
+    fn captured(&mut self, _: &Stopped<'_, '_>, _: &mut [FrozenProcess]) -> Result<(), CaptureError> {
+        Ok(())
     }
 
     /// The processes are parked, and wait even if this daemon dies. So a part may change what they must not see.
@@ -144,10 +152,19 @@ pub(super) trait SourcePart {
 /// The processes of a move just before its freeze.
 pub(super) struct Outlook<'a> {
     pub(super) examined: Vec<&'a Source>,
+    pub(super) file_root: Option<&'a Arc<Root>>,
     /// They do not run if they were stopped before they were examined.
     pub(super) are_running: bool,
     /// Tells that they have no other children by now.
     pub(super) is_complete: &'a dyn Fn() -> bool,
+}
+
+/// The processes of a move in its freeze.
+pub(super) struct Stopped<'a, 'b> {
+    pub(super) processes: &'a [Frozen],
+    pub(super) around: &'a Surroundings<'b>,
+    /// Whether the destination takes the changes of a tmpfs since the plan.
+    pub(super) takes_tmpfs: bool,
 }
 
 /// What the freeze has captured.
@@ -190,13 +207,33 @@ pub(super) trait DestinationPart {
         Ok(())
     }
 
+    /// All blanks are prepared, and have the descriptors that they share.
+    fn connected(&mut self, _: &[Blank]) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
     /// The state of the freeze has come, and no blank has any of it yet.
     fn freeze(&mut self, _: &mut Sent<'_>, _: &mut Common) -> Result<(), ArrivalError> {
         Ok(())
     }
 
+    /// All blanks have their descriptors, mappings and threads. Their pages are not served yet.
+    fn loaded(&mut self, _: &[Blank]) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
     /// For `--verify`: says what differs from the state that has come.
     fn verify(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// This blank equals its original. Fits it to this node.
+    fn adapt(&mut self, _: &mut Blank, _: &Essence, _: Option<&Root>) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
+    /// That is done for all of them.
+    fn adapted(&mut self, _: &[Blank], _: Option<&Root>) -> Result<(), ArrivalError> {
         Ok(())
     }
 
@@ -210,6 +247,9 @@ pub(super) trait DestinationPart {
 
     /// The processes belong to this node, their pages are served, and none runs yet. The slice is empty after `recover`.
     fn commit(&mut self, _: &[Blank]) {}
+
+    /// All parts have committed. This is not called after `recover`.
+    fn committed(&mut self, _: Option<&Root>) {}
 
     /// They have just begun to run. Anything slow would delay their first page faults.
     fn running(&mut self) {}
@@ -225,6 +265,9 @@ pub(super) trait DestinationPart {
 
 /// What the source has sent in the freeze.
 pub(super) struct Sent<'a> {
+    pub(super) file_root: Option<&'a Root>,
+    /// The first process also brings what all have in common.
+    pub(super) first: Option<&'a FrozenProcess>,
     /// The essence of each process, with its earlier plan.
     pub(super) processes: Vec<(&'a ProcessPlan, &'a Essence)>,
     pub(super) sockets: Vec<FrozenSocket>,

@@ -33,7 +33,9 @@ impl RebuiltArrival {
         }
         let blanks = std::mem::take(&mut site.blanks);
         site.parts.iter_mut().for_each(|part| part.commit(&blanks));
-        site.file_root.iter().for_each(|root| root.end_guard());
+        site.parts
+            .iter_mut()
+            .for_each(|part| part.committed(site.file_root.as_ref()));
         for (blank, process) in blanks.iter().zip(&self.processes) {
             let pid = blank.tracee.pid;
             match blank.resume(&process.frozen.essence) {

@@ -10,7 +10,6 @@ use crate::error::{ArrivalError, during, family_not_made, other};
 use crate::payload::{self, FrozenProcess, Prepare, Prepared};
 use crate::requests::GetClocks;
 use crate::transfer::StateReader;
-use dunlin_checkpoint::caches::Refresh;
 use dunlin_checkpoint::restore::{Blank, Findable, Forked, make_namespaces, make_pids_owner, open_file_systems};
 use dunlin_cluster::relocation::Limits;
 use dunlin_peers::Peers;
@@ -41,8 +40,6 @@ pub(super) struct PreparedArrival {
     pub(super) state: StateReader,
     /// In the order of the site's blanks.
     pub(super) processes: Vec<PreparedProcess>,
-    /// What this node must forget of files on NFS.
-    pub(super) refresh: Refresh,
 }
 
 /// A process that has a blank.
@@ -80,11 +77,7 @@ impl PreparedArrival {
         let mut relatives = KnownRelatives::default();
         let processes = site.prepare_all(&mut state, count, fork_groups as usize, &mut relatives)?;
         match site.connect(&processes) {
-            Ok(refresh) => Ok(PreparedArrival {
-                state,
-                processes,
-                refresh,
-            }),
+            Ok(()) => Ok(PreparedArrival { state, processes }),
             Err(error) => {
                 site.spent = Some(state);
                 Err(error)
@@ -150,17 +143,18 @@ impl Site {
     }
 
     /// Connects the blanks with each other, and with the images of their memory.
-    fn connect(&mut self, processes: &[PreparedProcess]) -> Result<Refresh, ArrivalError> {
+    fn connect(&mut self, processes: &[PreparedProcess]) -> Result<(), ArrivalError> {
         with_kit(&self.destination, self.file_root.as_ref(), &mut self.common, |kit| {
             Blank::connect(&mut self.blanks, kit)
         })?;
-        let holdings: Vec<_> = self.blanks.iter().map(Blank::holding).collect();
-        let refresh = Refresh::begin(self.destination.nest.root(), &holdings)?;
+        self.parts
+            .iter_mut()
+            .try_for_each(|part| part.connected(&self.blanks))?;
         let all = self.blanks.iter().zip(processes.iter().map(|process| process.image));
         self.paging
             .prepare(&self.destination, all)
             .map_err(during("preparing the pager"))?;
-        Ok(refresh)
+        Ok(())
     }
 
     /// Finds or makes the task that will become a process. Returns it with its pidfd and its relatives.

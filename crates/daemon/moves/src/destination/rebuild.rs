@@ -12,12 +12,11 @@ use crate::memory::arrivals::ArrivalRecord;
 use crate::parts::{Rebuilt, Sent};
 use crate::payload::{self, Frozen, FrozenProcess};
 use crate::records::WaitingProcess;
-use dunlin_checkpoint::restore::{Blank, take_files_home};
+use dunlin_checkpoint::restore::Blank;
 use dunlin_checkpoint::verify;
 use dunlin_cluster::relocation::Limits;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
-use dunlin_process::files::FileRoot;
 use dunlin_process::steps;
 use dunlin_proto::ids::{ImageId, MoveId};
 use dunlin_proto::relocation::Member;
@@ -72,9 +71,7 @@ impl RebuiltArrival {
         let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;
         steps::mark("reading the essence");
         site.load(&mut all, sockets)?;
-        let holdings: Vec<_> = site.blanks.iter().map(Blank::holding).collect();
-        prepared.refresh.finish(site.destination.nest.root(), &holdings)?;
-        steps::mark("caches of files");
+        site.parts.iter_mut().try_for_each(|part| part.loaded(&site.blanks))?;
         let drains_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
         let mut spaces = site.paging.serve(drains_now).map_err(during(UNSERVED))?;
         steps::mark("giving the memory to the pager");
@@ -89,11 +86,9 @@ impl RebuiltArrival {
             let verified_pages = verify(blank, &frozen, &space, || {
                 site.parts.iter().try_for_each(|part| part.verify())
             })?;
-            if let Some(root) = &site.file_root {
-                take_files_home(blank, &frozen.essence, root, site.id.source)?;
+            for part in &mut site.parts {
+                part.adapt(blank, &frozen.essence, site.file_root.as_ref())?;
             }
-            blank.keep_identities(&frozen.essence)?;
-            steps::mark("mapped files and the numbers of files");
             let record = WaitingProcess {
                 pid: prepared.target.pid,
                 host: prepared.target.task.host,
@@ -110,11 +105,8 @@ impl RebuiltArrival {
                 record,
             });
         }
-        if let Some(root) = &site.file_root {
-            let all = site.blanks.iter().map(|it| (it.tracee.pid, it.tracee.host, it.files()));
-            if let Some(rival) = root.guard_locks(&Vec::from_iter(all), false)? {
-                return Err(Box::new(rival).into());
-            }
+        for part in &mut site.parts {
+            part.adapted(&site.blanks, site.file_root.as_ref())?;
         }
         site.complete(&mut processes)?;
         Ok(RebuiltArrival { processes })
@@ -127,13 +119,10 @@ const UNPREPARED: ArrivalError = ArrivalError::Pages("its memory was not prepare
 impl Site {
     /// Gives the blanks their descriptors, memory, threads and children.
     fn load(&mut self, all: &mut [Loading], sockets: Vec<FrozenSocket>) -> Result<(), ArrivalError> {
-        if let Some((sandbox, (_, first))) = self.file_root.as_ref().and_then(FileRoot::sandbox).zip(all.first()) {
-            sandbox
-                .update(&first.tmpfs_changes)
-                .map_err(during("filling a tmpfs"))?;
-        }
         let processes = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
         let mut sent = Sent {
+            file_root: self.file_root.as_ref(),
+            first: all.first().map(|(_, frozen)| frozen),
             processes: processes.collect(),
             sockets,
         };

@@ -53,7 +53,7 @@ impl Part for CatalogPart {
 }
 
 impl SourcePart for AtSource {
-    fn prepare(&mut self, outlook: &Outlook<'_>) -> usize {
+    fn prepare(&mut self, outlook: &Outlook<'_>) -> Result<usize, CaptureError> {
         let (CatalogPart { peers, catalog }, all) = (&self.part, &outlook.examined);
         let of_streams = all.iter().flat_map(|source| source.streams());
         let of_streams = of_streams.filter_map(|(run, _)| Some((catalog.get(run)?, false)));
@@ -63,7 +63,7 @@ impl SourcePart for AtSource {
             let sent = peers.ask(self.destination, &AddRuns(rows.into_values().collect()));
             self.failure = sent.err();
         }
-        0
+        Ok(0)
     }
 
     fn freeze(&mut self, _: &[Frozen]) -> Result<(), CaptureError> {

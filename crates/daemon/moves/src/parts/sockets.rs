@@ -83,7 +83,7 @@ struct AtSource {
 }
 
 impl SourcePart for AtSource {
-    fn prepare(&mut self, outlook: &Outlook<'_>) -> usize {
+    fn prepare(&mut self, outlook: &Outlook<'_>) -> Result<usize, CaptureError> {
         let planned = outlook.examined.iter().flat_map(|source| {
             let each = owner(source).sockets();
             each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
@@ -104,7 +104,7 @@ impl SourcePart for AtSource {
             self.sealed = Sealed::new(cgroup, &self.planned, outlook.is_complete);
         }
         // The freeze needs a copy of each socket.
-        self.planned.len()
+        Ok(self.planned.len())
     }
 
     fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {

@@ -3,24 +3,20 @@
 //! Meanwhile the packets of their sockets are held, and address spaces with pages on other nodes are withdrawn from the
 //! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
 
-use crate::parts::{self, Captured, Outlook};
+use crate::parts::{self, Captured, Outlook, Stopped};
 use crate::payload::{self, Ahead, Frozen as FrozenPayload, FrozenProcess};
 use crate::preflight::Purpose;
 use crate::records::Left;
 use crate::source::held::Held;
 use crate::source::prepared::{Context, PreparedMove, too_large, unsent};
-use crate::source::process_set::ProcessSet;
-use dunlin_checkpoint::caches::{Holding, WriteBack};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::demanded;
 use dunlin_checkpoint::capture::freeze::Frozen;
-use dunlin_checkpoint::capture::freeze::tmpfs_changes;
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::error::CaptureError;
-use dunlin_process::files::FileRoot;
 use dunlin_process::steps;
 use dunlin_process::surroundings::{Namespace, Surroundings};
-use dunlin_proto::control::{MoveMode, Obstacle};
+use dunlin_proto::control::MoveMode;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::relocation::Member;
 use dunlin_tasks::surrogates::registry::HiddenKind;
@@ -35,12 +31,6 @@ pub(crate) struct FrozenMove {
     spent: Option<Box<dyn Namespace>>,
     /// The captured state, until it is sent.
     captured: Captured,
-}
-
-fn holdings(process_set: &ProcessSet) -> Vec<Holding<'_>> {
-    let each = process_set.examined();
-    each.map(|source| Holding::of(source.host, &source.plan.image))
-        .collect()
 }
 
 impl FrozenMove {
@@ -61,19 +51,16 @@ impl FrozenMove {
     pub(crate) fn freeze(&mut self, context: &Context) -> Result<(Vec<Member>, Vec<u8>), CaptureError> {
         // Look up as much as possible before the processes are stopped.
         let (mover, process_set) = (&context.mover, &self.prepared.process_set);
-        let refused = |obstacle: Box<Obstacle>| CaptureError::Obstacles(vec![*obstacle]);
-        // The destination has made the mounts by their paths.
-        let sandbox = process_set.file_root.as_deref().and_then(FileRoot::sandbox);
-        if sandbox.is_some_and(|it| it.has_lost_path()) {
-            return Err(CaptureError::Changed("a directory above one of its mounts was renamed"));
-        }
-        let write_back = WriteBack::begin(mover.nest.root(), &holdings(process_set)).map_err(refused)?;
         let outlook = Outlook {
             examined: process_set.examined().collect(),
+            file_root: process_set.file_root.as_ref(),
             are_running: !process_set.is_stopped_first,
             is_complete: &|| process_set.refuse_newcomers().is_ok(),
         };
-        let wanted: usize = self.held.parts.iter_mut().map(|part| part.prepare(&outlook)).sum();
+        let mut wanted = 0;
+        for part in &mut self.held.parts {
+            wanted += part.prepare(&outlook)?;
+        }
         let mut budget = dunlin_sys::open_files::left().saturating_sub(wanted) / 2;
         for source in &mut self.prepared.process_set.running {
             source.open_infos(&mut budget);
@@ -131,29 +118,14 @@ impl FrozenMove {
         permitted.map_err(CaptureError::Obstacles)?;
         let (essences, all) = (processes.iter().map(|it| &it.essence), &self.prepared.process_set);
         mover.preflight.check_death_signals(essences, &all.members)?;
-        if let Some(first) = processes.first_mut() {
-            let images = self.prepared.process_set.plans().map(|plan| &plan.image);
-            first.tmpfs_changes = tmpfs_changes(&around, images, self.prepared.acceptance.takes_tmpfs)?;
+        let stopped = Stopped {
+            processes: &self.prepared.process_set.stopped,
+            around: &around,
+            takes_tmpfs: self.prepared.acceptance.takes_tmpfs,
+        };
+        for part in &mut self.held.parts {
+            part.captured(&stopped, &mut processes)?;
         }
-        let sources = self.prepared.process_set.stopped.iter().map(|it| &it.source);
-        if let Some(found) = around.hidden_holder(sources.map(|it| (it.pid, it.host, &it.plan.image.files)))? {
-            return Err(CaptureError::Obstacles(vec![found]));
-        }
-        if let Some(root) = &file_root {
-            let all = self
-                .prepared
-                .process_set
-                .stopped
-                .iter()
-                .map(|it| (it.source.pid, it.source.host, &it.source.plan.image.files));
-            if let Some(rival) = root.guard_locks(&Vec::from_iter(all), true)? {
-                return Err(CaptureError::Obstacles(vec![rival]));
-            }
-        }
-        steps::mark("image and member");
-        let written = write_back.finish(mover.nest.root(), &holdings(&self.prepared.process_set));
-        written.map_err(refused)?;
-        steps::mark("writing files back");
         self.place_shared(context, &mut processes)?;
         steps::mark("shared memory");
         let stopped = &mut self.prepared.process_set.stopped;
@@ -339,11 +311,6 @@ impl FrozenMove {
 
     /// Undoes the freeze, and lets the processes continue here.
     pub(crate) fn thaw(mut self) {
-        self.prepared
-            .process_set
-            .file_root
-            .iter()
-            .for_each(|root| root.end_guard());
         self.held.abort(|| self.prepared.process_set.release());
         self.prepared.process_set.release_signals();
     }
