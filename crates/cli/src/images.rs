@@ -4,12 +4,13 @@ use crate::Target;
 use crate::exit::{self, FAILED, Failed, NOT_THERE, Outcome};
 use crate::processes::bytes;
 use crate::table::{Column, aligned};
-use crate::text::plain;
+use crate::text::{plain, plain_problem};
 use clap::{Args, Subcommand};
 use dunlin_images::Image;
 use dunlin_images::store::Store;
 use dunlin_proto::containers::{ContainerId, ContainerRequest};
 use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::problem::Problem;
 use serde_json::json;
 use std::io;
 
@@ -120,10 +121,5 @@ fn ask(request: ContainerRequest, target: &Target) -> Result<Vec<String>, Failed
 }
 
 fn about(what: &str) -> impl FnOnce(io::Error) -> Failed {
-    move |error| {
-        Failed::new(
-            FAILED,
-            Vec::from_iter(format!("{what}: {error}").lines().map(plain)).join("\n"),
-        )
-    }
+    move |error| Failed::new(FAILED, plain_problem(&Problem::of(&error).about(what)))
 }

@@ -6,6 +6,7 @@ use crate::stored::{self, Image, Process, ROOT};
 use dunlin_proto::containers::{ContainerId, MASKED_PATHS, READ_ONLY_PATHS};
 use dunlin_proto::control::RunSpec;
 use dunlin_proto::ids::Pid;
+use dunlin_proto::problem::Problem;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -89,7 +90,10 @@ impl Bundle {
             env.push(variable);
         }
         match args.is_empty() {
-            true => Err(io::Error::other("the image names no program\nhint: add -- CMD")),
+            true => Err(io::Error::other(Problem::new(
+                "the image names no program",
+                "add -- CMD",
+            ))),
             false => Ok(()),
         }
     }

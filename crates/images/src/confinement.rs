@@ -2,6 +2,7 @@
 
 use crate::stored::read_json;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use dunlin_proto::problem::Problem;
 use serde_json::{Value, json};
 use std::io;
 use std::path::Path;
@@ -61,9 +62,9 @@ impl SeccompFilter {
 /// The machine's profile, in the form of the runtime specification. That has no rules with conditions.
 fn seccomp() -> io::Result<Value> {
     let missing = || {
-        io::Error::other(format!(
-            "{} is missing\nhint: apt install golang-github-containers-common",
-            PROFILES[1]
+        io::Error::other(Problem::new(
+            format!("{} is missing", PROFILES[1]),
+            "apt install golang-github-containers-common",
         ))
     };
     let profile = read_json(

@@ -2,6 +2,7 @@
 
 use crate::stored::{BLOBS, Image, LAYOUT, ROOT, is_digest, read_json};
 use crate::tools;
+use dunlin_proto::problem::Problem;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -72,8 +73,9 @@ pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Imag
     let config = read_json(&blob(&manifest["config"])?)?;
     let [system, machine] = ["os", "architecture"].map(|key| config[key].as_str().unwrap_or("none"));
     if (system, machine) != ("linux", "amd64") {
-        return Err(io::Error::other(format!(
-            "it is for {system}/{machine}\nhint: use an image for linux/amd64"
+        return Err(io::Error::other(Problem::new(
+            format!("it is for {system}/{machine}"),
+            "use an image for linux/amd64",
         )));
     }
     // A layer counts once, however often it is listed.
@@ -131,17 +133,18 @@ fn within(command: &mut Command, most: u64) -> io::Result<()> {
                 "it unpacks to more than {} MiB, over {MOST_GROWTH} times its size",
                 most >> 20
             );
-            return Err(io::Error::other(
-                why + "\nhint: keep large empty files out of the image",
-            ));
+            return Err(io::Error::other(Problem::new(
+                why,
+                "keep large empty files out of the image",
+            )));
         }
         if read >= last.0 + 4096 {
             last = (read, Instant::now());
         }
         match last.1.elapsed() > STALLS_FOR {
-            true => Err(io::Error::other(format!(
-                "nothing has come for {} s\nhint: try again; the registry stalls, or the image is damaged",
-                STALLS_FOR.as_secs()
+            true => Err(io::Error::other(Problem::new(
+                format!("nothing has come for {} s", STALLS_FOR.as_secs()),
+                "try again; the registry stalls, or the image is damaged",
             ))),
             false => Ok(()),
         }
@@ -164,8 +167,9 @@ fn check_names(layer: &Path) -> io::Result<()> {
             {
                 let name = String::from_utf8_lossy(&name?).into_owned();
                 if name.split('/').any(|it| it == "..") {
-                    return Err(io::Error::other(format!(
-                        "a layer points outside its directory: {name:.200}\nhint: do not trust this image"
+                    return Err(io::Error::other(Problem::new(
+                        format!("a layer points outside its directory: {name:.200}"),
+                        "do not trust this image",
                     )));
                 }
             }
@@ -174,7 +178,7 @@ fn check_names(layer: &Path) -> io::Result<()> {
     )
 }
 
-/// What a user can do about the failure of a tool.
+/// What a user can do about the failure of a tool. skopeo and umoci tell the cause only in words.
 pub(crate) fn hint(error: &str) -> &'static str {
     let has = |words: &[&str]| words.iter().any(|it| error.to_lowercase().contains(it));
     if has(&["no space left", "quota exceeded"]) {

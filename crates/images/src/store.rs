@@ -6,6 +6,7 @@ pub use layers::Packed;
 
 use crate::stored::{self, Image, ROOT};
 use crate::{copy, pull};
+use dunlin_proto::problem::Problem;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -85,9 +86,10 @@ impl Store {
             }
             Ok(image)
         };
-        let added = add().map_err(|error: io::Error| match error.to_string() {
-            why if why.contains("\nhint: ") => error,
-            why => io::Error::other(format!("{why}\nhint: {}", pull::hint(&why))),
+        let added = add().map_err(|error: io::Error| {
+            let problem = Problem::of(&error);
+            let hint = pull::hint(&problem.what);
+            io::Error::other(problem.or_hint(hint))
         });
         remove_all(&work).and(added)
     }

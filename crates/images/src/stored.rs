@@ -1,5 +1,6 @@
 //! The JSON files beside an image and a container.
 
+use dunlin_proto::problem::Problem;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -58,9 +59,9 @@ pub(crate) fn read_json(path: &Path) -> io::Result<Value> {
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     match read_json(path)? {
         value if value["version"] == VERSION => Ok(serde_json::from_value(value)?),
-        _ => Err(io::Error::other(format!(
-            "{} is of a later dunlin\nhint: upgrade this node",
-            path.display()
+        _ => Err(io::Error::other(Problem::new(
+            format!("{} is of a later dunlin", path.display()),
+            "upgrade this node",
         ))),
     }
 }

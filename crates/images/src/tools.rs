@@ -1,5 +1,6 @@
 //! Runs external programs, such as skopeo and umoci, and reports their errors.
 
+use dunlin_proto::problem::Problem;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::fs::File;
@@ -19,9 +20,9 @@ const CHECK_EVERY: Timespec = Timespec {
 pub(crate) fn run(command: &mut Command) -> io::Result<()> {
     let (began, name) = (Instant::now(), command.get_program().display().to_string());
     watch(command, |_| match began.elapsed() > DONE_WITHIN {
-        true => Err(io::Error::other(format!(
-            "{name} has not ended in {} s\nhint: see whether the disk answers",
-            DONE_WITHIN.as_secs()
+        true => Err(io::Error::other(Problem::new(
+            format!("{name} has not ended in {} s", DONE_WITHIN.as_secs()),
+            "see whether the disk answers",
         ))),
         false => Ok(()),
     })
@@ -32,8 +33,12 @@ pub(crate) fn watch(command: &mut Command, mut check: impl FnMut(&mut Child) -> 
     let name = command.get_program().to_string_lossy().into_owned();
     let mut said = File::from(rustix::fs::memfd_create("said", rustix::fs::MemfdFlags::CLOEXEC)?);
     let child = command.stderr(said.try_clone()?).spawn();
-    let mut child = child
-        .map_err(|error| io::Error::other(format!("{name} cannot be started: {error}\nhint: apt install {name}")))?;
+    let mut child = child.map_err(|error| {
+        io::Error::other(Problem::new(
+            format!("{name} cannot be started: {error}"),
+            format!("apt install {name}"),
+        ))
+    })?;
     let end = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
     let status = loop {
         match check(&mut child).and_then(|()| child.try_wait()) {

@@ -493,6 +493,17 @@ pub struct Failure {
     pub is_passing: bool,
 }
 
+impl From<Problem> for Failure {
+    fn from(Problem { what, hint }: Problem) -> Failure {
+        Failure {
+            kind: FailureKind::Other,
+            message: what,
+            hint,
+            is_passing: false,
+        }
+    }
+}
+
 /// The kinds of failures that clients treat differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureKind {

@@ -4,6 +4,7 @@ use super::{Row, Status};
 use dunlin_node::daemon::{applied, review};
 use dunlin_peers::config::{ConfigFile, Finding};
 use dunlin_peers::members::MembersError;
+use dunlin_proto::problem::Problem;
 use std::io;
 use std::net::UdpSocket;
 use std::path::Path;
@@ -18,11 +19,11 @@ pub fn rows(path: &Path) -> Vec<Row> {
     let file = match ConfigFile::load(path) {
         Ok(file) => file,
         Err(error) => {
-            let missing = |what: &str| {
-                let (what, hint) = what.split_once("; hint: ").unwrap_or((what, "correct the file"));
-                row(FILE, Status::Missing, what.into(), NO_START, hint.into())
+            let missing = |Problem { what, hint }| {
+                let hint = hint.unwrap_or_else(|| "correct the file".into());
+                row(FILE, Status::Missing, what, NO_START, hint)
             };
-            return error.to_string().lines().map(missing).collect();
+            return error.problems().into_iter().map(missing).collect();
         }
     };
     let config = &file.config;
@@ -47,15 +48,12 @@ pub fn rows(path: &Path) -> Vec<Row> {
 }
 
 fn no_member(error: &MembersError) -> Finding {
-    let text = error.to_string();
-    let (what, hint) = text
-        .split_once("; hint: ")
-        .unwrap_or((text.as_str(), "run as root: sudo dunlin doctor"));
+    let Problem { what, hint } = error.problem();
     Finding {
         line: None,
-        what: what.into(),
+        what,
         consequence: NO_START,
-        hint: hint.into(),
+        hint: hint.unwrap_or_else(|| "run as root: sudo dunlin doctor".into()),
     }
 }
 

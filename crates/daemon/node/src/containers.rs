@@ -16,6 +16,7 @@ use dunlin_proto::containers::{CONTAINERS, Container, ContainerId};
 use dunlin_proto::control::{Failure, FailureKind, RunSpec};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::Starter;
+use dunlin_proto::problem::Problem;
 use dunlin_runs::catalog::Catalog;
 use dunlin_storage::roots::FileRoots;
 use dunlin_storage::volumes::Volumes;
@@ -73,11 +74,8 @@ pub fn permit(user: &Starter) -> Result<(), Failure> {
 }
 
 fn failed(error: io::Error) -> Failure {
-    let text = error.to_string();
-    let (why, hint) = text
-        .split_once("\nhint: ")
-        .unwrap_or((&text, "see whether that node's disk has room"));
-    failure(FailureKind::Other, format!("the container's files: {why}"), Some(hint))
+    let problem = Problem::of(&error).about("the container's files");
+    problem.or_hint("see whether that node's disk has room").into()
 }
 
 impl Containers {
@@ -134,7 +132,7 @@ impl Containers {
             let store = Store::open(self.store())?;
             let image = store
                 .find(image)?
-                .ok_or_else(|| io::Error::other("its image was just removed\nhint: try again"))?;
+                .ok_or_else(|| io::Error::other(Problem::new("its image was just removed", "try again")))?;
             Bundle::make(&nest, *id, (&store, &image), spec, points)
         };
         let bundle = make().map_err(failed).inspect_err(|_| {

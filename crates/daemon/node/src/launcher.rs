@@ -8,6 +8,7 @@ use dunlin_peers::failure::failure;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
+use dunlin_proto::problem::Problem;
 use dunlin_proto::register::Instance;
 use dunlin_runs::catalog::Catalog;
 use dunlin_runs::outbox::Drain;
@@ -217,9 +218,5 @@ fn not_started(error: &SpawnError, is_of_image: bool) -> Failure {
 
 /// The failure of a start that the program is not to blame for.
 pub fn start_failure(error: &io::Error) -> Failure {
-    failure(
-        FailureKind::Other,
-        format!("the program was not started: {error}"),
-        None,
-    )
+    Problem::of(error).about("the program was not started").into()
 }

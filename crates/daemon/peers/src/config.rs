@@ -18,6 +18,7 @@ pub use values::{DEFAULT_PORT, parse_address, parse_size};
 
 use dunlin_nest::wire::{self, Blueprint, Limits};
 use dunlin_proto::ids::Modulus;
+use dunlin_proto::problem::Problem;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
@@ -96,13 +97,31 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// The content of the file is not valid.
-    #[error("configuration {path}: {why}")]
+    #[error("configuration {path}: {}", one_per_line(.why))]
     Parse {
         /// The path of the file.
         path: PathBuf,
         /// What is wrong, and where.
-        why: String,
+        why: Vec<Problem>,
     },
+}
+
+impl ConfigError {
+    /// One for each wrong key. The first names the file.
+    pub fn problems(&self) -> Vec<Problem> {
+        let ConfigError::Parse { path, why } = self else {
+            return vec![self.to_string().into()];
+        };
+        let mut all = why.iter().cloned();
+        let first = all
+            .next()
+            .map(|it| it.about(format_args!("configuration {}", path.display())));
+        first.into_iter().chain(all).collect()
+    }
+}
+
+fn one_per_line(problems: &[Problem]) -> String {
+    Vec::from_iter(problems.iter().map(Problem::to_string)).join("\n")
 }
 
 fn default_log_dir() -> PathBuf {

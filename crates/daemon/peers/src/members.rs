@@ -8,6 +8,7 @@ pub mod twins;
 use crate::config::NodeConfig;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members, NodeKey, Secret};
+use dunlin_proto::problem::Problem;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_transport::Identity;
 use serde::de::DeserializeOwned;
@@ -38,21 +39,14 @@ pub const UNSTORED: &str = "unstored";
 
 /// Why a node does not know its cluster.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.problem())]
 pub enum MembersError {
     /// The node has no key, or no table of members.
-    #[error(
-        "node {name} belongs to no cluster; hint: `dunlin cluster init` founds one, `dunlin join` joins one, with the same \
-         --config"
-    )]
     None {
         /// The node's name in its configuration.
         name: String,
     },
     /// The table has no node with this name and slot.
-    #[error(
-        "node {name} was removed from the cluster, or its name or slot was changed in the configuration; hint: {file} lists the \
-         members; `dunlin join` joins anew"
-    )]
     Removed {
         /// The node's name in its configuration.
         name: String,
@@ -60,13 +54,31 @@ pub enum MembersError {
         file: PathBuf,
     },
     /// A file could not be read, or says what this version does not understand.
-    #[error("{file}: {source}")]
     File {
         /// The path of the file.
         file: PathBuf,
         /// The error of the system call, or of the parser.
         source: io::Error,
     },
+}
+
+impl MembersError {
+    /// The text and the hint.
+    pub fn problem(&self) -> Problem {
+        match self {
+            MembersError::None { name } => Problem::new(
+                format!("node {name} belongs to no cluster"),
+                "`dunlin cluster init` founds one, `dunlin join` joins one, with the same --config",
+            ),
+            MembersError::Removed { name, file } => Problem::new(
+                format!(
+                    "node {name} was removed from the cluster, or its name or slot was changed in the configuration"
+                ),
+                format!("{} lists the members; `dunlin join` joins anew", file.display()),
+            ),
+            MembersError::File { file, source } => Problem::of(source).about(file.display()),
+        }
+    }
 }
 
 /// A file with a version.
@@ -283,10 +295,10 @@ pub fn read<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
     match table.get("version").and_then(toml::Value::as_integer) {
         Some(version) if version == i64::from(VERSION) => {}
         version => {
-            return Err(invalid(format!(
-                "it has version {}, and this dunlin reads version {VERSION}; hint: use the dunlin that has written it",
-                version.map_or("none".into(), |version| version.to_string())
-            )));
+            let version = version.map_or("none".into(), |version| version.to_string());
+            let what = format!("it has version {version}, and this dunlin reads version {VERSION}");
+            let problem = Problem::new(what, "use the dunlin that has written it");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
         }
     }
     let stored: Stored<T> = toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
@@ -298,7 +310,7 @@ pub fn read_optional<T: DeserializeOwned>(file: &Path) -> io::Result<Option<T>> 
     match read(file) {
         Ok(content) => Ok(Some(content)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", file.display()))),
+        Err(error) => Err(io::Error::new(error.kind(), Problem::of(&error).about(file.display()))),
     }
 }
 

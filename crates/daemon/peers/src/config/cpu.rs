@@ -1,5 +1,6 @@
 //! The table `[cpu]` of a node's configuration: what its programs see of the CPU.
 
+use dunlin_proto::problem::Problem;
 use dunlin_sys::cpu::{FEATURES, Feature};
 use serde::{Deserialize, Serialize};
 
@@ -21,14 +22,14 @@ impl CpuConfig {
         *self == CpuConfig::default()
     }
 
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), Problem> {
         let Some(unknown) = self.hide.iter().find(|name| Feature::named(name).is_none()) else {
             return Ok(());
         };
         let known: Vec<&str> = FEATURES.iter().map(|feature| feature.name).collect();
-        Err(format!(
-            "hide under [cpu] has {unknown:?}, which is no feature of a CPU; hint: these are: {}",
-            known.join(" ")
+        Err(Problem::new(
+            format!("hide under [cpu] has {unknown:?}, which is no feature of a CPU"),
+            format!("these are: {}", known.join(" ")),
         ))
     }
 }

@@ -3,6 +3,7 @@
 //! The type alone says which keys there are: it refuses an unknown one, and the error points at that key. The key is then
 //! taken out and the rest is read again, so that all unknown keys are found.
 
+use dunlin_proto::problem::Problem;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +25,7 @@ pub(super) struct Document<'a> {
 }
 
 impl<'a> Document<'a> {
-    pub(super) fn parse(text: &'a str) -> Result<Document<'a>, String> {
+    pub(super) fn parse(text: &'a str) -> Result<Document<'a>, Problem> {
         let root = DeTable::parse(text).map_err(|error| explain(text, &error))?;
         Ok(Document { text, root })
     }
@@ -57,8 +58,12 @@ impl<'a> Document<'a> {
         self.root.get_mut().remove(key).is_some()
     }
 
-    /// Reads the value without the unknown keys, and returns those too.
-    pub(super) fn read<T: DeserializeOwned>(mut self) -> (Result<T, String>, Vec<Unknown>) {
+    /// Reads the value without the unknown keys, and returns those too. `hint_for` advises on a wrong value
+    /// outside of all sections.
+    pub(super) fn read<T: DeserializeOwned>(
+        mut self,
+        hint_for: fn(&str) -> Option<String>,
+    ) -> (Result<T, Problem>, Vec<Unknown>) {
         let mut unknown = Vec::new();
         loop {
             let error = match T::deserialize(Deserializer::from(self.root.clone())) {
@@ -68,7 +73,11 @@ impl<'a> Document<'a> {
             // The span alone does not tell: a table without a header, as in `a.b = 1`, has that of its key.
             let span = error.span().filter(|_| error.message().starts_with("unknown field"));
             let Some((key, alone)) = span.and_then(|span| take(self.root.get_mut(), &span)) else {
-                return (Err(explain(self.text, &error)), unknown);
+                let mut keys = self.root.get_ref().iter();
+                let wrong = keys.find(|(_, value)| Some(value.span()) == error.span());
+                let mut problem = explain(self.text, &error);
+                problem.hint = problem.hint.or_else(|| hint_for(wrong?.0.get_ref()));
+                return (Err(problem), unknown);
             };
             let on_top = T::deserialize(Deserializer::from(Spanned::new(0..0, alone)));
             let is_misplaced = on_top.err().is_none_or(|other| other.span() != error.span());
@@ -118,7 +127,7 @@ fn line_at(text: &str, offset: usize) -> usize {
 }
 
 /// An error in one line, which quotes the line of the document.
-fn explain(text: &str, error: &Error) -> String {
+fn explain(text: &str, error: &Error) -> Problem {
     /// How many characters of a line are quoted.
     const QUOTED: usize = 80;
     /// The words of serde, and those of the manual.
@@ -139,16 +148,15 @@ fn explain(text: &str, error: &Error) -> String {
         .span()
         .filter(|span| *span != (0..0) || !message.contains(" key `"))
     else {
-        return shown(message.chars());
+        return shown(message.chars()).into();
     };
     let line = line_at(text, span.start);
     let quoted = text.lines().nth(line - 1).unwrap_or_default().trim_matches([' ', '\t']);
-    let hint = match quoted.contains(char::REPLACEMENT_CHARACTER) {
-        true => "; hint: this line is not UTF-8 (Latin-1?), so save the file as UTF-8",
-        false => "",
-    };
+    let is_undecoded = quoted.contains(char::REPLACEMENT_CHARACTER);
+    let hint = is_undecoded.then(|| "this line is not UTF-8 (Latin-1?), so save the file as UTF-8".into());
     let (quoted, message) = (shown(quoted.chars().take(QUOTED)), shown(message.chars()));
-    format!("line {line}, `{quoted}`: {message}{hint}")
+    let what = format!("line {line}, `{quoted}`: {message}");
+    Problem { what, hint }
 }
 
 /// Spells out the characters that are invisible, or that a terminal would obey.

@@ -1,8 +1,9 @@
 //! A configuration together with the lines of its file, so that each problem can be named with its line.
 
 use super::document::Document;
-use super::{ConfigError, NodeConfig, encoding};
+use super::{ConfigError, NodeConfig, encoding, one_per_line, values};
 use dunlin_proto::ids::Slot;
+use dunlin_proto::problem::Problem;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
@@ -62,22 +63,26 @@ impl ConfigFile {
             source,
         })?;
         let parsed = match length as u64 > MAX_BYTES {
-            true => Err(format!("it is longer than {MAX_BYTES} bytes")),
-            false => ConfigFile::parse(&bytes),
+            true => Err(vec![format!("it is longer than {MAX_BYTES} bytes").into()]),
+            false => ConfigFile::read(&bytes),
         };
         parsed.map_err(|why| ConfigError::Parse { path: path.into(), why })
     }
 
     /// Parses and checks the content of a file. The error has a line of text for each wrong key.
     pub fn parse(bytes: &[u8]) -> Result<ConfigFile, String> {
-        let text = encoding::decode(bytes)?;
-        let mut document = Document::parse(&text)?;
+        ConfigFile::read(bytes).map_err(|all| one_per_line(&all))
+    }
+
+    fn read(bytes: &[u8]) -> Result<ConfigFile, Vec<Problem>> {
+        let text = encoding::decode(bytes).map_err(|it| vec![it])?;
+        let mut document = Document::parse(&text).map_err(|it| vec![it])?;
         let lines = document.lines();
         let line = |key: &str| lines.get(key).copied();
         // Guessing the encoding of a path could name another directory.
         if let Some(key) = document.undecoded().filter(|_| str::from_utf8(bytes).is_err()) {
-            let what = "the value is not UTF-8 (Latin-1?); hint: save the file as UTF-8";
-            return Err(located(line(&key), what));
+            let what = located(line(&key), "the value is not UTF-8 (Latin-1?)");
+            return Err(vec![Problem::new(what, "save the file as UTF-8")]);
         }
         let mut skipped = Vec::new();
         if document.remove("peer") {
@@ -91,7 +96,7 @@ impl ConfigFile {
                         .into(),
             });
         }
-        let (config, mut unknown) = document.read::<NodeConfig>();
+        let (config, mut unknown) = document.read::<NodeConfig>(values::hint_for);
         unknown.sort_by_key(|unknown| line(&unknown.key));
         let mut errors = Vec::new();
         for unknown in unknown {
@@ -104,18 +109,21 @@ impl ConfigFile {
                     consequence: "it is ignored, and limits nothing",
                     hint: unknown.hint,
                 }),
-                false => errors.push(located(line, &format!("{}; hint: {}", unknown.what, unknown.hint))),
+                false => errors.push(Problem::new(located(line, &unknown.what), unknown.hint)),
             }
         }
         let checked = config.and_then(|config| match check(&config) {
             Ok(()) => Ok(config),
-            Err((key, what)) => Err(located(line(key), &what)),
+            Err((key, problem)) => Err(Problem {
+                what: located(line(key), &problem.what),
+                ..problem
+            }),
         });
         match checked {
             Ok(config) if errors.is_empty() => Ok(ConfigFile { config, skipped, lines }),
             checked => {
                 errors.extend(checked.err());
-                Err(errors.join("\n"))
+                Err(errors)
             }
         }
     }
@@ -133,17 +141,23 @@ impl ConfigFile {
 }
 
 /// Checks the values that no daemon can work with. The error has the key or section.
-fn check(config: &NodeConfig) -> Result<(), (&'static str, String)> {
+fn check(config: &NodeConfig) -> Result<(), (&'static str, Problem)> {
     let NodeConfig { modulus, slot, .. } = *config;
     if modulus == 0 || modulus > 1024 {
-        return Err(("modulus", format!("modulus = {modulus} is not between 1 and 1024")));
+        return Err((
+            "modulus",
+            format!("modulus = {modulus} is not between 1 and 1024").into(),
+        ));
     }
     if slot >= modulus && !Slot(slot).is_witness() {
-        return Err(("slot", format!("slot = {slot} is not below the modulus {modulus}")));
+        return Err((
+            "slot",
+            format!("slot = {slot} is not below the modulus {modulus}").into(),
+        ));
     }
     config.cpu.check().map_err(|why| ("cpu.hide", why))?;
     let network = config.network.as_ref().map_or(Ok(()), |network| network.check(config));
-    network.map_err(|why| ("network", format!("in [network], {why}")))
+    network.map_err(|why| ("network", format!("in [network], {why}").into()))
 }
 
 #[cfg(test)]
@@ -202,6 +216,13 @@ mod tests {
         assert_eq!(ConfigFile::parse(b"name = 'n1'").unwrap_err(), "missing key `cluster`");
         assert!(with("shared = '/srv'").unwrap_err().contains("expected a list"));
         assert!(!with("\u{1b}[31m = 1").unwrap_err().contains('\u{1b}'));
+    }
+
+    #[test]
+    fn a_hint_stays_apart_from_the_quoted_line() {
+        let all = ConfigFile::read(format!("{GOOD}drain_seconds = 601 # a; hint: b").as_bytes()).unwrap_err();
+        assert!(all[0].what.ends_with("b`: drain_seconds is 601"), "{all:?}");
+        assert_eq!(all[0].hint, values::hint_for("drain_seconds"));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Addresses and sizes, which are spelled alike in the configuration and on the command line.
 
 use dunlin_nest::wire::Limits;
+use dunlin_proto::problem::Problem;
 use serde::de::{Error, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 use std::fmt;
@@ -9,8 +10,21 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 /// The port on which daemons listen, unless the user chooses another.
 pub const DEFAULT_PORT: u16 = 7117;
 
+const GIVE_ADDRESS: &str = "give an IP address or a host name, with or without a port, as in 10.0.0.1:7117";
+
+/// The hint for a wrong value of this key. An error of serde has no place for one.
+pub(super) fn hint_for(key: &str) -> Option<String> {
+    match key {
+        "listen" => Some(GIVE_ADDRESS.into()),
+        "drain_seconds" => Some(format!(
+            "give a number from 0 to {MOST_DRAIN_SECONDS}, or run `dunlin drain` before the shutdown"
+        )),
+        _ => None,
+    }
+}
+
 /// Parses an IP address or a host name, with or without a port. A host name is looked up.
-pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_address(text: &str) -> Result<SocketAddr, Problem> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     if let Ok(ip) = bare.unwrap_or(text).parse::<IpAddr>() {
         return Ok(SocketAddr::new(ip, DEFAULT_PORT));
@@ -18,9 +32,7 @@ pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
-    let wrong = |why: &dyn fmt::Display| {
-        format!("{text:?} {why}; hint: give an IP address or a host name, with or without a port, as in 10.0.0.1:7117")
-    };
+    let wrong = |why: &dyn fmt::Display| Problem::new(format!("{text:?} {why}"), GIVE_ADDRESS);
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) => (host, port.parse().map_err(|_| wrong(&"has no valid port"))?),
         None => (text, DEFAULT_PORT),
@@ -59,7 +71,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 pub(super) fn address<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
-    parse_address(&String::deserialize(from)?).map_err(D::Error::custom)
+    parse_address(&String::deserialize(from)?).map_err(|problem| D::Error::custom(problem.what))
 }
 
 /// The most that `drain_seconds` can be. The unit that stops the nest waits a little longer.
@@ -70,11 +82,9 @@ pub(super) fn drain_seconds<'de, D: Deserializer<'de>>(from: D) -> Result<Option
     let valid = u32::try_from(seconds)
         .ok()
         .filter(|seconds| *seconds <= MOST_DRAIN_SECONDS);
-    valid.map(Some).ok_or_else(|| {
-        D::Error::custom(format_args!(
-            "drain_seconds is {seconds}; hint: give a number from 0 to {MOST_DRAIN_SECONDS}, or run `dunlin drain` before the shutdown"
-        ))
-    })
+    valid
+        .map(Some)
+        .ok_or_else(|| D::Error::custom(format_args!("drain_seconds is {seconds}")))
 }
 
 /// Reads the section `[limits]`. As a message to init, [`Limits`] skips unknown fields and knows no units.
