@@ -84,6 +84,7 @@ fn obstacle() -> Obstacle {
         object: "fd 5 (socket:[7])".into(),
         why: "sockets stay".into(),
         hint: "close it".into(),
+        tree_hint: None,
     }
 }
 

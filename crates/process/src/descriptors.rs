@@ -49,6 +49,7 @@ pub use table::{Recipient, unix_sockets};
 
 use crate::error::{During, RestoreError};
 use crate::files::{DeletedDirectories, NestFiles, identify, proc_fd};
+use crate::hint::Hint;
 use crate::obstacle;
 use crate::relaying::{Holder, Inode, Original, Relaying, Role};
 use crate::surroundings::Surroundings;
@@ -171,7 +172,7 @@ impl Look<'_> {
     }
 
     /// Reports that a process which stays has the same object open. That passes if the process was just forked.
-    pub fn refuse_shared<T>(&self, why: &str, hint: &str) -> io::Result<Result<T, Refusal>> {
+    pub fn refuse_shared<T>(&self, why: &str, hint: impl Into<Hint>) -> io::Result<Result<T, Refusal>> {
         let refused = self.refuse(why, hint)?;
         let inode = identify(self.link()?).map(|(_, inode)| inode);
         Ok(refused.map_err(|obstacle| Box::new(self.around.unless_new_child(*obstacle, inode))))
@@ -182,7 +183,7 @@ impl Look<'_> {
         if self.around.is_alone() || !self.around.shares_description(self.handle()?)? {
             return Ok(None);
         }
-        let hint = "move the tree (--tree), or close it in one of the processes";
+        let hint = Hint::TreeOr("move the tree (--tree)", "close it in one of the processes");
         Ok(self
             .refuse_shared::<()>("a process that stays here has it too", hint)?
             .err())
@@ -198,7 +199,7 @@ impl Look<'_> {
     }
 
     /// The refusal if a process that does not move along uses the pipe or socket with this inode. `what` names it.
-    pub fn refuse_users(&self, inode: u64, what: &str, hint: &str) -> io::Result<Option<Refusal>> {
+    pub fn refuse_users(&self, inode: u64, what: &str, hint: impl Into<Hint>) -> io::Result<Option<Refusal>> {
         let refused = match self.around.open_outside(inode)? {
             Some(other) => {
                 let refused = self.refuse(&format!("process {other}, which stays here, has {what} open"), hint)?;
@@ -232,7 +233,7 @@ impl Look<'_> {
     }
 
     /// Reports that the descriptor cannot move.
-    pub fn refuse<T>(&self, why: &str, hint: &str) -> io::Result<Result<T, Refusal>> {
+    pub fn refuse<T>(&self, why: &str, hint: impl Into<Hint>) -> io::Result<Result<T, Refusal>> {
         let what = self.glimpse.link.display();
         let obstacle = obstacle::descriptor(self.pid, self.glimpse.number, what, why, hint);
         Ok(Err(Box::new(obstacle)))

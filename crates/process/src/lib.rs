@@ -18,6 +18,7 @@ pub mod confinement;
 pub mod descriptors;
 pub mod error;
 pub mod files;
+pub mod hint;
 pub mod image;
 pub mod labels;
 pub mod locks;

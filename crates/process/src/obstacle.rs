@@ -1,12 +1,15 @@
 //! Makes [`Obstacle`]s, the reasons why a process cannot move. `move` and `can-move` report the same ones.
 
+use crate::hint::Hint;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use std::fmt::Display;
 
 /// The hint for a mapped file that a process would share with one on the node of the file.
-pub const SHARE_BY_VOLUME: &str =
-    "move all its users together (--tree), or start them with its directory as a volume (--volume)";
+pub const SHARE_BY_VOLUME: Hint = Hint::TreeOr(
+    "move all its users together (--tree)",
+    "start them with its directory as a volume (--volume)",
+);
 
 /// An obstacle that travels within an [`std::io::Error`], because its finder does not know the process.
 #[derive(Debug, thiserror::Error)]
@@ -18,19 +21,15 @@ pub(crate) struct FileObstacle {
 }
 
 /// An obstacle about any object of the process.
-pub fn obstacle(
-    pid: Pid,
-    kind: &str,
-    object: impl Display,
-    why: impl Into<String>,
-    hint: impl Into<String>,
-) -> Obstacle {
+pub fn obstacle(pid: Pid, kind: &str, object: impl Display, why: impl Into<String>, hint: impl Into<Hint>) -> Obstacle {
+    let (hint, tree_hint) = hint.into().into_texts();
     Obstacle {
         pid,
         kind: kind.into(),
         object: object.to_string(),
         why: why.into(),
-        hint: hint.into(),
+        hint,
+        tree_hint,
         is_passing: false,
     }
 }
@@ -44,12 +43,12 @@ pub fn passing(obstacle: Obstacle) -> Obstacle {
 }
 
 /// An obstacle about a descriptor. `what` is the target of its link in /proc.
-pub fn descriptor(pid: Pid, number: i32, what: impl Display, why: &str, hint: &str) -> Obstacle {
+pub fn descriptor(pid: Pid, number: i32, what: impl Display, why: &str, hint: impl Into<Hint>) -> Obstacle {
     obstacle(pid, "descriptor", format_args!("fd {number} ({what})"), why, hint)
 }
 
 /// An obstacle about a mapping. `what` is its name in /proc.
-pub fn mapping(pid: Pid, range: (u64, u64), what: &[u8], why: impl Into<String>, hint: &str) -> Obstacle {
+pub fn mapping(pid: Pid, range: (u64, u64), what: &[u8], why: impl Into<String>, hint: impl Into<Hint>) -> Obstacle {
     let what = String::from_utf8_lossy(what);
     obstacle(
         pid,

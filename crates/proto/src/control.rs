@@ -541,6 +541,9 @@ pub struct Obstacle {
     pub why: String,
     /// What the user can do about it.
     pub hint: String,
+    /// What the source of a move puts in place of the hint, if the user has asked for a tree.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tree_hint: Option<String>,
     /// The cause is temporary: the next attempt may not find it.
     #[serde(default)]
     pub is_passing: bool,

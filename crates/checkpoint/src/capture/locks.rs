@@ -9,6 +9,7 @@ use dunlin_process::descriptors::file::{Named, NamedKind};
 use dunlin_process::descriptors::glimpse::Glimpse;
 use dunlin_process::descriptors::{Description, DescriptionKind, Files, Look, Refusal};
 use dunlin_process::files::FileHandle;
+use dunlin_process::hint::Hint;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_process::waiting;
 use dunlin_proto::control::Obstacle;
@@ -70,7 +71,7 @@ fn check(
         if lock.kind != LockKind::Posix && look.around.shares_description(look.handle()?)? {
             return look.refuse_shared(
                 "it holds a lock together with a process that stays here",
-                "move the tree (--tree) of the process that has opened the file",
+                Hint::Tree("move the tree (--tree) of the process that has opened the file"),
             );
         }
         let gap = gap(description, lock);

@@ -52,7 +52,7 @@ pub(super) fn look(
             ),
             Some(other) if !(around.may_split() || file.volume.is_some() && around.may_leave_objects()) => (
                 format!("process {other}, which stays here, uses the file too, and the two nodes would take turns"),
-                "use `dunlin move`",
+                "use `dunlin move`".into(),
             ),
             Some(_) => {
                 used_by_others.extend(file.served.filter(|_| file.volume.is_none()));
@@ -60,7 +60,7 @@ pub(super) fn look(
             }
             None if writable && file.volume.is_none() && !around.may_split() => (
                 "it is mapped for writing, and a program that is to map it here later would have to wait".into(),
-                "use `dunlin move`",
+                "use `dunlin move`".into(),
             ),
             None => continue,
         };

@@ -1,6 +1,7 @@
 //! Captures small anonymous shared memory, and System V shared memory. One process of a move brings the content for all.
 
 use dunlin_process::descriptors::met::Met;
+use dunlin_process::hint::Hint;
 use dunlin_process::image::{SegmentContents, SharedBytes};
 use dunlin_process::memory::contents::{self, Contents, Extent};
 use dunlin_process::memory::shared::Memory;
@@ -35,7 +36,7 @@ pub fn look(pid: Pid, space: &Space, around: &Surroundings<'_>, obstacles: &mut 
             None if around.segment(memory).is_some() => "another node has just begun to use this memory".into(),
             None => continue,
         };
-        let hint = "try again, or move the whole tree (--tree)";
+        let hint = Hint::OrTree("try again", "move the whole tree (--tree)");
         obstacles.push(around.unless_new_child(
             Obstacle {
                 is_passing: around.may_split() || other.is_none(),

@@ -16,7 +16,6 @@ pub mod ends;
 mod error;
 pub mod failover;
 mod files;
-mod hints;
 mod kept_images;
 mod lasting;
 mod leftovers;

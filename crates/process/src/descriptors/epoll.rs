@@ -13,6 +13,7 @@ use crate::descriptors::glimpse::Glimpse;
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
+use crate::hint::Hint;
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::{ParseError, special};
 use rustix::event::epoll;
@@ -128,8 +129,10 @@ pub fn unknown(look: &Look<'_>, found: &SeenWatch) -> Refusal {
         "it watches a file, added as descriptor {}, that no process of the move has open",
         found.watch.number
     );
-    let hint =
-        "move the tree (--tree) if another process of it has the file; otherwise EPOLL_CTL_DEL it before closing it";
+    let hint = Hint::TreeOr(
+        "move the tree (--tree) if another process of it has the file",
+        "EPOLL_CTL_DEL it before closing it",
+    );
     let what = look.glimpse.link.display();
     Box::new(crate::obstacle::descriptor(
         look.pid,

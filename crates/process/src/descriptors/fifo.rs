@@ -12,6 +12,7 @@ use crate::descriptors::pipe::{PipeContents, make_room, peek, put, readiness};
 use crate::descriptors::{Kit, Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileRef, Renaming, hidden_name, identify, is_silly, proc_fd};
+use crate::hint::Hint;
 use crate::obstacle::{obstacle, passing};
 use crate::surroundings::is_open_on_machine;
 use dunlin_sys::procfs::ProcDir;
@@ -160,7 +161,7 @@ fn refuse_others(look: &Look<'_>, file: (u64, u64), is_rooted: bool) -> io::Resu
     };
     let Some(other) = other else { return Ok(None) };
     let why = format!("process {other}, which stays here, has the named pipe open");
-    Ok(look.refuse_shared::<()>(&why, "move both (--tree)")?.err())
+    Ok(look.refuse_shared::<()>(&why, Hint::Tree("move both (--tree)"))?.err())
 }
 
 impl Fifo {

@@ -11,6 +11,7 @@ use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileError, FileRef, NestFiles, identify, proc_fd};
+use crate::hint::Hint;
 use crate::obstacle::obstacle;
 use crate::relaying::Original;
 use dunlin_proto::ids::Pid;
@@ -162,7 +163,7 @@ impl FoundWatches {
             );
         }
         match self.written {
-            Some(why) => look.refuse(&why, "move both (--tree)"),
+            Some(why) => look.refuse(&why, Hint::Tree("move both (--tree)")),
             None => Ok(Ok(Inotify {
                 watches: self.watches,
                 original: None,

@@ -4,6 +4,7 @@ use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::socket::{Socket, portable};
 use crate::descriptors::{Look, Refusal, loopback};
 use crate::error::RestoreError;
+use crate::hint::Hint;
 use crate::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::endpoint::Inside;
@@ -80,7 +81,11 @@ impl Kind for Box<Socket> {
         if !is_exported && !look.around.shared_outside(look.host, &look.link()?)? {
             return Ok(None);
         }
-        look.refuse_users(look.inode(), "the socket", "move the tree (--tree), which shares it")
+        look.refuse_users(
+            look.inode(),
+            "the socket",
+            Hint::Tree("move the tree (--tree), which shares it"),
+        )
     }
 
     /// Sockets are restored once for the whole move, before all other descriptions.
@@ -314,7 +319,7 @@ pub fn parted<'a>(sockets: impl Iterator<Item = (Pid, i32, &'a Socket)>) -> Vec<
                 *number,
                 format_args!("{local} to {remote}"),
                 "its other end is on this machine's loopback device and does not move with it",
-                "move both (--tree), or have them talk over the inside address",
+                Hint::TreeOr("move both (--tree)", "have them talk over the inside address"),
             );
             // If the server moves too, it is about to accept the other end, or has just closed it.
             let is_passing = is_tcp(socket) && served.contains(&remote.port());

@@ -5,6 +5,7 @@
 
 use crate::descriptors::socket::{Socket, SocketOption};
 use crate::descriptors::{Look, Refusal};
+use crate::hint::Hint;
 use dunlin_sys::sockdiag::TcpEnd;
 use dunlin_sys::socket::tcp::{self, State};
 use dunlin_sys::socket::{self, options};
@@ -16,7 +17,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// A freeze has to send what the buffers of a proxy hold, so they do not grow.
 const BUFFER_BYTES: usize = 192 << 10;
-const HINT: &str = "move both (--tree), or have them talk over the inside address";
+const HINT: Hint = Hint::TreeOr("move both (--tree)", "have them talk over the inside address");
 
 /// What the proxy of a connection is made like.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,7 @@ use crate::descriptors::met::Met;
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{DELETED, FileId, MEMORY, Name, TMPFS_MAGIC, is_in_shm, is_memory, name_of};
+use crate::hint::Hint;
 use crate::memory::contents::{self, Changes, Extent, MAX_BYTES};
 use crate::memory::shared::Memory;
 use crate::surroundings::Surroundings;
@@ -149,7 +150,7 @@ pub fn identify(look: &Look<'_>) -> Found<Nameless> {
     if look.around.shared_outside(look.host, &look.link()?)? || is_mapped() {
         return look.refuse_shared(
             "a process that stays here has it open or mapped, too, and the other node does not have it",
-            "move the whole tree (--tree), or close it",
+            Hint::TreeOr("move the whole tree (--tree)", "close it"),
         );
     }
     if stat.st_blocks as u64 * 512 > MAX_BYTES && !look.around.may_split() {

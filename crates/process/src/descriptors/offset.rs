@@ -3,6 +3,7 @@
 
 use crate::descriptors::kind::Captured;
 use crate::descriptors::{Look, Refusal};
+use crate::hint::Hint;
 use dunlin_sys::leases;
 use dunlin_sys::procfs::fdinfo::LockKind;
 use rustix::fs::OFlags;
@@ -46,8 +47,8 @@ pub(super) fn refuse_if_shared(look: &Look<'_>) -> io::Result<Option<Refusal>> {
         return Ok(None);
     }
     let hint = match only_writes {
-        true => "move the tree (--tree), or open the file with O_APPEND",
-        false => "move the tree (--tree), or open the file in each process",
+        true => Hint::TreeOr("move the tree (--tree)", "open the file with O_APPEND"),
+        false => Hint::TreeOr("move the tree (--tree)", "open the file in each process"),
     };
     let why = "a process that stays here has the same open file description, and shares its offset";
     Ok(look.refuse_shared::<()>(why, hint)?.err())

@@ -7,6 +7,7 @@ use crate::descriptors::file::FileType;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Common, Look, Refusal};
 use crate::error::RestoreError;
+use crate::hint::Hint;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::pipe_size::resize;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -94,7 +95,11 @@ impl Kind for Pipe {
             return Ok(None);
         }
         let inode = std::fs::metadata(look.link()?)?.ino();
-        look.refuse_users(inode, "the pipe", "move the whole pipeline (--tree on its shell)")
+        look.refuse_users(
+            inode,
+            "the pipe",
+            Hint::Tree("move the whole pipeline (--tree on its shell)"),
+        )
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {

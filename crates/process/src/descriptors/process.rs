@@ -6,6 +6,7 @@
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
+use crate::hint::Hint;
 use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ParseError;
@@ -60,7 +61,7 @@ impl Kind for Process {
                 "descriptor",
                 format_args!("a descriptor of process {}", self.0),
                 "the destination has no entry of that process",
-                "move the tree (--tree), or close the descriptor",
+                Hint::TreeOr("move the tree (--tree)", "close the descriptor"),
             ))
         }))
     }

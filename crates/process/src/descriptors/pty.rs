@@ -7,6 +7,7 @@ use crate::descriptors::file::FileType;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
+use crate::hint::Hint;
 use crate::relaying::Inode;
 use crate::surroundings::nest_pid;
 use crate::terminal::numbers::{End, open_numbered};
@@ -24,7 +25,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-const HINT: &str = "move the program that has made the terminal, with all that runs in it (--tree)";
+const HINT: Hint = Hint::Tree("move the program that has made the terminal, with all that runs in it (--tree)");
 
 /// An end of a pseudo-terminal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

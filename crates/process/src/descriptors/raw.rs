@@ -6,6 +6,7 @@ use crate::descriptors::internet::{self, EXTENDED_FILTER};
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
+use crate::hint::Hint;
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::namespace::in_network;
@@ -73,9 +74,11 @@ impl Kind for Box<RawSocket> {
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
-        if let Some(refusal) =
-            look.refuse_users(look.inode(), "the socket", "move the tree (--tree), which shares it")?
-        {
+        if let Some(refusal) = look.refuse_users(
+            look.inode(),
+            "the socket",
+            Hint::Tree("move the tree (--tree), which shares it"),
+        )? {
             return Ok(Err(refusal));
         }
         let fd = look.handle()?;

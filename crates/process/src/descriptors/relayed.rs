@@ -7,6 +7,7 @@ use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::template::Template;
 use crate::descriptors::{Look, Refusal, listener, unix};
 use crate::error::RestoreError;
+use crate::hint::Hint;
 use crate::obstacle;
 use crate::relaying::{Inode, Original, Role};
 use crate::terminal::proxy::PROXY_PATH;
@@ -63,7 +64,7 @@ impl Relayed {
         }
         let (role, template) = match describe(look)? {
             Ok(described) => described,
-            Err(why) => return look.refuse(&format!("{}, and {why}", refusal.why), &refusal.hint),
+            Err(why) => return look.refuse(&format!("{}, and {why}", refusal.why), Hint::of(&refusal)),
         };
         Ok(Ok(Relayed::new(look.as_original(role)?, template)))
     }
@@ -150,7 +151,7 @@ impl Kind for Relayed {
         {
             return look.refuse_shared(
                 &format!("it is relayed from another node, and process {other}, which stays here, may read it too"),
-                "move both (--tree)",
+                Hint::Tree("move both (--tree)"),
             );
         }
         if original.role.reads() && look.around.relays().is_exported(inode.number) {
@@ -267,7 +268,10 @@ fn describe(look: &Look<'_>) -> io::Result<Result<(Role, Template), &'static str
 
 /// The program may just have closed the descriptor, or the daemon of the origin may be starting.
 fn not_made(making: &Making<'_, '_>, error: &io::Error) -> Refusal {
-    let (pid, hint) = (making.tracee.pid, "try again, or move the whole tree (--tree)");
+    let (pid, hint) = (
+        making.tracee.pid,
+        Hint::OrTree("try again", "move the whole tree (--tree)"),
+    );
     let found = obstacle::obstacle(pid, "descriptor", "a relayed pipe or socket", error.to_string(), hint);
     Box::new(obstacle::passing(found))
 }

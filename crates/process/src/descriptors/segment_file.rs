@@ -4,6 +4,7 @@ use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileId, SHM, TMPFS_MAGIC, identify, reopen};
+use crate::hint::Hint;
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::{obstacle, passing};
 use dunlin_proto::ids::{SegmentId, Slot};
@@ -49,7 +50,7 @@ impl Kind for SegmentFile {
         if !info.locks.is_empty() {
             return look.refuse(
                 "it is locked, and a lock in /dev/shm does not exclude the processes of other nodes",
-                "move all its processes together (--tree), or unlock it",
+                Hint::TreeOr("move all its processes together (--tree)", "unlock it"),
             );
         }
         // Each node has an offset of its own. Appends do not use it, nor does a descriptor that is kept for its mapping.
@@ -69,15 +70,18 @@ impl Kind for SegmentFile {
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
-        let refusal = |why, hint| obstacle(making.tracee.pid, "sharing", "a descriptor in /dev/shm", why, hint);
+        let refusal = |why, hint: Hint| obstacle(making.tracee.pid, "sharing", "a descriptor in /dev/shm", why, hint);
         match making.kit.common.memories.get(&self.segment) {
             None => Ok(Err(Box::new(passing(refusal(
                 "another node has just begun to use its file",
-                "try again",
+                "try again".into(),
             ))))),
             Some(file) if !is_served(file) => Ok(Err(Box::new(refusal(
                 "other nodes share its file, and the destination has no shm service",
-                "close the descriptor after mmap(2), or move all its processes together (--tree)",
+                Hint::OrTree(
+                    "close the descriptor after mmap(2)",
+                    "move all its processes together (--tree)",
+                ),
             )))),
             Some(file) => {
                 let opened = reopen(file, making.flags - OFlags::LARGEFILE).map_err(io::Error::from);

@@ -7,6 +7,7 @@
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
+use crate::hint::Hint;
 use crate::obstacle;
 use crate::relaying::Inode;
 use crate::surroundings::nest_pid;
@@ -338,7 +339,10 @@ fn state(look: &Look<'_>, inode: u64, relations: &Relations) -> io::Result<Resul
             if !look.around.moves(peer)? || back != Some(inode) {
                 return look.refuse(
                     "it is connected with a socket that does not move along",
-                    "close the connection, or have both ends in one tree that moves as a whole (--tree)",
+                    Hint::Texts(
+                        "close the connection, or have both ends in one tree that moves as a whole (--tree)".into(),
+                        Some("close the connection, or have both ends in one tree that moves as a whole".into()),
+                    ),
                 );
             }
             UnixState::Connected(peer)

@@ -3,6 +3,7 @@
 use super::Surroundings;
 use crate::confinement::landlock;
 use crate::files::proc_fd;
+use crate::hint::Hint;
 use crate::memory::shared::{self, Memory};
 use crate::namespaces::{self, CarriedKind, ForChildren, OwnNamespace, UserNamespace, may_have, objects};
 use crate::obstacle::{obstacle, passing};
@@ -42,7 +43,7 @@ impl Surroundings<'_> {
         let pid = Pid(status.nest_pid());
 
         let (has_pids, has_users) = (status.inner_ids().is_some(), self.has_own(dir, namespaces::USERS)?);
-        let refuse = |kind: usize, why, hint| {
+        let refuse = |kind: usize, why, hint: Hint| {
             Ok(Some(obstacle(
                 pid,
                 "permission",
@@ -58,14 +59,14 @@ impl Surroundings<'_> {
             return refuse(
                 namespaces::PIDS,
                 "it lies within another one",
-                "keep the process on this node",
+                "keep the process on this node".into(),
             );
         }
         if has_pids && !self.is_below_moving_init(status.tgid) {
             return refuse(
                 namespaces::PIDS,
                 "it moves only as a whole, and only with processes that stem from its PID 1",
-                "move the first process of the container",
+                "move the first process of the container".into(),
             );
         }
         if dir.link("ns/pid_for_children").ok() != Some(dir.link("ns/pid")?)
@@ -74,7 +75,7 @@ impl Surroundings<'_> {
             return refuse(
                 namespaces::PIDS + 1,
                 "it moves only with its PID 1, which must be the only child of a process with one thread",
-                "move the tree (--tree)",
+                Hint::Tree("move the tree (--tree)"),
             );
         }
         let has_other_mounts = self.has_own(dir, namespaces::MOUNTS)?;
@@ -83,7 +84,7 @@ impl Surroundings<'_> {
             return refuse(
                 namespaces::MOUNTS,
                 "a move takes only one file root, and one mount namespace of its own",
-                "move each program by itself",
+                "move each program by itself".into(),
             );
         }
         let sandbox = self.files.sandbox().filter(|_| !has_other_mounts);
@@ -290,7 +291,7 @@ impl Surroundings<'_> {
                 "sharing",
                 format_args!("the {name} namespace of process {pid}"),
                 why,
-                "move all its processes (--tree), or let that one end",
+                Hint::TreeOr("move all its processes (--tree)", "let that one end"),
             )
         }))
     }

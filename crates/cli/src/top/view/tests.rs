@@ -153,6 +153,7 @@ fn a_process_is_moved_by_keys_after_each_node_has_said_whether_that_works() {
         object: "n3".into(),
         why: "it is drained".into(),
         hint: String::new(),
+        tree_hint: None,
         is_passing: false,
     };
     for (to, obstacles) in [("n2", vec![]), ("n3", vec![obstacle])] {

@@ -265,6 +265,7 @@ fn every_party_may_refuse() {
         object: "avx512".into(),
         why: "absent".into(),
         hint: "move elsewhere".into(),
+        tree_hint: None,
         is_passing: false,
     }];
     let actions = there_says(

@@ -9,6 +9,7 @@ use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_process::error::CaptureError;
+use dunlin_process::hint::Hint;
 use dunlin_process::image::Lineage;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::steps;
@@ -90,7 +91,10 @@ impl StreamsPart {
                     "terminal",
                     format_args!("terminal of process {moving}"),
                     format!("process {stays} is in front of it, too, and would stay: keys can come to one node only"),
-                    "move the shell with all that it runs (--tree), or put the program in the background (Ctrl-Z, bg)",
+                    Hint::TreeOr(
+                        "move the shell with all that it runs (--tree)",
+                        "put the program in the background (Ctrl-Z, bg)",
+                    ),
                 ));
             }
         }

@@ -5,6 +5,7 @@
 use crate::preflight::Preflight;
 use dunlin_nest::tasks::has_ended;
 use dunlin_process::error::CaptureError;
+use dunlin_process::hint::Hint;
 use dunlin_process::image::Essence;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::surroundings::{is_young, nest_pid};
@@ -70,7 +71,8 @@ fn find(
             return None;
         }
         let why = format!("it would stay, and get signal {signal} as if its parent had ended (PR_SET_PDEATHSIG)");
-        let mut found = obstacle(pid, "family", format!("child {child}"), why, "move both (--tree)");
+        let hint = Hint::Tree("move both (--tree)");
+        let mut found = obstacle(pid, "family", format!("child {child}"), why, hint);
         found.is_passing = is_moving || is_young(host);
         Some(found)
     })

@@ -2,7 +2,6 @@
 
 use crate::asker::Asker;
 use crate::attempts::Attempts;
-use crate::hints;
 use crate::machine::{GetMachine, hidden_features};
 use crate::outcome::MoveOutcome;
 use crate::preflight::Preflight;
@@ -13,6 +12,7 @@ use dunlin_peers::failure::{failure, unreachable};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
+use dunlin_process::hint;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
@@ -58,7 +58,7 @@ impl Preflight {
             let outcome = examined.err().unwrap_or(MoveOutcome::Moved(Vec::new()));
             match (attempts.next(&outcome), outcome) {
                 (Some(pause), _) => std::thread::sleep(pause),
-                (None, MoveOutcome::Refused(obstacles)) => return Ok(Ok(hints::fit(obstacles, tree))),
+                (None, MoveOutcome::Refused(obstacles)) => return Ok(Ok(hint::fit(obstacles, tree))),
                 (None, MoveOutcome::Failed(failure)) => return Ok(Err(failure)),
                 (None, MoveOutcome::Moved(_)) => return Ok(Ok(Vec::new())),
             }

@@ -8,12 +8,12 @@
 
 use crate::asker::Asker;
 use crate::attempts::Attempts;
-use crate::hints;
 use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::source::Mover;
 use crate::source::outgoing::Outgoing;
 use crate::source::progress::MoveHistory;
 use dunlin_peers::failure::failure;
+use dunlin_process::hint;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use dunlin_sys::ptrace::as_tracer;
 use dunlin_sys::stall::{Subject, Task};
@@ -119,7 +119,7 @@ impl Mover {
             }
             let Some(pause) = next else {
                 let outcome = match outcome {
-                    MoveOutcome::Refused(obstacles) => MoveOutcome::Refused(hints::fit(obstacles, request.tree)),
+                    MoveOutcome::Refused(obstacles) => MoveOutcome::Refused(hint::fit(obstacles, request.tree)),
                     MoveOutcome::Moved(_) | MoveOutcome::Failed(_) => outcome,
                 };
                 let _ = sender.send(Report::Outcome(outcome));

@@ -220,6 +220,7 @@ impl Balance {
                 object: format!("to {to}"),
                 why,
                 hint: hint.unwrap_or_else(|| "try again".into()),
+                tree_hint: None,
                 is_passing: true,
             }]
         };

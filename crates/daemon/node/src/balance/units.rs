@@ -149,6 +149,7 @@ impl Balance {
                     object: "--stay".into(),
                     why: "its user wants it to stay".into(),
                     hint: format!("dunlin move {pid} NODE"),
+                    tree_hint: None,
                     is_passing: false,
                 };
                 lock(&self.units)

@@ -180,6 +180,7 @@ impl Drain {
             object: "every other node".into(),
             why: "none answers and takes programs in".into(),
             hint: "`dunlin nodes` shows them".into(),
+            tree_hint: None,
             is_passing: false,
         }];
         survey.rows.sort_by_key(|row| Some(&*row.name) != preferred);
@@ -250,6 +251,7 @@ fn untried(pid: Pid, is_late: bool) -> Obstacle {
             false => "it was started while the node was drained".into(),
         },
         hint: "drain the node again".into(),
+        tree_hint: None,
         is_passing: true,
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{Programs, open_files};
 use crate::nest_shm::{Name, Opened, describe};
+use dunlin_process::hint::Hint;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::obstacle::{descriptor, obstacle, summary};
 use dunlin_process::tracee::shim;
@@ -17,7 +18,7 @@ use std::os::unix::fs::MetadataExt;
 
 /// A file or System V memory with more content than this follows its processes as a segment. Less is compared in the freeze.
 const LARGE_BYTES: u64 = 16 << 20;
-const TOGETHER: &str = "move all its processes together (--tree)";
+const TOGETHER: Hint = Hint::Tree("move all its processes together (--tree)");
 
 /// Memory that is a segment, or must become one, when some processes move.
 pub struct Candidate {
@@ -57,8 +58,11 @@ impl Holdings {
         let (number, _) = self.files().iter().find(|(_, file)| *file == memory)?;
         let what = ProcDir::process(self.host).link(&format!("fd/{number}")).ok()?;
         let why = "a process that stays here shares this memory, and a descriptor does not reach pages on other nodes";
-        let hint = format!("close the descriptor after mmap(2), or {TOGETHER}");
-        Some(descriptor(self.pid, *number, what.display(), why, &hint))
+        let hint = Hint::OrTree(
+            "close the descriptor after mmap(2)",
+            "move all its processes together (--tree)",
+        );
+        Some(descriptor(self.pid, *number, what.display(), why, hint))
     }
 
     /// An obstacle in how the process uses memory that it has mapped.

@@ -5,6 +5,7 @@ use dunlin_files::control::{Fulfilled, GuardedLock, MOST_OPENERS, Order};
 use dunlin_files::wire::RangeLock;
 use dunlin_process::descriptors::{DescriptionKind, Files, LockKind};
 use dunlin_process::files::FileRoot;
+use dunlin_process::hint::Hint;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::{locks, waiting};
 use dunlin_proto::control::Obstacle;
@@ -66,8 +67,14 @@ impl Root {
                 _ if can_share && waits.iter().all(|it| it.wanted.write) && openers.len() < MOST_OPENERS => continue,
                 _ => "another process waits for its lock, and would get it in the move",
             };
-            let hint =
-                "try again when the program has released the lock; or move both (--tree), or start them with a volume";
+            let hint = Hint::Texts(
+                "try again when the program has released the lock; or move both (--tree), or start them with a volume"
+                    .into(),
+                Some(
+                    "try again when the program has released the lock; or move both, or start them with a volume"
+                        .into(),
+                ),
+            );
             return Ok(Some(passing(obstacle(
                 pid,
                 "file",

@@ -3,6 +3,7 @@
 use super::{FileWatch, Inotify, UNREAD, find_watches, not_made};
 use crate::descriptors::kind::{Found, Making};
 use crate::descriptors::{Look, Refusal};
+use crate::hint::Hint;
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::{Inode, Original, Role};
 use dunlin_sys::bpf::fields::last_watch_number;
@@ -44,7 +45,7 @@ pub(super) fn capture_original(look: &Look<'_>) -> io::Result<Inotify> {
 
 pub(super) fn capture_proxy(look: &Look<'_>, original: Original) -> Found<Inotify> {
     let relays = look.around.relays();
-    if let Some(refusal) = look.refuse_users(look.inode(), "its inotify instance", "move both (--tree)")? {
+    if let Some(refusal) = look.refuse_users(look.inode(), "its inotify instance", Hint::Tree("move both (--tree)"))? {
         return Ok(Err(refusal));
     }
     let keeps_root = look.around.files.follows() == Some(original.origin);

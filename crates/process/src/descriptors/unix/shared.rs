@@ -3,6 +3,7 @@
 use crate::descriptors::kind::{Captured, Found};
 use crate::descriptors::unix::{SystemLogger, UnixName, UnixSocket, name, passing, relations_of, settings};
 use crate::descriptors::{Look, Refusal};
+use crate::hint::Hint;
 use dunlin_sys::socket::unix_name::name_of;
 use dunlin_sys::socket::{self, unix};
 use rustix::net::sockopt::socket_peercred;
@@ -10,7 +11,7 @@ use rustix::net::{getpeername, getsockname};
 use std::io;
 use std::os::fd::BorrowedFd;
 
-pub(super) const HINT: &str = "move the whole tree (--tree), or close the connection";
+pub(super) const HINT: Hint = Hint::TreeOr("move the whole tree (--tree)", "close the connection");
 const SO_PEEK_OFF: i32 = 42;
 
 /// What becomes of a connection that a process uses which does not move along. `None` for any other socket.
