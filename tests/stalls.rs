@@ -88,6 +88,7 @@ fn others_move_and_a_drain_ends_while_a_file_server_is_silent() {
             });
         }
         must(lab, &["move", &sharer.to_string(), "n2", "--leave-files"]);
+        assert!(!lab.dunlin(&["drain", "n1"]).status.success());
     });
     let drained = lab.dunlin(&["drain", "n1"]);
     let said = format!("{drained:?}");

@@ -112,7 +112,7 @@ fn outputs(replies: &Receiver<Reply>) -> (Vec<u8>, Vec<u8>, ExitStatus) {
     }
 }
 
-fn end(runs: &Runs, child: &mut Child) {
+fn end(runs: &Arc<Runs>, child: &mut Child) {
     let status = dunlin_nest::status::decode(child.wait().unwrap().into_raw());
     runs.ended(Pid(child.id() as i32), status);
 }
