@@ -19,7 +19,7 @@ pub use disks::disk_fault;
 
 use crate::config::{NetworkConfig, NodeConfig};
 use crate::events::Events;
-use crate::timers;
+use crate::timers::{self, Next, Timer};
 use crate::untrusted::DeadlineStream;
 use crate::{LOOK_WITHIN, PeerError, Peers, RequestHandlers, check_protocol, request};
 use changes::{Admit, Enter, Leave};
@@ -103,10 +103,11 @@ impl Consensus {
         self.votes.start()?;
         self.watch_deaths()?;
         let mut turn = 0;
-        timers::repeat("members", self, ASK_EVERY, move |this| {
+        // The news of a table may be lost.
+        Timer::new("members").after(ASK_EVERY).start(self, move |this| {
             this.keep_up(turn);
             turn += 1;
-            Some(ASK_EVERY)
+            Next::Within(ASK_EVERY)
         })
     }
 

@@ -103,16 +103,15 @@ impl<T> Answers<T> {
 impl Table {
     /// Adds an export whose record is stored. Its first user has `claim_within` to appear. An error releases it.
     pub fn add<E: Export>(&mut self, id: u64, export: &Arc<E>, claim_within: Duration) -> io::Result<()> {
-        let exports = self.exports.upgrade().expect("the table is reached through it");
         let row = Row {
             export: export.clone(),
             used_until: Instant::now() + claim_within,
         };
         self.rows.insert((TypeId::of::<E>(), id), row);
         // The thread keeps the export, because closing a descriptor may block, which must not happen under the lock.
-        let export = export.clone();
-        let check = move |exports: &Arc<Exports>| exports.check(id, &*export).map(|()| Duration::ZERO);
-        timers::repeat(E::NAME, &exports, Duration::ZERO, check).inspect_err(|_| self.release::<E>(id))
+        let (exports, export) = (self.exports.clone(), export.clone());
+        let check = move || while exports.upgrade().and_then(|it| it.check(id, &*export)).is_some() {};
+        timers::spawn(E::NAME, check).inspect_err(|_| self.release::<E>(id))
     }
 
     /// One export of a kind.

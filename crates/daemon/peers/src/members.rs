@@ -6,10 +6,11 @@
 pub mod twins;
 
 use crate::config::NodeConfig;
+use crate::timers::{Condition, Trigger, Watched};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members, NodeKey, Secret};
 use dunlin_proto::problem::Problem;
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Identity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 /// The version of the files `members`, `promises` and `refused`.
 const VERSION: u32 = 1;
@@ -98,7 +101,9 @@ pub struct Membership {
     file: Option<PathBuf>,
     /// Where it waits while `file` cannot be written.
     unstored: Option<PathBuf>,
-    table: RwLock<Arc<Members>>,
+    table: Watched<Arc<Members>>,
+    /// Fires after each change, when the watchers have seen it.
+    pub changed: Trigger,
     /// Held while a table is replaced, so that the file and the watchers see the tables in order.
     /// It has the number of the table in `file`.
     stored: Mutex<u64>,
@@ -142,7 +147,8 @@ impl Membership {
             file,
             unstored: None,
             stored: Mutex::new(members.number),
-            table: RwLock::new(Arc::new(members)),
+            table: Watched::new(Arc::new(members)),
+            changed: Trigger::default(),
             watchers: Mutex::default(),
         }
     }
@@ -154,7 +160,27 @@ impl Membership {
 
     /// The present table.
     pub fn table(&self) -> Arc<Members> {
-        self.table.read().ignore_poison().clone()
+        self.table.lock().clone()
+    }
+
+    /// The condition that there is a new table, or that `holds` is true of the present one.
+    pub fn when_changed_or(&self, holds: impl Fn(&Members) -> bool + Send + Sync + 'static) -> Condition {
+        // A step begins after each test that succeeds, so one success for each table is enough.
+        let seen = AtomicU64::new(self.table().number);
+        self.table
+            .when(move |table| seen.swap(table.number, Ordering::Relaxed) != table.number || holds(table))
+    }
+
+    /// The condition that the others do not count on this member.
+    pub fn when_away(&self) -> Condition {
+        let own = self.own;
+        self.table
+            .when(move |table| table.all().any(|it| it.slot == own && it.is_away))
+    }
+
+    /// Blocks until `holds` is true of the table, at most for `within`. Returns whether it is.
+    pub fn wait_until(&self, within: Duration, holds: impl Fn(&Members) -> bool) -> bool {
+        self.table.wait_until(within, |table| holds(table))
     }
 
     /// Replaces the table by a newer one. Returns `false` if this one is as new. If it cannot be stored, nothing is changed.
@@ -199,8 +225,9 @@ impl Membership {
     }
 
     fn publish(&self, members: &Members) {
-        *self.table.write().ignore_poison() = Arc::new(members.clone());
+        *self.table.lock() = Arc::new(members.clone());
         lock(&self.watchers).iter().for_each(|watcher| watcher(members));
+        self.changed.fire();
     }
 
     /// Calls `watcher` after each change, on the thread that makes it. It must not change the table itself.
@@ -337,7 +364,6 @@ pub fn write_unstored<T: Serialize>(file: &Path, content: &T) -> io::Result<()> 
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use std::sync::atomic::{AtomicU64, Ordering};
 
     /// A table of the nodes n1, n2, … with these slots. Only n2 has a next key.
     pub fn table(number: u64, slots: &[u16], away: &[u16]) -> Members {

@@ -8,7 +8,7 @@ use super::Consensus;
 use crate::events::What;
 use crate::failure::nest_failure;
 use crate::members::{REFUSED, read_optional, write};
-use crate::timers;
+use crate::timers::{self, Next, Timer};
 use crate::{LOOK_WITHIN, RequestHandlers, request};
 use dunlin_cluster::lease::DEAD;
 use dunlin_cluster::views::{beat_address, is_bound, plan, voters};
@@ -24,8 +24,10 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often a voter looks for nodes that are silent.
+/// How often a voter tries to have a silent node called dead.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How late its first attempt may be. The other voters may have answered a later heartbeat.
+const FIRST_WITHIN: Duration = Duration::from_millis(350);
 
 /// How long nodes may take to show that they obey leases.
 const BOUND_WITHIN: Duration = Duration::from_secs(2);
@@ -141,41 +143,51 @@ impl Consensus {
     }
 
     pub(super) fn watch_deaths(self: &Arc<Self>) -> io::Result<()> {
-        timers::repeat("deaths", self, LOOK_EVERY, |this| {
-            if let Err(error) = this.look_for_dead() {
+        let members = self.peers.members.when_changed_or(|_| false);
+        let timer = Timer::new("deaths").after(LOOK_EVERY).polls(LOOK_EVERY, members);
+        timer.start(self, |this| {
+            this.look_for_dead().unwrap_or_else(|error| {
                 tracing::warn!(error = error.message, "looking for dead nodes");
-            }
-            Some(LOOK_EVERY)
+                Next::Within(LOOK_EVERY)
+            })
         })
     }
 
-    /// Looks for nodes that this voter has not answered for a while, and has those declared dead that a majority of the voters
-    /// refuses.
-    fn look_for_dead(&self) -> Result<(), Failure> {
+    /// Looks for nodes that this voter has not answered for a while. The next look is due when the first could be dead.
+    fn look_for_dead(&self) -> Result<Next, Failure> {
         let table = self.peers.members.table();
         let voters = voters(&table);
         if voters.len() < 2 || !voters.contains(&self.peers.own()) {
-            return Ok(());
+            return Ok(Next::Idle);
         }
         let others = self.peers.members.others();
         let silences = self.leases.silence(others.clone()).map_err(nest_failure)?;
+        let longest = silences.iter().map(|it| it.lasts).max().unwrap_or_default();
+        if longest < DEAD {
+            return Ok(Next::Within(DEAD - longest + FIRST_WITHIN));
+        }
         let is_silent = others
             .iter()
             .zip(&silences)
             .filter(|(_, silence)| silence.lasts >= DEAD);
-        let mut silent: Vec<Slot> = is_silent.map(|(node, _)| *node).collect();
+        self.declare_dead(&table, &voters, is_silent.map(|(node, _)| *node).collect())?;
+        Ok(Next::Within(LOOK_EVERY))
+    }
+
+    /// Has those of the silent nodes declared dead that a majority of the voters refuses.
+    fn declare_dead(&self, table: &Members, voters: &[Slot], mut silent: Vec<Slot>) -> Result<(), Failure> {
         // One voter is enough, and several would hinder each other.
         let first = || {
             voters
                 .iter()
                 .find(|voter| !silent.contains(voter) && !self.abstains(**voter))
         };
-        if silent.is_empty() || first() != Some(&self.peers.own()) {
+        if first() != Some(&self.peers.own()) {
             return Ok(());
         }
         let asked: Vec<Slot> = voters.iter().copied().filter(|voter| !silent.contains(voter)).collect();
         // Do not refuse leases to a node that cannot be called dead. The refusal would last until the members change.
-        let unproven = self.unproven(&table, silent.clone(), &asked);
+        let unproven = self.unproven(table, silent.clone(), &asked);
         silent.retain(|node| !unproven.contains(node));
         if silent.is_empty() {
             return Ok(());
@@ -189,7 +201,7 @@ impl Consensus {
         let is_dead = |node: &Slot| {
             let refusing = answers.iter().filter(|answer| answer.refused.contains(node)).count();
             let mut has_shown_it = answers.iter().map(|answer| answer.bound.contains(node));
-            refusing * 2 > voters.len() && (is_bound(&table, *node) || has_shown_it.any(|has| has))
+            refusing * 2 > voters.len() && (is_bound(table, *node) || has_shown_it.any(|has| has))
         };
         let dead: Vec<Slot> = silent.into_iter().filter(is_dead).collect();
         if dead.is_empty() {

@@ -6,7 +6,7 @@
 use super::HeartbeatThread;
 use crate::config::NodeConfig;
 use crate::members::{MEMBERS, PROMISES, REFUSED, read_optional, twins, write};
-use crate::timers;
+use crate::timers::{self, Next, Timer, Trigger};
 use crate::{Peers, RequestHandlers, request};
 use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan, voters};
 use dunlin_proto::ids::Slot;
@@ -26,8 +26,8 @@ const SEND_WITHIN: Duration = Duration::from_secs(1);
 const MAX_WAITING: usize = 64;
 /// How long a thread waits for the next message to its voter.
 const IDLE: Duration = Duration::from_secs(5);
-/// The longest that a thread holds on to a daemon that is ending.
-const TURN: Duration = Duration::from_secs(1);
+/// The pause after the disk has failed.
+const STORE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// A message between voters.
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,8 +56,8 @@ pub(super) struct Votes {
     leases: Arc<HeartbeatThread>,
     file: PathBuf,
     machine: Mutex<Views>,
-    /// Notified when the machine may have another timeout.
-    has_acted: Condvar,
+    /// Fires when the machine may have another timeout, or the disk may lack something.
+    has_acted: Trigger,
     /// Locked while actions are carried out, so that they are carried out in order.
     /// It has the promises that are not stored yet.
     turn: Mutex<Option<Promises>>,
@@ -77,7 +77,7 @@ impl Votes {
             leases,
             file,
             machine: Mutex::new(machine),
-            has_acted: Condvar::new(),
+            has_acted: Trigger::default(),
             turn: Mutex::default(),
             standing: Mutex::new(Standing {
                 adopted: table.number,
@@ -93,43 +93,36 @@ impl Votes {
     /// Starts to repeat what has got no majority.
     pub(super) fn start(self: &Arc<Self>) -> io::Result<()> {
         self.carry_out();
-        let mut reserved = self.reserve(0);
-        timers::repeat("votes", self, Duration::ZERO, move |votes| {
-            votes.wait();
-            reserved = votes.reserve(reserved);
+        let mut reserved = 0;
+        self.reserve(&mut reserved);
+        let timer = Timer::new("votes").woken_by(&self.has_acted);
+        timer.woken_by(&self.peers.members.changed).start(self, move |votes| {
+            let has_room = votes.reserve(&mut reserved);
             votes.store(&mut lock(&votes.turn));
             lock(&votes.machine).tick(votes.now());
-            votes.carry_out();
-            Some(Duration::ZERO)
+            votes.perform_actions();
+            let retry = (!has_room || votes.abstention().is_some()).then_some(STORE_AGAIN_AFTER);
+            let timeout = lock(&votes.machine).next_timeout();
+            let left = timeout.map(|at| at.saturating_sub(votes.now()));
+            left.into_iter().chain(retry).min().map_or(Next::Idle, Next::After)
         })
     }
 
-    /// Reserves room for the votes, if the table is longer than `reserved`. Returns the length for which there is room.
-    fn reserve(&self, reserved: u64) -> u64 {
+    /// Reserves room for the votes, if the table is longer than `reserved`. Returns whether there is room.
+    fn reserve(&self, reserved: &mut u64) -> bool {
         let path = |name: &str| self.file.with_file_name(name);
         let length = path(MEMBERS).metadata().map_or(0, |it| it.len());
         let all = [(MEMBERS, length), (PROMISES, length), (REFUSED, 0)];
-        match length > reserved
-            && all
-                .iter()
-                .all(|(name, length)| twins::reserve(&path(name), *length).is_ok())
-        {
-            true => length,
-            false => reserved,
+        let reserve = |(name, length): &(&str, u64)| twins::reserve(&path(name), *length).is_ok();
+        if length > *reserved && all.iter().all(reserve) {
+            *reserved = length;
         }
+        length <= *reserved
     }
 
     /// The error of the disk, while this node abstains.
     pub(super) fn abstention(&self) -> Option<String> {
         lock(&self.standing).abstention.clone()
-    }
-
-    fn wait(&self) {
-        let machine = lock(&self.machine);
-        let left = machine
-            .next_timeout()
-            .map_or(TURN, |at| at.saturating_sub(self.now()).min(TURN));
-        drop(self.has_acted.wait_timeout(machine, left));
     }
 
     /// Proposes the next view, and waits until one is decided.
@@ -172,6 +165,11 @@ impl Votes {
     }
 
     fn carry_out(self: &Arc<Self>) {
+        self.perform_actions();
+        self.has_acted.fire();
+    }
+
+    fn perform_actions(self: &Arc<Self>) {
         let mut turn = lock(&self.turn);
         loop {
             let Some(action) = lock(&self.machine).poll_action() else {
@@ -195,8 +193,6 @@ impl Votes {
                 }
             }
         }
-        drop(turn);
-        self.has_acted.notify_all();
     }
 
     /// Stores what the disk lacks. This node abstains while that fails.
