@@ -42,6 +42,7 @@ use dunlin_nest::store::Store;
 use dunlin_nest::{Record, Shelf};
 use dunlin_peers::config::{NetworkConfig, NodeConfig};
 use dunlin_peers::members::Membership;
+use dunlin_peers::timers::Trigger;
 use dunlin_proto::endpoint::{Endpoint, Family, Inside, Proto};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::links::Device;
@@ -52,7 +53,7 @@ use dunlin_sys::steer::{self, Counters, Name, Tables};
 use park::Park;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long the entry of a closed connection is kept, for packets that arrive late.
@@ -87,7 +88,11 @@ pub(crate) struct Inner {
     park: Mutex<Park>,
     /// Until when to look for packets that were still on their way into the park when a hold ended.
     strays: Mutex<Option<Instant>>,
-    strays_wanted: Condvar,
+    hold_ended: Trigger,
+    /// Fires when a node has another hardware address.
+    path_changed: Trigger,
+    /// Fires when the members, the devices, the outside address or the lease may have changed.
+    role_changed: Trigger,
     /// What the peers still have to be told.
     news: News,
     diag: Mutex<SockDiag>,

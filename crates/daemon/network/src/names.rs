@@ -10,11 +10,10 @@
 
 use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Next, Timer};
 use dunlin_proto::members::Members;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::{namespace, steer};
-use rustix::event::PollFlags;
 use rustix::fs::CWD;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use std::fmt::Write as _;
@@ -26,7 +25,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 const HOSTS: &str = "/etc/hosts";
 const RESOLVER: &str = "/etc/resolv.conf";
@@ -38,7 +37,7 @@ const UPSTREAMS: [&str; 3] = [
 ];
 /// The domain of the machines' names in the nests, which are `NODE.dunlin.internal`.
 const DOMAIN: &str = "dunlin.internal";
-/// How often the machine's files are compared with what they were.
+/// How often the machine's files are compared with what they were. inotify would miss a change of the links that lead to them.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The content of a file of the machine, or one made from it.
@@ -54,18 +53,17 @@ struct Text {
 pub fn watch<T: Send + Sync + 'static>(nest: &Nest, owner: Weak<T>, refresh: fn(&T)) -> io::Result<()> {
     let mounts = File::open(format!("/proc/{}/mountinfo", nest.init_pid()))?;
     let mut known = versions();
-    timers::spawn("names", move || {
-        loop {
-            // After an error the files are only compared early.
-            let _ = dunlin_sys::poll::until(&mounts, PollFlags::PRI, Instant::now() + LOOK_EVERY);
-            let Some(owner) = owner.upgrade() else { return };
+    let Some(owner) = owner.upgrade() else { return Ok(()) };
+    Timer::new("names")
+        .woken_by_change(mounts.into())
+        .start(&owner, move |owner| {
             let now = versions();
             if now != known {
                 known = now;
-                refresh(&owner);
+                refresh(owner);
             }
-        }
-    })
+            Next::Within(LOOK_EVERY)
+        })
 }
 
 /// What tells each of the machine's files from its earlier states.

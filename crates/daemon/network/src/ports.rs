@@ -20,7 +20,7 @@ use dunlin_cluster::ports::{Arbiter, CLAIM_STANDS, MAX_PORTS, Verdict};
 use dunlin_peers::config::Gateways;
 use dunlin_peers::events::{Events, What};
 use dunlin_peers::failure::{failure, nest_failure};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Next, Timer, Watched};
 use dunlin_peers::{Peers, RequestHandlers, request};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::endpoint::Endpoint;
@@ -32,7 +32,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -87,7 +86,8 @@ pub struct Ports {
     /// The programs here that have lost ports to other nodes.
     lost_ports: Arc<LostPorts>,
     claimants: Claimants,
-    look_now: SyncSender<()>,
+    /// Whether a program may have bound a port since the last look.
+    is_binding: Watched<bool>,
     /// The arbiter did not answer a claim, and has accepted no report since. Until it does, claims do not wait for it.
     is_away: AtomicBool,
     /// The nodes that have not answered in its place since then. Claims do not wait for them either.
@@ -104,7 +104,7 @@ pub struct Ports {
 pub struct Taken(pub Slot);
 
 impl Ports {
-    /// Starts the threads that read and report bound ports. `None` if the nest has no network.
+    /// Starts to read and report bound ports. `None` if the nest has no network.
     pub fn start(
         peers: Arc<Peers>,
         datapath: Datapath,
@@ -116,7 +116,6 @@ impl Ports {
         if datapath.inside().is_none() {
             return Ok(None);
         }
-        let (look_now, looks) = sync_channel(1);
         let ports = Arc::new(Ports {
             peers,
             datapath,
@@ -125,7 +124,7 @@ impl Ports {
             proc,
             lost_ports,
             claimants: Claimants::default(),
-            look_now,
+            is_binding: Watched::default(),
             is_away: AtomicBool::new(false),
             silent: Mutex::default(),
             is_gathering: AtomicBool::new(false),
@@ -133,23 +132,20 @@ impl Ports {
             ready: Condvar::new(),
         });
         ports.follow_members()?;
-        let watching = Arc::downgrade(&ports);
-        timers::spawn("ports", move || {
-            let mut pause = RETRY_EVERY;
-            loop {
-                // This returns early when something is being bound. That may not be done yet, so look again soon.
-                let is_early = looks.recv_timeout(pause).is_ok();
-                if is_early {
-                    thread::sleep(BOUND_WITHIN);
-                }
-                let Some(ports) = watching.upgrade() else { return };
-                ports.report();
-                let is_passing = || ports.is_away.load(Ordering::Relaxed) || !lock(&ports.lost_ports).is_empty();
-                pause = match is_early || is_passing() {
-                    true => RETRY_EVERY,
-                    false => LOOK_EVERY,
-                };
+        let timer = Timer::new("ports").polls(Duration::ZERO, ports.is_binding.when(|it| *it));
+        timer.after(RETRY_EVERY).start(&ports, |ports| {
+            // The bind(2) may not be done yet, so look again soon.
+            let is_early = std::mem::take(&mut *ports.is_binding.lock());
+            if is_early {
+                thread::sleep(BOUND_WITHIN);
             }
+            ports.report();
+            let is_passing = ports.is_away.load(Ordering::Relaxed) || !lock(&ports.lost_ports).is_empty();
+            Next::Within(if is_early || is_passing {
+                RETRY_EVERY
+            } else {
+                LOOK_EVERY
+            })
         })?;
         Ok(Some(ports))
     }
@@ -192,8 +188,7 @@ impl Ports {
 
     /// Reads the bound ports soon, because a program may have bound one.
     pub fn look_soon(&self) {
-        // If the channel is full, a look is due anyway.
-        let _ = self.look_now.try_send(());
+        *self.is_binding.lock() = true;
     }
 
     /// Registers the requests of other nodes that this module answers.

@@ -1,6 +1,6 @@
 //! Tells the other nodes where sockets are, and takes their news.
 //!
-//! One thread scans the ports of the nest four times a second ([`scan`]). One thread for each peer sends the news, in
+//! One timer scans the ports of the nest four times a second ([`scan`]). One timer for each peer sends the news, in
 //! order for each endpoint. A peer that was away gets the whole list when it is back. If two nodes say that they have a
 //! port, the later news is believed; [`crate::ports`] decides who may have it.
 
@@ -10,7 +10,7 @@ mod survey;
 
 use crate::datapath::{Datapath, EdgeError, kernel, name};
 use dunlin_peers::failure::failure;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Next, Timer};
 use dunlin_peers::{PeerError, Peers, RequestHandlers, request};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::endpoint::Endpoint;
@@ -22,14 +22,14 @@ use news::{MAX_TOLD, Open};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Weak};
-use std::thread;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use news::News;
 pub use scan::{answers_for, ports};
 
 /// How often to read the sockets of the nest. A port that a program opens is announced at once, by its listen(2).
+/// The kernel announces neither the close of a port, nor one that is opened past the filter.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How often to remove entries of closed connections.
 const TIDY_EVERY: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ struct SocketUpdate {
 
 request!(SocketUpdate, "sockets", ());
 
-/// Starts the threads. They run until `peers` is dropped.
+/// Starts the timers. They run until `peers` is dropped.
 pub fn start(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()> {
     let Some(inner) = &datapath.0 else { return Ok(()) };
     // Begin with the ports that an earlier daemon knew, so that their closing is noticed.
@@ -64,7 +64,7 @@ pub fn start(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()> {
     super::away::start(datapath, peers)?;
     survey::start(inner, peers)?;
     let (nest, mut tidied) = (datapath.clone(), Instant::now());
-    timers::repeat("edge look", peers, Duration::ZERO, move |_| {
+    timers::every("port scan", peers, LOOK_EVERY, move |_| {
         if let Err(e) = nest.scan() {
             tracing::warn!("looking for sockets in the nest: {e}");
         }
@@ -74,7 +74,6 @@ pub fn start(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()> {
                 tracing::warn!("{e}");
             }
         }
-        Some(LOOK_EVERY)
     })?;
     follow_members(datapath, peers)
 }
@@ -85,13 +84,21 @@ pub fn follow_members(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()>
     let others = peers.others();
     let mut board = inner.news.board();
     board.queues.retain(|peer, _| others.contains(peer));
+    inner.news.queued.fire();
     for peer in others {
         if board.queues.contains_key(&peer) {
             continue;
         }
         board.queues.insert(peer, VecDeque::new());
-        let (peers, inner) = (Arc::downgrade(peers), inner.clone());
-        timers::spawn("edge tell", move || send_loop(&inner, &peers, peer))?;
+        let mut teller = Teller {
+            inner: inner.clone(),
+            peer,
+            has_recalled: false,
+            has_failed: false,
+            told_at: None,
+        };
+        let timer = Timer::new("socket news").woken_by(&inner.news.queued);
+        timer.start(peers, move |peers| teller.step(peers))?;
     }
     Ok(())
 }
@@ -116,10 +123,41 @@ impl Datapath {
 }
 
 /// Sends news to a peer until it has left the cluster. Without news, it repeats the list of open ports.
-fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
-    let (mut within, mut has_recalled) = (Duration::ZERO, false);
-    while let Some(queued) = inner.news.next(peer, within) {
-        let Some(peers) = peers.upgrade() else { return };
+struct Teller {
+    inner: Arc<super::Inner>,
+    peer: Slot,
+    has_recalled: bool,
+    /// Whether the last attempt has failed, and when it ended.
+    has_failed: bool,
+    told_at: Option<Instant>,
+}
+
+impl Teller {
+    fn step(&mut self, peers: &Peers) -> Next {
+        loop {
+            let Some(is_empty) = self.inner.news.board().queues.get(&self.peer).map(VecDeque::is_empty) else {
+                return Next::Never;
+            };
+            let since = self.told_at.map_or(Duration::MAX, |at| at.elapsed());
+            match self.has_failed {
+                true if since < RETRY_AFTER => return Next::After(RETRY_AFTER - since),
+                false if is_empty && since < REPEAT_EVERY / 2 => return Next::Within(REPEAT_EVERY - since),
+                true | false => {}
+            }
+            self.has_failed = !self.tell(peers);
+            // This node may have rebooted, or have been called dead.
+            let recall = || super::away::recall(&self.inner, peers, self.peer) && survey::recall(peers, self.peer);
+            self.has_recalled = !self.has_failed && (self.has_recalled || recall());
+            self.told_at = Some(Instant::now());
+        }
+    }
+
+    /// Sends one message. Returns whether the peer has answered.
+    fn tell(&self, peers: &Peers) -> bool {
+        let (inner, peer) = (&self.inner, self.peer);
+        let Some(queued) = inner.news.next(peer) else {
+            return false;
+        };
         let (mut news, node) = (queued.clone(), inner.own);
         if news.is_empty() {
             let ports = inner.news.board().ports.clone().into_iter().take(MAX_TOLD);
@@ -138,16 +176,11 @@ fn send_loop(inner: &super::Inner, peers: &Weak<Peers>, peer: Slot) {
             Err(_) => {
                 inner.news.put_back(peer, queued);
                 inner.news.delivered(peer, false);
-                drop(peers);
-                (within, has_recalled) = (Duration::ZERO, false);
-                thread::sleep(RETRY_AFTER);
-                continue;
+                return false;
             }
         }
         inner.news.delivered(peer, true);
-        // This node may have rebooted, or have been called dead.
-        has_recalled = has_recalled || super::away::recall(inner, &peers, peer) && survey::recall(&peers, peer);
-        within = REPEAT_EVERY;
+        true
     }
 }
 
@@ -208,12 +241,12 @@ mod tests {
             endpoint: Endpoint::port(Proto::Tcp, Family::V4, port),
         };
         news.tell(&[closed(1)]);
-        let first = news.next(peer, Duration::ZERO).unwrap();
+        let first = news.next(peer).unwrap();
         news.tell(&[closed(2)]);
         news.put_back(peer, first);
-        assert_eq!(news.next(peer, Duration::ZERO).unwrap(), [closed(1), closed(2)]);
-        assert_eq!(news.next(peer, Duration::ZERO).unwrap(), []);
-        assert_eq!(news.next(other, Duration::ZERO).unwrap(), [closed(1), closed(2)]);
-        assert_eq!(news.next(Slot(4), Duration::ZERO), None, "it is no member");
+        assert_eq!(news.next(peer).unwrap(), [closed(1), closed(2)]);
+        assert_eq!(news.next(peer).unwrap(), []);
+        assert_eq!(news.next(other).unwrap(), [closed(1), closed(2)]);
+        assert_eq!(news.next(Slot(4)), None, "it is no member");
     }
 }

@@ -6,7 +6,7 @@
 //! ip(7), until no other node has a socket with them.
 
 use crate::datapath::{Datapath, EdgeError, Inner, kernel};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Timer, Watched};
 use dunlin_peers::{Peers, RequestHandlers, request};
 use dunlin_proto::endpoint::Proto;
 use dunlin_proto::ids::Slot;
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
@@ -46,7 +46,7 @@ pub(super) struct AwayPorts {
     /// The setting of the nest's network namespace.
     setting: File,
     /// When each port was last known to be in use elsewhere.
-    ports: Mutex<BTreeMap<u16, Instant>>,
+    ports: Watched<BTreeMap<u16, Instant>>,
 }
 
 impl AwayPorts {
@@ -60,12 +60,12 @@ impl AwayPorts {
         let ports = parse_ports(&text).map(|port| (port, now)).collect();
         Ok(AwayPorts {
             setting,
-            ports: Mutex::new(ports),
+            ports: Watched::new(ports),
         })
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<u16, Instant>)) -> io::Result<()> {
-        let mut ports = lock(&self.ports);
+        let mut ports = self.ports.lock();
         let before = print_ports(ports.keys());
         change(&mut ports);
         let after = print_ports(ports.keys());
@@ -135,10 +135,12 @@ pub(super) fn serve_peers(datapath: &Datapath, handlers: &mut RequestHandlers) {
     });
 }
 
-/// Starts the thread that frees ports. It runs until `peers` is dropped.
+/// Starts the timer that frees ports. It runs until `peers` is dropped.
 pub(super) fn start(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()> {
+    let Some(inner) = &datapath.0 else { return Ok(()) };
+    let timer = Timer::new("ports away").polls(ASK_EVERY, inner.away.ports.when_any());
     let datapath = datapath.clone();
-    timers::every("ports away", peers, ASK_EVERY, move |peers| {
+    timer.run(peers, move |peers| {
         if let Err(error) = free(&datapath, peers) {
             tracing::warn!(%error, "ports of sockets that are gone stay reserved");
         }
@@ -156,7 +158,7 @@ pub(super) fn recall(inner: &Inner, peers: &Peers, peer: Slot) -> bool {
 /// Frees the ports that no other node has. A node that does not answer may have all of them.
 fn free(datapath: &Datapath, peers: &Peers) -> Result<(), EdgeError> {
     let inner = datapath.inner()?;
-    let ports: BTreeSet<u16> = lock(&inner.away.ports).keys().copied().collect();
+    let ports: BTreeSet<u16> = inner.away.ports.lock().keys().copied().collect();
     if ports.is_empty() {
         return Ok(());
     }

@@ -12,7 +12,7 @@ use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::{Events, What};
 use dunlin_peers::failure::nest_failure;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Next, Timer};
 use dunlin_peers::{LOOK_WITHIN, Peers, RequestHandlers, request};
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_sys::links::{self, Device};
@@ -24,8 +24,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-/// How often to look whether this node is the gateway.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// How often a possible gateway looks at the fence. Init reports only the changes that a lost lease causes.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long the next gateway may take to say whether it has the address.
+const ANSWER_WITHIN: Duration = Duration::from_millis(200);
 /// How often the neighbours are told, and the pause in between. One frame may be lost.
 const ANNOUNCEMENTS: u32 = 3;
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(100);
@@ -77,7 +79,7 @@ pub fn flows(datapath: &Datapath) -> io::Result<Vec<Endpoint>> {
     Ok(outside.map(flow).collect())
 }
 
-/// Starts the thread that takes and gives up the outside address, and the one that probes the paths to the other nests.
+/// Starts the timer that takes and gives up the outside address, and the one that probes the paths to the other nests.
 pub fn start(
     config: &NodeConfig,
     datapath: &Datapath,
@@ -87,27 +89,31 @@ pub fn start(
 ) -> io::Result<()> {
     let Some(inner) = &datapath.0 else { return Ok(()) };
     paths::start(inner, peers)?;
+    let timer = Timer::new("gateway").woken_by(&inner.role_changed);
     let (name, inner, nest, events) = (config.name.clone(), inner.clone(), nest.clone(), events.clone());
-    timers::every("gateway", peers, LOOK_EVERY, move |peers| {
-        if let Err(error) = inner.follow_gateway(&name, &nest, peers, &events) {
-            tracing::warn!(%error, "the outside address is not where it should be");
-        }
+    timer.start(peers, move |peers| {
+        inner
+            .follow_gateway(&name, &nest, peers, &events)
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "the outside address is not where it should be");
+                Next::Within(LOOK_EVERY)
+            })
     })
 }
 
 impl Inner {
     /// Takes the outside address if this node, which has this name, is the gateway. Otherwise gives it up.
-    fn follow_gateway(self: &Arc<Self>, name: &str, nest: &Nest, peers: &Peers, events: &Events) -> io::Result<()> {
+    fn follow_gateway(self: &Arc<Self>, name: &str, nest: &Nest, peers: &Peers, events: &Events) -> io::Result<Next> {
         let outside = lock(&self.outside).clone();
         let members = peers.members.table();
         let gateways = outside.gateways(&members);
         if !outside.is_managed(&self.network) || !gateways.contain(name) {
-            return Ok(());
+            return Ok(Next::Idle);
         }
         let all = links::devices()?;
         // The daemon has said so when the device went.
         let Some(device) = self.outside_device(&outside, &all) else {
-            return Ok(());
+            return Ok(Next::Within(LOOK_EVERY));
         };
         let can_have = |address: &&IpAddr| address.is_ipv4() || links::has_ipv6(&device.name);
         let addresses = outside.wanted.addresses.iter().filter(can_have);
@@ -116,7 +122,7 @@ impl Inner {
         if gateways.present(&members) != Some(peers.own()) || is_relieved {
             let is_in_order = !has.is_empty() && !is_relieved && members.is_living(peers.own());
             if let Some(next) = gateways.present(&members).filter(|_| is_in_order) {
-                let has_it = || !matches!(peers.ask_within(next, &HasAddress, LOOK_EVERY), Ok(false));
+                let has_it = || !matches!(peers.ask_within(next, &HasAddress, ANSWER_WITHIN), Ok(false));
                 timers::wait_until(RELIEVED_WITHIN, ANNOUNCE_EVERY, has_it);
             }
             for address in has {
@@ -128,7 +134,7 @@ impl Inner {
             let present = lock(&self.outside);
             // Whoever has changed the setting meanwhile has taken its addresses back already.
             if *present != outside {
-                return Ok(());
+                return Ok(Next::Within(LOOK_EVERY));
             }
             lacks
                 .iter()
@@ -137,7 +143,7 @@ impl Inner {
             events.record(&What::Gateway);
             announce(device, &lacks)?;
         }
-        Ok(())
+        Ok(Next::Within(LOOK_EVERY))
     }
 
     /// Learns where the connections are that the number of their port does not tell.
@@ -174,6 +180,11 @@ fn announce(device: &Device, addresses: &[IpAddr]) -> io::Result<()> {
 }
 
 impl Datapath {
+    /// Has a gateway give up the outside address, or take it again, because this node has lost or regained its lease.
+    pub fn follow_lease(&self) {
+        self.0.iter().for_each(|inner| inner.role_changed.fire());
+    }
+
     /// Whether a device of this machine has an outside address that dunlin can take away.
     pub fn has_outside_address(&self) -> bool {
         let Some(inner) = &self.0 else { return false };

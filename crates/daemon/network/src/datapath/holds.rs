@@ -9,10 +9,10 @@
 
 use crate::datapath::{Datapath, EdgeError, Inner, entry, epoch_now, kernel, name};
 use dunlin_nest::{Record, Shelf};
-use dunlin_peers::timers;
+use dunlin_peers::timers::Timer;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{MoveId, Slot};
-use dunlin_sys::mutex::{lock, lock_after};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::steer::{self, Name};
 use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
@@ -159,7 +159,7 @@ impl Inner {
         park.end(hold.id);
         self.holds().forget_soon(key(hold)).map_err(failed())?;
         *lock(&self.strays) = Some(Instant::now() + STRAYS_FOR);
-        self.strays_wanted.notify_all();
+        self.hold_ended.fire();
         Ok(())
     }
 }
@@ -171,17 +171,16 @@ fn key(hold: &Held) -> String {
 /// Lets packets go that were still on their way into the park when a hold ended. It looks for them for a while after
 /// each end.
 pub(super) fn watch_strays(inner: &Arc<Inner>) -> std::io::Result<()> {
-    timers::every("edge strays", inner, Duration::ZERO, |inner| {
-        if let Some(Err(e)) = wanted(inner).map(|until| let_go(inner, until)) {
+    Timer::new("strays").woken_by(&inner.hold_ended).run(inner, |inner| {
+        for e in std::iter::from_fn(|| wanted(inner)).filter_map(|until| let_go(inner, until).err()) {
             tracing::warn!("packets may wait in vain: reading the park: {e}");
         }
     })
 }
 
-/// Waits for the end of a hold, for at most a second, because the datapath may be dropped.
+/// Until when to look. A time that has passed is returned once, for a last look.
 fn wanted(inner: &Arc<Inner>) -> Option<Instant> {
-    let within = Duration::from_secs(1);
-    let mut strays = lock_after(&inner.strays, &inner.strays_wanted, within, Option::is_none);
+    let mut strays = lock(&inner.strays);
     let until = (*strays)?;
     if until <= Instant::now() {
         *strays = None;

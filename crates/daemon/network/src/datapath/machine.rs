@@ -41,6 +41,12 @@ impl Inner {
     /// Brings the settings and the attachments of the programs in line with the machine, the members and the outside
     /// address.
     pub(super) fn follow_machine(&self) -> io::Result<()> {
+        let configured = self.configure();
+        self.role_changed.fire();
+        configured
+    }
+
+    fn configure(&self) -> io::Result<()> {
         let mut attached = lock(&self.attached);
         let all = links::devices()?;
         let listen = self.config.listen.ip().to_canonical();

@@ -15,6 +15,7 @@ use dunlin_nest::Nest;
 use dunlin_nest::store::Store;
 use dunlin_peers::config::{NetworkConfig, NodeConfig, Tunnel};
 use dunlin_peers::members::Membership;
+use dunlin_peers::timers::Trigger;
 use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::links::{Changes, Device};
@@ -25,7 +26,7 @@ use dunlin_sys::steer::{self, NOWHERE, Tables};
 use dunlin_sys::tap::Tap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Condvar, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 impl Datapath {
     /// Opens the datapath of a nest, or makes it.
@@ -94,7 +95,9 @@ impl Datapath {
             tables,
             park: Mutex::new(Park::new(Tap::from_fd(park))),
             strays: Mutex::default(),
-            strays_wanted: Condvar::new(),
+            hold_ended: Trigger::default(),
+            path_changed: Trigger::default(),
+            role_changed: Trigger::default(),
             news: News::default(),
             diag: Mutex::new(diag),
             undecided: Mutex::default(),

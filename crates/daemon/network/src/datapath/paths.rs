@@ -8,7 +8,7 @@ use crate::datapath::outside::Outside;
 use crate::datapath::{Datapath, EdgeError, Inner, epoch_now, kernel};
 use dunlin_peers::config::Tunnel;
 use dunlin_peers::failure::{failure, invalid, nest_failure};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Next, Timer};
 use dunlin_peers::{LOOK_WITHIN, Peers, RequestHandlers, request};
 use dunlin_proto::control::{Failure, FailureKind, PathRow};
 use dunlin_proto::ids::Slot;
@@ -23,8 +23,6 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How often to look for paths that are due.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// How long a path that works is believed, and one that does not.
 const GOOD_FOR: Duration = Duration::from_secs(30);
 const BAD_FOR: Duration = Duration::from_secs(2);
@@ -86,10 +84,13 @@ pub(super) fn serve_peers(inner: &Arc<Inner>, handlers: &mut RequestHandlers) {
     handlers.add(inner, |inner, _, GetPaths| Ok(inner.rows()));
 }
 
-/// Starts the thread that probes. It runs until `peers` is dropped.
+/// Starts the timer that probes. It runs until `peers` is dropped.
 pub(super) fn start(inner: &Arc<Inner>, peers: &Arc<Peers>) -> io::Result<()> {
+    let timer = Timer::new("probes").woken_by(&inner.path_changed);
     let inner = inner.clone();
-    timers::every("edge probes", peers, LOOK_EVERY, move |peers| inner.probe_due(peers))
+    timer
+        .woken_by(&peers.members.changed)
+        .start(peers, move |peers| inner.probe_due(peers))
 }
 
 /// The probed paths of all nodes that answer, ordered by their names.
@@ -116,6 +117,7 @@ impl Inner {
         let path = paths.entry(slot).or_default();
         if path.mac != Some(mac) {
             (path.mac, path.due) = (Some(mac), None);
+            self.path_changed.fire();
         }
         self.set_hop(slot, mac, None)
     }
@@ -167,7 +169,7 @@ impl Inner {
         lock(&self.paths).iter().filter_map(row).collect()
     }
 
-    fn probe_due(&self, peers: &Peers) {
+    fn probe_due(&self, peers: &Peers) -> Next {
         let others = peers.others();
         let mut paths = lock(&self.paths);
         for (_, path) in paths.iter_mut().filter(|(slot, _)| !others.contains(slot)) {
@@ -189,6 +191,10 @@ impl Inner {
             let lasts = if verdict == Some(Ok(())) { GOOD_FOR } else { BAD_FOR };
             (path.due, path.verdict) = (Some(Instant::now() + lasts), verdict);
         }
+        let next = lock(&self.paths).values().filter_map(|path| path.due).min();
+        next.map_or(Next::Idle, |at| {
+            Next::After(at.saturating_duration_since(Instant::now()))
+        })
     }
 
     /// Finds a way to a node that passes, and takes it. `None` if the node does not answer, or knows no probes.

@@ -1,6 +1,7 @@
 //! What a node still has to tell its peers about sockets.
 
 use super::ARRIVED_WITHIN;
+use dunlin_peers::timers::Trigger;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::SocketNews;
@@ -20,7 +21,9 @@ pub(super) const MAX_TOLD: usize = 2048;
 #[derive(Debug, Default)]
 pub struct News {
     pub(super) board: Mutex<Board>,
-    pub(super) changed: Condvar,
+    /// Fires when a queue has got news, or was removed.
+    pub(super) queued: Trigger,
+    changed: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +72,9 @@ impl News {
             let excess = queue.len().saturating_sub(MAX_NEWS);
             queue.drain(..excess);
         }
-        self.changed.notify_all();
+        if !news.is_empty() {
+            self.queued.fire();
+        }
     }
 
     /// Notes that sockets with these endpoints are arriving. Their old node tells the peers, so this node does not.
@@ -118,11 +123,9 @@ impl News {
         lock(&self.board)
     }
 
-    /// Takes the next news for a peer. Waits for them at most for `within`; then the result is empty. `None` if the peer has
-    /// left the cluster.
-    pub(super) fn next(&self, peer: Slot, within: Duration) -> Option<Vec<SocketNews>> {
-        let has_none = |board: &Board| board.queues.get(&peer).is_some_and(VecDeque::is_empty);
-        let mut board = lock_after(&self.board, &self.changed, within, has_none);
+    /// Takes the next news for a peer, which may be none. `None` if the peer has left the cluster.
+    pub(super) fn next(&self, peer: Slot) -> Option<Vec<SocketNews>> {
+        let mut board = self.board();
         let queue = board.queues.get_mut(&peer)?;
         let news = queue.drain(..queue.len().min(MAX_TOLD)).collect();
         board.sending.insert(peer);

@@ -5,7 +5,7 @@
 use crate::datapath::{Inner, epoch_now};
 use dunlin_cluster::steering::{Belief, Finding};
 use dunlin_peers::failure::nest_failure;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Next, Timer};
 use dunlin_peers::{Peers, RequestHandlers, request};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
@@ -84,23 +84,24 @@ pub(super) fn without_outdated(peers: &Peers, mut news: Vec<SocketNews>) -> Vec<
     news
 }
 
-/// Starts the thread. It runs until `peers` is dropped.
+/// Starts to poll, until `peers` is dropped. The kernel adds entries without a word.
 pub(super) fn start(inner: &Arc<Inner>, peers: &Arc<Peers>) -> io::Result<()> {
     let (inner, mut survey) = (inner.clone(), Survey::default());
-    timers::repeat("edge survey", peers, SURVEY_EVERY, move |peers| {
-        let done = match survey.findings.is_empty() {
-            true => survey.look(&inner, peers),
-            false => survey.confirm(&inner, peers),
-        };
-        if let Err(error) = done {
-            tracing::warn!(%error, "the entries of connections are not checked");
-        }
-        Some(if survey.findings.is_empty() {
-            SURVEY_EVERY
-        } else {
-            CONFIRM_AFTER
+    Timer::new("flow survey")
+        .after(SURVEY_EVERY)
+        .start(peers, move |peers| {
+            let done = match survey.findings.is_empty() {
+                true => survey.look(&inner, peers),
+                false => survey.confirm(&inner, peers),
+            };
+            if let Err(error) = done {
+                tracing::warn!(%error, "the entries of connections are not checked");
+            }
+            match survey.findings.is_empty() {
+                true => Next::Within(SURVEY_EVERY),
+                false => Next::After(CONFIRM_AFTER),
+            }
         })
-    })
 }
 
 #[derive(Default)]
