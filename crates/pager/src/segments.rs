@@ -164,6 +164,8 @@ impl Segments {
         let mut state = lock(&self.state);
         state.segments.insert(id, local);
         self.finish(&mut state);
+        // The checks for ended processes begin with the first segment.
+        self.bell.ring();
         Ok(())
     }
 

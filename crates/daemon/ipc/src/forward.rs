@@ -19,11 +19,11 @@ use dunlin_nest::tasks::has_ended;
 use dunlin_peers::Peers;
 use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::nest_failure;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Next, Timer, Watched};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::ipc::residue;
-use dunlin_sys::mutex::{lock, lock_after};
+use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::calls::{Call, fail};
 use dunlin_tasks::surrogates::registry::HiddenTasks;
@@ -31,7 +31,7 @@ use forwarded_call::{ForwardedCall, state_of};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -57,12 +57,11 @@ pub struct Forwarder {
     attachments: Arc<Attachments>,
     /// The calls that are being served, and whether each was reported as returned.
     open: Mutex<BTreeMap<Ticket, bool>>,
-    parked: Mutex<BTreeMap<Ticket, Parked>>,
-    has_parked: Condvar,
+    parked: Watched<BTreeMap<Ticket, Parked>>,
     /// The nodes for whose reports a thread waits.
     awaited: Mutex<BTreeSet<Slot>>,
     /// When each process last used a System V object of a node.
-    used: Mutex<BTreeMap<(Pid, Slot), Instant>>,
+    used: Watched<BTreeMap<(Pid, Slot), Instant>>,
 }
 
 struct Parked {
@@ -87,26 +86,25 @@ impl Forwarder {
             search,
             attachments,
             open: Mutex::default(),
-            parked: Mutex::default(),
-            has_parked: Condvar::new(),
+            parked: Watched::default(),
             awaited: Mutex::default(),
-            used: Mutex::default(),
+            used: Watched::default(),
         })
     }
 
-    /// Starts the thread that watches parked calls.
+    /// Starts to poll the parked calls. The kernel does not announce that a caller has a signal.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
-        timers::repeat("ipc parked", self, Duration::ZERO, |this| {
-            drop(lock_after(
-                &this.parked,
-                &this.has_parked,
-                ASK_AGAIN_AFTER,
-                BTreeMap::is_empty,
-            ));
+        let timer = Timer::new("ipc parked").polls(LOOK_EVERY, self.parked.when_any());
+        timer.polls(ASK_AGAIN_AFTER, self.used.when_any()).start(self, |this| {
             let began = Instant::now();
             this.look();
-            lock(&this.used).retain(|_, at| began.saturating_duration_since(*at) < USED_FOR);
-            Some((began.elapsed() * 9).clamp(LOOK_EVERY, ASK_AGAIN_AFTER))
+            this.used
+                .lock()
+                .retain(|_, at| began.saturating_duration_since(*at) < USED_FOR);
+            match this.parked.lock().is_empty() {
+                true => Next::Idle,
+                false => Next::After((began.elapsed() * 9).clamp(LOOK_EVERY, ASK_AGAIN_AFTER)),
+            }
         })
     }
 
@@ -117,7 +115,7 @@ impl Forwarder {
     }
 
     pub fn origins_of(&self, pid: Pid) -> Vec<Slot> {
-        let used = lock(&self.used);
+        let used = self.used.lock();
         let of_process = used.range((pid, Slot(0))..=(pid, Slot(u16::MAX)));
         of_process
             .map(|((_, node), _)| self.search.custody.custodian(*node).node)
@@ -125,7 +123,7 @@ impl Forwarder {
     }
 
     fn note_use(&self, pid: Pid, node: Slot) {
-        lock(&self.used).insert((pid, node), Instant::now());
+        self.used.lock().insert((pid, node), Instant::now());
     }
 
     /// Answers a System V call from another thread.
@@ -189,14 +187,14 @@ impl Forwarder {
     }
 
     fn look(&self) {
-        let tickets: Vec<Ticket> = lock(&self.parked).keys().copied().collect();
+        let tickets: Vec<Ticket> = self.parked.lock().keys().copied().collect();
         let is_due = |parked: &Parked| {
             parked.until <= Instant::now()
                 || parked.forwarded_call.is_outdated()
                 || state_of(&parked.call) != parked.forwarded_call.request.call.caller
         };
         for ticket in tickets {
-            if lock(&self.parked).get(&ticket).is_some_and(is_due) {
+            if self.parked.lock().get(&ticket).is_some_and(is_due) {
                 self.resume(ticket);
             }
         }
@@ -206,7 +204,7 @@ impl Forwarder {
     fn resume(&self, ticket: Ticket) {
         let Some(Parked {
             call, forwarded_call, ..
-        }) = lock(&self.parked).remove(&ticket)
+        }) = self.parked.lock().remove(&ticket)
         else {
             return;
         };
@@ -227,7 +225,7 @@ impl Forwarder {
                     .and_modify(|has_returned| *has_returned = true);
                 this.resume(*ticket);
             }
-            let parked = lock(&this.parked);
+            let parked = this.parked.lock();
             if woken.is_empty()
                 && parked
                     .values()

@@ -15,7 +15,7 @@ use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::{Events, What};
 use dunlin_peers::failure::not_yet;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Next, Timer};
 use dunlin_peers::{Peers, Request, RequestHandlers, request};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
@@ -126,11 +126,19 @@ impl Failover {
         }
     }
 
-    /// Starts the thread that does what follows from deaths.
+    /// Starts the timer that does what follows from deaths.
     pub fn start(self: &Arc<Self>) -> std::io::Result<()> {
-        timers::every("deaths", self, TICK, |failover| {
+        let timer = Timer::new("failover").woken_by(&self.peers.members.changed);
+        let conditions = self.router.when_moving().into_iter().chain([self.home.when_in_doubt()]);
+        let timer = conditions.fold(timer, |timer, it| timer.polls(TICK, it));
+        timer.start(self, |failover| {
             failover.follow_deaths();
             failover.commits.decide_orphans();
+            let state = lock(&failover.state);
+            match state.to_ask.is_empty() && state.audit_at.is_none() {
+                true => Next::Idle,
+                false => Next::Within(TICK),
+            }
         })
     }
 

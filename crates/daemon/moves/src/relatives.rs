@@ -15,6 +15,7 @@ use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, task};
 use dunlin_peers::Peers;
 use dunlin_peers::failure::log;
+use dunlin_peers::timers::{Condition, Timer, Watched};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Modulus, Pid, Slot};
 use dunlin_proto::peer::Located;
@@ -31,7 +32,6 @@ use dunlin_tasks::surrogates::tasks::Surrogates;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long an ended task stays hidden. By then, all reports of its end have come.
@@ -64,7 +64,7 @@ pub struct Relatives {
     home: Arc<Home>,
     arrivals: Arc<Arrivals>,
     /// Set if a surrogate may not be needed any more, or must continue. The next tick looks.
-    is_to_sweep: AtomicBool,
+    is_to_sweep: Watched<bool>,
 }
 
 impl Relatives {
@@ -81,32 +81,30 @@ impl Relatives {
             event_queues: tasks.event_queues.clone(),
             home: tasks.home.clone(),
             arrivals,
-            is_to_sweep: AtomicBool::default(),
+            is_to_sweep: Watched::default(),
         })
     }
 
-    /// Starts the thread that asks whether relatives still live.
+    /// Starts to ask whether relatives still live.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
-        let weak = Arc::downgrade(self);
-        let follow = move || {
-            let mut followed = Followed::default();
-            while let Some(relatives) = weak.upgrade() {
-                relatives.follow_ends(&mut followed);
-                drop(relatives);
-                std::thread::sleep(FOLLOW_AFTER);
-            }
-        };
-        dunlin_sys::threads::spawn("relatives", follow).map(drop)
+        let mut followed = Followed::default();
+        let timer = Timer::new("relatives").polls(FOLLOW_AFTER, self.hidden.when_any());
+        timer.run(self, move |relatives| relatives.follow_ends(&mut followed))
     }
 
     /// Makes the next tick look for surrogates that are not needed any more.
     pub fn sweep_soon(&self) {
-        self.is_to_sweep.store(true, Ordering::Relaxed);
+        *self.is_to_sweep.lock() = true;
     }
 
-    /// Whether [`Relatives::sweep_soon`] was called since the last call.
-    pub(crate) fn take_sweep_request(&self) -> bool {
-        self.is_to_sweep.swap(false, Ordering::Relaxed)
+    /// The condition that [`Relatives::sweep_soon`] was called.
+    pub(crate) fn when_to_sweep(&self) -> Condition {
+        self.is_to_sweep.when(|it| *it)
+    }
+
+    /// Ends that condition. A sweep must follow.
+    pub(crate) fn clear_sweep_request(&self) {
+        *self.is_to_sweep.lock() = false;
     }
 
     /// Stops hiding the tasks that have ended a while ago.

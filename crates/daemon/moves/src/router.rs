@@ -9,6 +9,7 @@ use dunlin_cluster::relocation::home::HomeEvent;
 use dunlin_cluster::relocation::source::SourceEvent;
 use dunlin_cluster::relocation::{Now, stray};
 use dunlin_peers::Peers;
+use dunlin_peers::timers::{Condition, Watched};
 use dunlin_proto::frame;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Ending, MoveMsg, Notice, SourceToDestination};
@@ -20,7 +21,7 @@ use dunlin_transport::Channel;
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 type Threads = BTreeMap<MoveId, MoveThread>;
@@ -36,9 +37,9 @@ pub struct Router {
     ends: Arc<ExitForwarder>,
     links: Links,
     /// The threads of the moves away from this node.
-    sources: Mutex<Threads>,
+    sources: Watched<Threads>,
     /// The threads of the moves to this node.
-    destinations: Mutex<Threads>,
+    destinations: Watched<Threads>,
     /// It calls the destination, which is above the router and is built later.
     accept: OnceLock<Accept>,
     started: Instant,
@@ -53,8 +54,8 @@ impl Router {
             busy: tasks.busy.clone(),
             ends: needs.ends.clone(),
             links: Links::new(tasks.peers.clone()),
-            sources: Mutex::default(),
-            destinations: Mutex::default(),
+            sources: Watched::default(),
+            destinations: Watched::default(),
             accept: OnceLock::new(),
             started: Instant::now(),
         })
@@ -71,17 +72,22 @@ impl Router {
 
     /// The threads of the moves away from this node. None begins or ends while the result lives.
     pub(super) fn sources(&self) -> impl Deref<Target = Threads> {
-        lock(&self.sources)
+        self.sources.lock()
     }
 
     /// The same for the moves to this node.
     pub(super) fn destinations(&self) -> impl Deref<Target = Threads> {
-        lock(&self.destinations)
+        self.destinations.lock()
+    }
+
+    /// The conditions that there are moves away from this node, and to it.
+    pub(crate) fn when_moving(&self) -> [Condition; 2] {
+        [self.sources.when_any(), self.destinations.when_any()]
     }
 
     /// Whether no process is being examined or moved here. Pages may still follow one.
     pub fn is_idle(&self) -> bool {
-        let has_arrivals = !lock(&self.destinations).is_empty();
+        let has_arrivals = !self.destinations.lock().is_empty();
         !has_arrivals && lock(&self.busy).is_empty()
     }
 
@@ -96,11 +102,11 @@ impl Router {
     }
 
     pub(super) fn remove_source(&self, id: MoveId) {
-        lock(&self.sources).remove(&id);
+        self.sources.lock().remove(&id);
     }
 
     pub(super) fn remove_destination(&self, id: MoveId) {
-        lock(&self.destinations).remove(&id);
+        self.destinations.lock().remove(&id);
     }
 
     /// See [`Links::warm`].
@@ -136,7 +142,7 @@ impl Router {
     /// Tells the threads of all moves that messages to or from a node may have been lost.
     pub(crate) fn lost_touch(&self, node: Slot) {
         for threads in [&self.sources, &self.destinations] {
-            for thread in lock(threads).values() {
+            for thread in threads.lock().values() {
                 // Each thread ignores the event that is not for its kind.
                 let _ = thread.send(MoveEvent::Source(SourceEvent::PeerLost(node), Instant::now()));
                 let _ = thread.send(MoveEvent::Destination(DestinationEvent::PeerLost(node)));
@@ -217,7 +223,7 @@ impl Router {
 
     pub(super) fn to_source(&self, id: MoveId, event: SourceEvent) -> bool {
         // Keep the lock: what was sent before a death is known must be in the queue before anybody asks for the outcome.
-        let sources = lock(&self.sources);
+        let sources = self.sources.lock();
         if let SourceEvent::FromHome(from, _) | SourceEvent::FromDestination(from, _) = &event
             && self.peers.is_dead(*from)
         {
@@ -229,7 +235,7 @@ impl Router {
 
     /// Passes an event to the thread of a move. Returns the event if there is no such thread.
     pub(super) fn to_destination(&self, id: MoveId, event: DestinationEvent) -> Result<(), DestinationEvent> {
-        let destinations = lock(&self.destinations);
+        let destinations = self.destinations.lock();
         let Some(thread) = destinations.get(&id) else {
             return Err(event);
         };
@@ -264,12 +270,12 @@ impl Effects for Router {
 impl Moves for Router {
     fn is_arriving(&self, pid: Pid) -> bool {
         let by = lock(&self.busy).get(&pid).copied();
-        by.is_some_and(|id| lock(&self.destinations).contains_key(&id))
+        by.is_some_and(|id| self.destinations.lock().contains_key(&id))
     }
 }
 
-fn add(threads: &Mutex<Threads>, id: MoveId, home: Slot) -> Receiver<MoveEvent> {
+fn add(threads: &Watched<Threads>, id: MoveId, home: Slot) -> Receiver<MoveEvent> {
     let (thread, events) = MoveThread::new(home);
-    lock(threads).insert(id, thread);
+    threads.lock().insert(id, thread);
     events
 }

@@ -7,7 +7,7 @@ use crate::parts::Parts;
 use crate::relatives::Relatives;
 use crate::router::Router;
 use dunlin_pager::spaces::Pager;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Next, Timer};
 use dunlin_tasks::Tasks;
 use dunlin_tasks::home::Home;
 use std::io;
@@ -54,23 +54,30 @@ impl Upkeep {
         })
     }
 
-    /// Starts the threads. All records of the last daemon must have been restored, so that answers find their moves.
+    /// Starts the timers. All records of the last daemon must have been restored, so that answers find their moves.
     pub(super) fn begin(self: &Arc<Self>) -> io::Result<()> {
-        let (mut next_sweep, mut last_busy) = (Instant::now() + SWEEP_AFTER, None);
-        timers::repeat("mover-tick", self, Duration::ZERO, move |upkeep| {
+        let conditions = self.home.when_unanswered().into_iter().chain(self.router.when_moving());
+        let timer = conditions.fold(Timer::new("moves"), |timer, it| timer.polls(TICK, it));
+        let mut last_busy = None;
+        timer.start(self, move |upkeep| {
             upkeep.home.tick(&*upkeep.router);
-            if upkeep.is_busy() {
+            // The move that has armed the timer may be over.
+            if last_busy.is_none() || upkeep.is_busy() {
                 last_busy = Some(Instant::now());
             } else if last_busy.take_if(|last| last.elapsed() > IDLE_AFTER).is_some() {
                 dunlin_sys::allocator::trim();
+                return Next::Idle;
             }
+            Next::Within(TICK)
+        })?;
+        // The kernel does not announce that the last relative of a surrogate has ended, or has left its group.
+        let timer = Timer::new("sweep").polls(TICK, self.relatives.when_to_sweep());
+        timer.after(SWEEP_AFTER).start(self, |upkeep| {
             let began = Instant::now();
-            if upkeep.relatives.take_sweep_request() || began >= next_sweep {
-                upkeep.sweep();
-                upkeep.tidy();
-                next_sweep = Instant::now() + SWEEP_AFTER.max(began.elapsed() * SWEEP_SHARE);
-            }
-            Some(TICK)
+            upkeep.relatives.clear_sweep_request();
+            upkeep.sweep();
+            upkeep.tidy();
+            Next::Within(SWEEP_AFTER.max(began.elapsed() * SWEEP_SHARE))
         })?;
         timers::every("images", self, DROP_EVERY, |upkeep| {
             upkeep.keepers.drop_unneeded_images();

@@ -25,12 +25,12 @@ use dunlin_nest::Nest;
 use dunlin_network::datapath::Datapath;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::{Events, unix_ms};
+use dunlin_peers::timers::Watched;
 use dunlin_peers::{Peers, RequestHandlers};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::Balancing;
 use dunlin_runs::locator::Locator;
 use dunlin_storage::roots::FileRoots;
-use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::NestProc;
 use dunlin_tasks::processes::load::Meter;
@@ -65,7 +65,7 @@ pub struct Balance {
     preflight: Arc<Preflight>,
     roots: Arc<FileRoots>,
     machine: Mutex<Balancer>,
-    setting: Mutex<Setting>,
+    setting: Watched<Setting>,
     sampler: Mutex<Sampler>,
     units: Mutex<Units>,
     talks: Mutex<Talks>,
@@ -93,7 +93,7 @@ impl Balance {
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
         Ok(Arc::new_cyclic(|me| Balance {
             machine: Mutex::new(Balancer::new(Slot(config.slot), u64::from_ne_bytes(seed))),
-            setting: Mutex::new(setting.map(|entry| entry.record).unwrap_or_default()),
+            setting: Watched::new(setting.map(|entry| entry.record).unwrap_or_default()),
             sampler: Mutex::default(),
             units: Mutex::default(),
             talks: Mutex::default(),
@@ -120,7 +120,7 @@ impl Balance {
 
     /// Whether nodes balance themselves.
     pub fn mode(&self) -> Balancing {
-        lock(&self.setting).mode
+        self.setting.lock().mode
     }
 
     /// Registers the requests of other nodes that this module answers.

@@ -11,14 +11,13 @@ pub use entries::remove_all;
 use crate::{NestMark, Run};
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::{Events, Program, What, unix_ms};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Condition, Timer, Watched};
 use dunlin_peers::{Peers, RequestHandlers, request};
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Modulus, Pid, RunId, Slot};
 use dunlin_proto::peer::Caller;
 use dunlin_proto::register::{Bearer, Instance};
 use dunlin_proto::volumes::VolumeId;
-use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::quotas::Quotas;
 use dunlin_tasks::processes::{NestProc, user_name};
@@ -27,7 +26,7 @@ use entries::Entries;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How much of a command line is kept, in characters.
@@ -60,7 +59,7 @@ pub struct Catalog {
     events: Arc<Events>,
     proc: Arc<NestProc>,
     hidden: Arc<HiddenTasks>,
-    entries: Mutex<Entries>,
+    entries: Watched<Entries>,
 }
 
 impl Catalog {
@@ -74,14 +73,22 @@ impl Catalog {
             events: tasks.events.clone(),
             proc: tasks.proc.clone(),
             hidden: tasks.hidden.clone(),
-            entries: Mutex::new(Entries::read(&tasks.config, mark.number())?),
+            entries: Watched::new(Entries::read(&tasks.config, mark.number())?),
         });
-        timers::repeat("catalog", &catalog, PRUNE_EVERY, |catalog| {
-            lock(&catalog.entries).prune(|pid| catalog.is_current(pid));
-            Some(PRUNE_EVERY)
+        let timer = Timer::new("catalog")
+            .after(PRUNE_EVERY)
+            .polls(PRUNE_EVERY, catalog.when_any());
+        timer.run(&catalog, |catalog| {
+            catalog.entries.lock().prune(|pid| catalog.is_current(pid))
         })?;
-        timers::every("quotas", &catalog, KILLS_EVERY, |catalog| catalog.tell_kills())?;
+        let timer = Timer::new("quotas").polls(KILLS_EVERY, catalog.quotas.when_any());
+        timer.run(&catalog, |catalog| catalog.tell_kills())?;
         Ok(catalog)
+    }
+
+    /// The condition that this node has rows.
+    pub(crate) fn when_any(&self) -> Condition {
+        self.entries.when(|it| it.rows().next().is_some())
     }
 
     /// Registers the requests of other nodes.
@@ -118,13 +125,13 @@ impl Catalog {
 
     /// Merges a row with what is known here.
     pub fn add(&self, row: &RunRow, binds: bool) {
-        lock(&self.entries).add(row, binds);
+        self.entries.lock().add(row, binds);
     }
 
     /// A process arrives. Its PID may have been that of another one, whose end only its home has heard of.
     pub fn unbind(&self, pid: Pid) {
         if !self.is_home_of(pid) {
-            lock(&self.entries).unbind(pid);
+            self.entries.lock().unbind(pid);
         }
     }
 
@@ -141,7 +148,7 @@ impl Catalog {
 
     /// The same for any node. Returns the row if that is news.
     pub fn end(&self, pid: Pid, status: ExitStatus, node: Slot) -> Option<RunRow> {
-        let mut entries = lock(&self.entries);
+        let mut entries = self.entries.lock();
         let (at_ms, node) = (unix_ms(), self.peers.name(node));
         let row = RunRow {
             end: Some(RunEnd { status, at_ms, node }),
@@ -154,29 +161,28 @@ impl Catalog {
     /// Waits until the end of a process is noted, if it was the first of a run. Another thread does that, after it has
     /// passed on the last output.
     pub fn await_end(&self, pid: Pid) {
-        let is_bound = || lock(&self.entries).bound(pid).is_some();
-        timers::retry(NOTED_WITHIN, Duration::from_millis(1), is_bound, |is_bound| *is_bound);
+        self.entries.wait_until(NOTED_WITHIN, |it| it.bound(pid).is_none());
     }
 
     /// The row of a run.
     pub fn get(&self, run: RunId) -> Option<RunRow> {
-        lock(&self.entries).get(run.nonce).cloned()
+        self.entries.lock().get(run.nonce).cloned()
     }
 
     /// The row of the run whose first process has this PID here.
     pub fn bound(&self, pid: Pid) -> Option<RunRow> {
-        lock(&self.entries).bound(pid).cloned()
+        self.entries.lock().bound(pid).cloned()
     }
 
     /// All rows.
     pub fn rows(&self) -> Vec<RunRow> {
-        lock(&self.entries).rows().map(|(row, _)| row.clone()).collect()
+        self.entries.lock().rows().map(|(row, _)| row.clone()).collect()
     }
 
     /// The row of any instance of this one's service whose first process is here, or is arriving or leaving, with `true`. Else
     /// the row of this instance.
     pub fn instance(&self, instance: Instance) -> Option<(RunRow, bool)> {
-        let entries = lock(&self.entries);
+        let entries = self.entries.lock();
         let of_service = entries
             .rows()
             .filter(|(row, _)| row.instance.is_some_and(|it| it.service == instance.service));
@@ -188,7 +194,7 @@ impl Catalog {
 
     /// The first processes here of the runs that have this volume.
     pub fn users_of(&self, volume: VolumeId) -> Vec<Pid> {
-        let entries = lock(&self.entries);
+        let entries = self.entries.lock();
         let rows = entries
             .rows()
             .filter(|(row, is_bound)| *is_bound && row.volumes.contains(&volume));
@@ -199,7 +205,7 @@ impl Catalog {
 
     /// The labels of the programs that run here, or whose home this is.
     pub fn labels(&self) -> Vec<(Pid, Labels)> {
-        let entries = lock(&self.entries);
+        let entries = self.entries.lock();
         let labelled = entries
             .rows()
             .filter(|(row, is_bound)| *is_bound && row.labels != Labels::default());
@@ -209,7 +215,7 @@ impl Catalog {
 
     /// The names of those programs, without the services.
     pub fn named(&self) -> Vec<(String, Bearer)> {
-        let entries = lock(&self.entries);
+        let entries = self.entries.lock();
         let plain = entries
             .rows()
             .filter(|(row, is_bound)| *is_bound && row.instance.is_none());
@@ -236,7 +242,7 @@ impl Catalog {
     }
 
     fn list(&self, caller: Caller) -> Vec<(RunRow, bool)> {
-        let entries = lock(&self.entries);
+        let entries = self.entries.lock();
         let own = entries
             .rows()
             .filter(|(row, _)| caller.privileged || row.uid == caller.uid);
@@ -248,7 +254,9 @@ impl Catalog {
 
     fn tell_kills(&self) {
         for (quota, kills) in self.quotas.look() {
-            let run = lock(&self.entries)
+            let run = self
+                .entries
+                .lock()
                 .rows()
                 .find(|(row, _)| row.quota == Some(quota))
                 .map(|(row, _)| program_of(row));

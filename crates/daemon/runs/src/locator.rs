@@ -185,7 +185,7 @@ impl Locator {
         let mut place = self.find(pid)?;
         // The process table learns a moment after the table of members that a node was let in.
         if is_kept_by_heir && matches!(place, Place::Nowhere) && home.is_some_and(|home| !self.peers.is_dead(home)) {
-            timers::wait_until(FOLLOWS_WITHIN, FOLLOWS_WITHIN / 100, || !has_heir());
+            self.home.wait_until(FOLLOWS_WITHIN, |table| table.keeper(pid) == home);
             (is_kept_by_heir, place) = (has_heir(), self.find(pid)?);
         }
         match home.and_then(|home| self.peers.members.node(home)) {

@@ -9,7 +9,7 @@ use dunlin_cluster::succession::Succession;
 use dunlin_cluster::views::voters;
 use dunlin_peers::consensus::Consensus;
 use dunlin_peers::failure::invalid;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Timer};
 use dunlin_peers::{LOOK_WITHIN, Peers, RequestHandlers, request};
 use dunlin_proto::control::{Failure, FailureKind, Labels};
 use dunlin_proto::ids::RunId;
@@ -68,7 +68,9 @@ impl RunNames {
 
     /// Starts to free the names of runs that are over, and to enter those that have got no vote.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
-        timers::every("run-names", self, TIDY_EVERY, |this| {
+        let names = self.peers.members.when_changed_or(|it| !it.register.names.is_empty());
+        let timer = Timer::new("run-names").polls(TIDY_EVERY, names);
+        timer.polls(TIDY_EVERY, self.catalog.when_any()).run(self, |this| {
             if let Err(error) = this.free_unused().and_then(|()| this.enter_missing()) {
                 tracing::debug!(error = error.message, "the names wait for a vote");
             }

@@ -18,9 +18,9 @@ use dunlin_cluster::search::{Answer, Rules, Verdict};
 use dunlin_files::shm::wire::EntryFacts;
 use dunlin_nest::shm;
 use dunlin_pager::segments::Segments;
+use dunlin_peers::timers::{Timer, Watched};
 use dunlin_peers::{PeerError, Peers, Request, RequestHandlers};
 use dunlin_proto::ids::Slot;
-use dunlin_sys::mutex::lock;
 use dunlin_tasks::calls::search::Rounds;
 use rustix::io::{Errno, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ pub(super) struct Union {
     table: Arc<Table>,
     engine: Arc<Segments>,
     /// Since when nodes have not answered.
-    silent: Mutex<BTreeMap<Slot, Instant>>,
+    silent: Watched<BTreeMap<Slot, Instant>>,
     /// The keys of the names that have lately changed on several nodes.
     changed: Mutex<BTreeMap<Vec<u8>, Instant>>,
     /// The hidden path of each file that is about to get its own from a move.
@@ -109,7 +109,7 @@ impl Union {
             names,
             table,
             engine,
-            silent: Mutex::default(),
+            silent: Watched::default(),
             changed: Mutex::default(),
             arriving: Mutex::default(),
         }
@@ -122,12 +122,13 @@ impl Union {
         self.serve_copies(handlers);
     }
 
-    /// Starts the thread that notices when a silent node answers again.
+    /// Starts the timer that notices when a silent node answers again.
     pub fn follow(self: &Arc<Self>) -> std::io::Result<()> {
-        dunlin_peers::timers::every("shm silence", self, ANSWER_WITHIN, |union| {
+        let timer = Timer::new("shm silence").polls(ANSWER_WITHIN, self.silent.when_any());
+        timer.run(self, |union| {
             let others = union.peers.others();
-            lock(&union.silent).retain(|node, _| others.contains(node));
-            if !lock(&union.silent).is_empty() {
+            union.silent.lock().retain(|node, _| others.contains(node));
+            if !union.silent.lock().is_empty() {
                 union.ask(
                     &ProbeShm {
                         subject: Subject::Path(Vec::new()),
@@ -143,7 +144,9 @@ impl Union {
         let drained = self.peers.members.table().register.drained.clone();
         let is_given_up = |node: &Slot| {
             silence != Silence::Awaited
-                && lock(&self.silent)
+                && self
+                    .silent
+                    .lock()
                     .get(node)
                     .is_some_and(|since| since.elapsed() > PATIENCE || drained.contains(node))
         };
@@ -152,7 +155,7 @@ impl Union {
         all.extend(self.peers.ask_each(&given_up, request, BRIEFLY));
         let (mut replies, mut natives, mut is_whole) = (Vec::new(), Vec::new(), true);
         for (node, reply) in all {
-            let mut silent = lock(&self.silent);
+            let mut silent = self.silent.lock();
             let since = silent.remove(&node).unwrap_or_else(Instant::now);
             match reply {
                 Ok(reply) => replies.push((node, reply)),

@@ -17,7 +17,7 @@ use dunlin_peers::config::NodeConfig;
 use dunlin_peers::consensus::Consensus;
 use dunlin_peers::events::{Events, What};
 use dunlin_peers::failure::{failure, log, unreachable};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Next, Timer};
 use dunlin_peers::{Peers, RequestHandlers, request};
 use dunlin_process::files::FileRoot;
 use dunlin_process::obstacle::obstacle;
@@ -34,7 +34,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How often a node looks at its volumes without being told to, and how often while there are none.
+/// How often a node looks at its volumes without being told to, and at their owners while all is done.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 const IDLE_FOR: Duration = Duration::from_secs(2);
 /// How long a node may take to start its file service and mount a volume, or to remove a copy.
@@ -112,23 +112,28 @@ impl Volumes {
         self.serve_images(handlers);
     }
 
-    /// Mounts the volumes, and starts two threads. Calls wait for the one that follows the votes, so it does nothing else.
+    /// Mounts the volumes, and starts two timers. Calls wait for the one that follows the votes, so it does nothing else.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
-        let (news, weak) = (self.roots.news_of_volumes(), Arc::downgrade(self));
         self.mount_all();
-        timers::spawn("owners", move || {
-            while let Some(is_done) = weak.upgrade().map(|this| this.follow_votes()) {
-                let _ = news.recv_timeout(if is_done { IDLE_FOR } else { LOOK_EVERY });
-            }
-        })?;
-        timers::repeat("volumes", self, Duration::ZERO, |this| {
+        let when_any = || self.peers.members.when_changed_or(|it| !it.register.volumes.is_empty());
+        let owners = Timer::new("owners").woken_by(self.roots.news_of_volumes());
+        owners
+            .polls(IDLE_FOR, when_any())
+            .start(self, |this| match this.follow_votes() {
+                true => Next::Idle,
+                false => Next::Within(LOOK_EVERY),
+            })?;
+        Timer::new("volumes").polls(LOOK_EVERY, when_any()).start(self, |this| {
             this.mount_all();
-            if this.peers.members.table().register.volumes.is_empty() {
-                return Some(IDLE_FOR);
+            if !this.peers.members.table().register.volumes.is_empty() {
+                this.roots.show_volumes();
+                this.follow_programs();
             }
-            this.roots.show_volumes();
-            this.follow_programs();
-            Some(LOOK_EVERY)
+            // An unmount may have failed.
+            match this.roots.mounted_volumes().is_empty() {
+                true => Next::Idle,
+                false => Next::Within(IDLE_FOR),
+            }
         })
     }
 

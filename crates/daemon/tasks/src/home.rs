@@ -12,6 +12,7 @@ use dunlin_cluster::relocation::outbox::{Outbox, OutboxAction};
 use dunlin_cluster::table::{Row, Table, Whereabouts};
 use dunlin_nest::{Nest, Record, Shelf};
 use dunlin_peers::failure::log;
+use dunlin_peers::timers::{Condition, Watched};
 use dunlin_proto::ids::{Modulus, Pid, Slot};
 use dunlin_proto::relocation::{Ending, EntryChange, MoveMsg, Notice};
 use dunlin_sys::mutex::lock;
@@ -54,8 +55,8 @@ pub struct Home {
     nest: Nest,
     decisions: Shelf<Decision>,
     notices: Shelf<Posted>,
-    machine: Mutex<home::Home>,
-    outbox: Mutex<Outbox>,
+    machine: Watched<home::Home>,
+    outbox: Watched<Outbox>,
     /// Locked while records of `machine` and `outbox` are stored, so that they are stored in the right order.
     turn: Mutex<()>,
     started: Instant,
@@ -78,8 +79,8 @@ impl Home {
             nest,
             decisions,
             notices,
-            machine: Mutex::new(home::Home::restore(Duration::ZERO, modulus, own, ledger)),
-            outbox: Mutex::new(outbox),
+            machine: Watched::new(home::Home::restore(Duration::ZERO, modulus, own, ledger)),
+            outbox: Watched::new(outbox),
             turn: Mutex::default(),
             started: Instant::now(),
         })
@@ -87,42 +88,42 @@ impl Home {
 
     /// See [`home::Home::begin_anew`].
     pub fn begin_anew(&self) {
-        lock(&self.machine).begin_anew();
+        self.machine.lock().begin_anew();
     }
 
     /// See [`home::Home::complete`].
     pub fn complete(&self) {
-        lock(&self.machine).complete();
+        self.machine.lock().complete();
     }
 
     /// See [`home::Home::inherit`].
     pub fn inherit(&self) {
-        lock(&self.machine).inherit();
+        self.machine.lock().inherit();
     }
 
     /// See [`home::Home::has_inherited`].
     pub fn has_inherited(&self) -> bool {
-        lock(&self.machine).has_inherited()
+        self.machine.lock().has_inherited()
     }
 
     /// See [`home::Home::has_lost`].
     pub fn has_lost(&self) -> bool {
-        lock(&self.machine).has_lost()
+        self.machine.lock().has_lost()
     }
 
     /// See [`home::Home::has_unconfirmed`].
     pub fn has_unconfirmed(&self) -> bool {
-        lock(&self.machine).has_unconfirmed()
+        self.machine.lock().has_unconfirmed()
     }
 
     /// See [`home::Home::entries_for`].
     pub fn entries_for(&self, keeper: Slot) -> Vec<EntryChange> {
-        lock(&self.machine).entries_for(keeper)
+        self.machine.lock().entries_for(keeper)
     }
 
     /// The notices that their receivers have not confirmed yet.
     pub fn unconfirmed_notices(&self) -> Vec<(Slot, Notice)> {
-        lock(&self.outbox).waiting().collect()
+        self.outbox.lock().waiting().collect()
     }
 
     /// Where a process is, according to this home's table.
@@ -132,24 +133,42 @@ impl Home {
 
     /// Calls `read` with the process table, which is locked meanwhile.
     pub fn table<T>(&self, read: impl FnOnce(&Table) -> T) -> T {
-        read(lock(&self.machine).table())
+        read(self.machine.lock().table())
     }
 
     /// Handles one event and carries out the actions that follow from it.
     pub fn decide(&self, event: HomeEvent, effects: &dyn Effects) {
-        lock(&self.machine).handle(self.now(), event);
+        self.machine.lock().handle(self.now(), event);
         self.carry_out(effects);
     }
 
-    /// Repeats messages and notices that have not been answered in time. To be called regularly.
+    /// Repeats messages and notices that have not been answered in time.
     pub fn tick(&self, effects: &dyn Effects) {
         let now = self.now();
-        let due = lock(&self.machine).next_timeout().is_some_and(|at| at <= now);
+        let due = self.machine.lock().next_timeout().is_some_and(|at| at <= now);
         if due {
             self.decide(HomeEvent::Tick, effects);
         }
-        lock(&self.outbox).tick(now);
+        self.outbox.lock().tick(now);
         self.send_notices(effects);
+    }
+
+    /// The conditions that [`Home::tick`] has messages, or notices, to repeat.
+    pub fn when_unanswered(&self) -> [Condition; 2] {
+        [
+            self.machine.when(|it| it.next_timeout().is_some()),
+            self.outbox.when(|it| it.next_timeout().is_some()),
+        ]
+    }
+
+    /// The condition that processes are [lost](Home::has_lost) or [unconfirmed](Home::has_unconfirmed).
+    pub fn when_in_doubt(&self) -> Condition {
+        self.machine.when(|it| it.has_lost() || it.has_unconfirmed())
+    }
+
+    /// Blocks until `holds` is true of the process table, at most for `within`.
+    pub fn wait_until(&self, within: Duration, holds: impl Fn(&Table) -> bool) {
+        self.machine.wait_until(within, |it| holds(it.table()));
     }
 
     /// Sends a notice to a node, and repeats it until the node confirms it. If the node is dead, its heir gets it, too.
@@ -162,7 +181,7 @@ impl Home {
     }
 
     fn post_to(&self, to: Slot, notice: Notice, effects: &dyn Effects) {
-        if let Err(error) = lock(&self.outbox).post(self.now(), to, notice) {
+        if let Err(error) = self.outbox.lock().post(self.now(), to, notice) {
             tracing::error!(%error, "a notice is lost");
         }
         self.send_notices(effects);
@@ -170,7 +189,7 @@ impl Home {
 
     /// Records that a node has confirmed a notice.
     pub fn noted(&self, by: Slot, notice: Notice, effects: &dyn Effects) {
-        lock(&self.outbox).noted(by, notice);
+        self.outbox.lock().noted(by, notice);
         self.send_notices(effects);
     }
 
@@ -182,7 +201,7 @@ impl Home {
             let mut messages = Vec::new();
             let turn = lock(&self.turn);
             loop {
-                let Some(action) = lock(&self.machine).poll_action() else {
+                let Some(action) = self.machine.lock().poll_action() else {
                     break;
                 };
                 match action {
@@ -210,7 +229,7 @@ impl Home {
             let mut messages = Vec::new();
             let turn = lock(&self.turn);
             loop {
-                let Some(action) = lock(&self.outbox).poll_action() else {
+                let Some(action) = self.outbox.lock().poll_action() else {
                     break;
                 };
                 match action {

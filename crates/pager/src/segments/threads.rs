@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// How often to look for processes that have ended.
 const LIFE_CHECK: Duration = Duration::from_secs(1);
+/// How often a thread without segments looks whether its owner is gone.
+const OWNER_CHECK: Duration = Duration::from_secs(60);
 /// The answers about so many pages are sent together. Their receiver works on them while the next ones are made.
 const ANSWERED_AT_ONCE: u64 = 12;
 /// So many kept pages of a segment keep their memory after their confirmation. The page of a lock soon needs it again.
@@ -107,9 +109,10 @@ pub(super) fn run(segments: &Weak<Segments>) {
             checked_at = now;
             state.segments.values_mut().for_each(|segment| segment.check_life());
         }
-        let until = state.next_timeout().unwrap_or(Now::MAX).min(now + LIFE_CHECK);
-        state.wakes_at = until;
         let has_segments = !state.segments.is_empty();
+        let longest = if has_segments { LIFE_CHECK } else { OWNER_CHECK };
+        let until = state.next_timeout().unwrap_or(Now::MAX).min(now + longest);
+        state.wakes_at = until;
         drop(state);
         // A peer can keep this thread busy without any segment.
         if has_segments || !ready.is_empty() {

@@ -183,8 +183,7 @@ impl ForwardedCall {
             forwarded_call: self,
             until: Instant::now() + time,
         };
-        lock(&forwarder.parked).insert(ticket, parked);
-        forwarder.has_parked.notify_one();
+        forwarder.parked.lock().insert(ticket, parked);
         // The report may have overtaken the answer.
         if lock(&forwarder.open).get_mut(&ticket).is_some_and(std::mem::take) {
             forwarder.resume(ticket);

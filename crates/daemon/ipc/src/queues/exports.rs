@@ -4,7 +4,7 @@ use super::messages::{FillLevel, LevelReading, ListStandIns, QueueChanges, Watch
 use super::{LIMITED, reopen};
 use dunlin_nest::{Nest, Record, Shelf};
 use dunlin_peers::exports::{Answers, Export, Exports, Table, check_limit};
-use dunlin_peers::timers;
+use dunlin_peers::timers::Timer;
 use dunlin_process::relaying::QueueRef;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_proto::ids::Slot;
@@ -134,7 +134,11 @@ impl ExportedQueues {
                 this.exports.lock().add(export.queue.id, &export, CLAIM_WITHIN)?;
             }
         }
-        timers::every("queue changes", &this, COLLECT_AFTER, |this| this.collect_changes())?;
+        let timer = Timer::new("queue changes").woken_by_input(this.changes.try_clone()?);
+        timer.run(&this, |this| {
+            this.collect_changes();
+            std::thread::sleep(COLLECT_AFTER);
+        })?;
         Ok(this)
     }
 
@@ -231,8 +235,7 @@ impl ExportedQueues {
     }
 
     fn collect_changes(&self) {
-        const LONGEST_WAIT: Duration = Duration::from_secs(5);
-        let changed = dunlin_sys::epoll::wait(self.changes.as_fd(), LONGEST_WAIT);
+        let changed = dunlin_sys::epoll::wait(self.changes.as_fd(), Duration::ZERO);
         let table = self.exports.lock();
         for export in changed.into_iter().filter_map(|id| table.get::<QueueExport>(id)) {
             export.changed_ns.store(monotonic_ns(), SeqCst);

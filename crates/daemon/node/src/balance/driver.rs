@@ -5,6 +5,7 @@ use super::{Balance, verdicts};
 use dunlin_cluster::balance::{Action, FULL, Offer, OfferReply, Reason, SHORT};
 use dunlin_moves::{MoveOutcome, Report};
 use dunlin_peers::failure::nest_failure;
+use dunlin_peers::timers::Timer;
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::{MoveMode, MoveReport, MoveRequest, Obstacle, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
@@ -46,20 +47,15 @@ request!(Settled, "settled", ());
 
 impl Balance {
     /// Starts to decide, once a second, unless balancing is off.
-    pub fn begin(&self) -> io::Result<()> {
-        let weak = self.me.clone();
-        let work = move || {
-            while let Some(balance) = weak.upgrade() {
-                if balance.mode() != Balancing::Off
-                    && let Err(error) = balance.step()
-                {
-                    tracing::warn!(%error, "the load of this node cannot be measured");
-                }
-                drop(balance);
-                std::thread::sleep(EVERY);
+    pub fn begin(self: &Arc<Self>) -> io::Result<()> {
+        let is_on = self.setting.when(|it| it.mode != Balancing::Off);
+        Timer::new("balance").polls(EVERY, is_on).run(self, |balance| {
+            if balance.mode() != Balancing::Off
+                && let Err(error) = balance.step()
+            {
+                tracing::warn!(%error, "the load of this node cannot be measured");
             }
-        };
-        dunlin_sys::threads::spawn("balance", work).map(drop)
+        })
     }
 
     pub(super) fn serve_offers(self: &Arc<Self>, handlers: &mut RequestHandlers) {

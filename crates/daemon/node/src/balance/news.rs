@@ -79,7 +79,7 @@ impl Balance {
         });
         let told = TellNews {
             news: news.collect(),
-            setting: *lock(&self.setting),
+            setting: *self.setting.lock(),
         };
         // A node that does not answer hears of it from another one.
         if let Ok(setting) = self.peers.ask_within(*to, &told, TELL_WITHIN)
@@ -91,7 +91,7 @@ impl Balance {
 
     /// Sets whether the nodes of the cluster balance themselves. Returns the names of those that did not answer.
     pub fn set_mode(&self, mode: Balancing) -> Result<Vec<String>, Failure> {
-        let before = lock(&self.setting).at_ms;
+        let before = self.setting.lock().at_ms;
         let setting = Setting {
             // A clock may have been set back since the last command.
             at_ms: unix_ms().max(before.saturating_add(1)),
@@ -107,7 +107,7 @@ impl Balance {
     /// Takes a setting if it is later than that of this node. Returns the one that counts. A setting of the future is not
     /// believed: nobody could change it any more.
     fn adopt(&self, setting: Setting) -> Result<Setting, Failure> {
-        let mut own = lock(&self.setting);
+        let mut own = self.setting.lock();
         if setting.at_ms > own.at_ms && setting.at_ms <= unix_ms() + CLOCKS_DIFFER_MS {
             let shelf = self.nest.shelf::<Setting>();
             shelf.keep(KEY, &setting, &[]).map_err(nest_failure)?;

@@ -1,13 +1,13 @@
 //! Handles the events of the nest.
 //!
-//! One thread receives all events and never blocks. Worker threads handle those that may have to wait for another node:
+//! One thread receives all events and never blocks. Workers on the pool of the timers handle those that may have to wait for another node:
 //! in order for one process, and at the same time for different ones. Other news may overtake two kinds: news of a child
 //! whose parent is being moved, and the end of a process whose signals or output are still on their way.
 
 use crate::node::Node;
 use dunlin_nest::NestEvent;
 use dunlin_peers::events::What;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Next, Timer, Watched};
 use dunlin_process::tracee::freezer;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
@@ -16,13 +16,14 @@ use dunlin_runs::signals::reports::{self, Acted};
 use dunlin_sys::critical::Section;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::calls::escorts;
-use dunlin_tasks::surrogates::event_queues::{EventQueues, ProcessEvent};
+use dunlin_tasks::surrogates::event_queues::ProcessEvent;
 use dunlin_tasks::surrogates::registry::HiddenKind;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, SendError, Sender, channel};
+use std::collections::VecDeque;
+use std::sync::mpsc::{Receiver, SendError, channel};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-/// How many workers there are. For so many processes the daemon can wait for other nodes at the same time.
+/// How many workers there are at most. For so many processes the daemon can wait for other nodes at the same time.
 const WORKERS: usize = 16;
 /// How long a report is retried while a move goes on, and the pause between two attempts. A move that compares all
 /// memory takes that long.
@@ -31,42 +32,60 @@ const AGAIN_AFTER: Duration = Duration::from_millis(10);
 /// How long the end of a process waits for its signals, and for the report that has its status.
 const SIGNALS_WITHIN: Duration = Duration::from_secs(3);
 
-/// Hands the events of processes to the worker threads.
-#[derive(Clone)]
+/// Reports that wait for the end of a move, and since when.
+type PutOff = Arc<Watched<Vec<(Instant, NestEvent)>>>;
+
+/// Hands the events of processes to workers. A worker ends when no process waits.
+#[derive(Clone, Default)]
 pub struct Workers {
-    queues: Arc<EventQueues>,
+    ready: Arc<Mutex<Ready>>,
+    put_off: PutOff,
+}
+
+#[derive(Default)]
+struct Ready {
     /// Processes that have events, and no worker yet.
-    ready: Sender<Pid>,
+    processes: VecDeque<Pid>,
+    workers: usize,
 }
 
 impl Workers {
-    /// Starts the workers. They end when the node is dropped.
+    /// Starts to handle the ends that `node.tasks.exits` reports.
     pub fn start(node: &Arc<Node>, watched_ends: Receiver<(Pid, ExitStatus)>) -> std::io::Result<Workers> {
-        let (ready, processes) = channel();
-        let (put_off, reports) = channel();
-        let processes = Arc::new(Mutex::new(processes));
-        for _ in 0..WORKERS {
-            let (node, processes, put_off) = (Arc::downgrade(node), processes.clone(), put_off.clone());
-            dunlin_sys::threads::spawn("nest events", move || work(&node, &processes, &put_off))?;
-        }
-        let weak = Arc::downgrade(node);
-        dunlin_sys::threads::spawn("events put off", move || try_again(&weak, &reports))?;
-        let queues = node.tasks.event_queues.clone();
-        let workers = Workers { queues, ready };
-        let given = workers.clone();
-        timers::spawn("watched ends", move || {
-            for (pid, status) in watched_ends {
-                given.give(pid, ProcessEvent::Ended(status));
+        let workers = Workers::default();
+        let (given, put_off) = (workers.clone(), workers.put_off.clone());
+        let timer = Timer::new("events put off").polls(AGAIN_AFTER, put_off.when(|it| !it.is_empty()));
+        timer.run(node, move |node| try_again(node, &put_off))?;
+        let timer = Timer::new("watched ends").woken_by(&node.tasks.exits.reported);
+        timer.run(node, move |node| {
+            for (pid, status) in watched_ends.try_iter() {
+                given.give(node, pid, ProcessEvent::Ended(status));
             }
         })?;
         Ok(workers)
     }
 
-    fn give(&self, pid: Pid, event: ProcessEvent) {
-        if self.queues.add(pid, event) {
-            // Sending fails only after the workers have ended, with the node.
-            let _ = self.ready.send(pid);
+    fn give(&self, node: &Arc<Node>, pid: Pid, event: ProcessEvent) {
+        if !node.tasks.event_queues.add(pid, event) {
+            return;
         }
+        let mut ready = lock(&self.ready);
+        ready.processes.push_back(pid);
+        if ready.workers < WORKERS {
+            ready.workers += 1;
+            drop(ready);
+            let workers = self.clone();
+            let started = Timer::new("nest events").start(node, move |node| work(node, &workers));
+            started.expect("only the first timer, or one with a descriptor, can fail to start");
+        }
+    }
+
+    /// The next process for a worker. If there is none, the worker must end.
+    fn next(&self) -> Option<Pid> {
+        let mut ready = lock(&self.ready);
+        let next = ready.processes.pop_front();
+        ready.workers -= usize::from(next.is_none());
+        next
     }
 }
 
@@ -87,8 +106,12 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = N
                 }
             }
             NestEvent::Told(mark) => node.tasks.event_queues.reached(mark),
-            NestEvent::Lease { is_held: true, at_ms } => node.tasks.events.record_at(at_ms, &What::Resumed),
+            NestEvent::Lease { is_held: true, at_ms } => {
+                node.network.datapath.follow_lease();
+                node.tasks.events.record_at(at_ms, &What::Resumed);
+            }
             NestEvent::Lease { is_held: false, at_ms } => {
+                node.network.datapath.follow_lease();
                 hide_freeze(&node);
                 node.tasks.events.record_at(at_ms, &What::Stopped);
             }
@@ -103,12 +126,12 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = N
                         .residents
                         .change(child, |resident| resident.reaped = Some(status));
                 }
-                workers.give(parent, ProcessEvent::Event(event));
+                workers.give(&node, parent, ProcessEvent::Event(event));
             }
             NestEvent::SurrogateSignal { pid, .. }
             | NestEvent::SurrogateStopped { pid }
             | NestEvent::SurrogateContinued { pid }
-            | NestEvent::SurrogateGone { pid } => workers.give(pid, ProcessEvent::Event(event)),
+            | NestEvent::SurrogateGone { pid } => workers.give(&node, pid, ProcessEvent::Event(event)),
         }
     }
     true
@@ -144,26 +167,23 @@ fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
     }
 }
 
-fn work(node: &Weak<Node>, processes: &Mutex<Receiver<Pid>>, put_off: &Sender<NestEvent>) {
-    loop {
-        let next = lock(processes).recv();
-        let (Ok(pid), Some(node)) = (next, node.upgrade()) else {
-            return;
-        };
+fn work(node: &Arc<Node>, workers: &Workers) -> Next {
+    while let Some(pid) = workers.next() {
         while let Some(next) = node.tasks.event_queues.next(pid) {
-            match precursors(&node, pid, &next) {
-                Some(wait) => handle_after(&node, wait, (pid, next), put_off),
-                None => handle(&node, pid, next, put_off),
+            match precursors(node, pid, &next) {
+                Some(wait) => handle_after(node, wait, (pid, next), &workers.put_off),
+                None => handle(node, pid, next, &workers.put_off),
             }
         }
     }
+    Next::Never
 }
 
-fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &Sender<NestEvent>) {
+fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &PutOff) {
     match event {
         ProcessEvent::Ended(status) => node.moves.ends.ended(pid, status, &*node.moves.router),
         ProcessEvent::Event(event) => match reports::act(&node.runs.signals, &event) {
-            Acted::NotYet => drop(put_off.send(event)),
+            Acted::NotYet => put_off.lock().push((Instant::now(), event)),
             // If no parent here sees the stop, the surrogate has to continue, so that it passes signals on.
             Acted::Done if matches!(event, NestEvent::SurrogateStopped { .. }) => node.moves.relatives.sweep_soon(),
             Acted::Done => {}
@@ -217,7 +237,7 @@ fn handle_after(
     node: &Arc<Node>,
     wait: impl FnOnce(&Node) + Send + 'static,
     (pid, end): (Pid, ProcessEvent),
-    put_off: &Sender<NestEvent>,
+    put_off: &PutOff,
 ) {
     let (give, take) = channel();
     let (there, put_off_there) = (node.clone(), put_off.clone());
@@ -242,28 +262,14 @@ fn handle_after(
 
 /// Retries reports that had to wait for the end of a move. Later news must not wait for them, because that move may
 /// need the later news.
-fn try_again(node: &Weak<Node>, reports: &Receiver<NestEvent>) {
-    let mut waiting: Vec<(Instant, NestEvent)> = Vec::new();
-    loop {
-        let next = match waiting.is_empty() {
-            true => reports.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            false => reports.recv_timeout(AGAIN_AFTER),
-        };
-        match next {
-            Ok(event) => {
-                waiting.push((Instant::now(), event));
-                continue;
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return,
+fn try_again(node: &Node, put_off: &PutOff) {
+    let mut waiting = std::mem::take(&mut *put_off.lock());
+    waiting.retain(|(since, event)| {
+        let is_late = since.elapsed() > AGAIN_AT_MOST;
+        if is_late && let NestEvent::SurrogateChild { siginfo, .. } = event {
+            reports::give_up(&node.runs.signals, siginfo, "it could not be reached");
         }
-        let Some(node) = node.upgrade() else { return };
-        waiting.retain(|(since, event)| {
-            let is_late = since.elapsed() > AGAIN_AT_MOST;
-            if is_late && let NestEvent::SurrogateChild { siginfo, .. } = event {
-                reports::give_up(&node.runs.signals, siginfo, "it could not be reached");
-            }
-            !is_late && reports::act(&node.runs.signals, event) == Acted::NotYet
-        });
-    }
+        !is_late && reports::act(&node.runs.signals, event) == Acted::NotYet
+    });
+    put_off.lock().splice(..0, waiting);
 }

@@ -12,7 +12,7 @@ use dunlin_peers::consensus::{Consensus, HeartbeatThread};
 use dunlin_peers::events::Events;
 use dunlin_peers::failure::failure;
 use dunlin_peers::members::Membership;
-use dunlin_peers::timers;
+use dunlin_peers::timers::Timer;
 use dunlin_peers::{Peers, Place, RequestHandlers, Visitor};
 use dunlin_proto::control::{FailureKind, Reply, Request};
 use dunlin_proto::frame;
@@ -43,10 +43,11 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
     peers.serve(handlers);
     consensus.catch_up();
     consensus.start().map_err(io_error("voting"))?;
+    let timer = Timer::new("enter").polls(ENTER_EVERY, peers.members.when_away());
     let serving = peers.clone();
     let acceptor = Acceptor::peers(listener, peers, move |stream, place| serve(&serving, stream, &place));
     let acceptor = acceptor.map_err(io_error("serving peers"))?;
-    let entering = timers::every("enter", &consensus, ENTER_EVERY, |consensus| {
+    let entering = timer.run(&consensus, |consensus| {
         if consensus.is_away() {
             match consensus.enter() {
                 Ok(()) => tracing::info!("the nodes count on this witness"),

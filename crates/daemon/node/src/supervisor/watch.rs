@@ -1,10 +1,10 @@
-//! The thread that follows the services of the register.
+//! The timer that follows the services of the register.
 
 use super::Supervisor;
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::{Fate, Verdict, place, verdicts, warden};
 use dunlin_peers::events::{Program, What};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Next, Timer};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::members::Members;
@@ -55,12 +55,18 @@ impl Supervisor {
     /// Starts to decide. The runs of an earlier daemon must have been restored.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
         let (mut seen, mut tidied_for) = (BTreeMap::new(), None);
-        timers::repeat("services", self, Duration::ZERO, move |this| {
-            this.tidy(&mut tidied_for);
-            let looked = this.follow_all_files().and(this.look(&mut seen));
-            let looked = looked.inspect_err(|error| tracing::debug!(error = error.message, "services wait"));
-            Some(looked.unwrap_or(LOOK_EVERY))
-        })
+        let services = self
+            .peers
+            .members
+            .when_changed_or(|it| !it.register.services.is_empty());
+        Timer::new("services")
+            .polls(LOOK_EVERY, services)
+            .start(self, move |this| {
+                this.tidy(&mut tidied_for);
+                let looked = this.follow_all_files().and(this.look(&mut seen));
+                let looked = looked.inspect_err(|error| tracing::debug!(error = error.message, "services wait"));
+                looked.unwrap_or(Next::Idle)
+            })
     }
 
     /// Ends what earlier instances have left on this node, once for each table.
@@ -100,8 +106,8 @@ impl Supervisor {
         self.locator.here(pid).is_ok_and(|found| found.is_some())
     }
 
-    /// Decides about all services of this warden, with one inquiry and one vote. Returns the time until the next look.
-    fn look(&self, seen: &mut BTreeMap<Instance, Seen>) -> Result<Duration, Failure> {
+    /// Decides about all services of this warden, with one inquiry and one vote. Says when the next look is due.
+    fn look(&self, seen: &mut BTreeMap<Instance, Seen>) -> Result<Next, Failure> {
         let table = self.peers.members.table();
         let mut missed = self.missed(&table, seen);
         let instances = Vec::from_iter(missed.iter().map(|it| it.service.instance));
@@ -124,7 +130,11 @@ impl Supervisor {
         let (has_successors, has_starts) = (!successors.is_empty(), !due.is_empty());
         self.replace(table.number, successors).and(self.start_some(due))?;
         let has_news = has_starts || has_successors && self.peers.members.table().number != table.number;
-        Ok(if has_news { Duration::ZERO } else { LOOK_EVERY })
+        Ok(if has_news {
+            Next::After(Duration::ZERO)
+        } else {
+            Next::Idle
+        })
     }
 
     /// The services about which the nodes must be asked. Brings `seen` in step with the register.

@@ -8,7 +8,7 @@ use crate::nest_shm::{Name, plain_facts};
 use crate::{ANSWER_WITHIN, PATIENCE};
 use dunlin_files::shm::{store, wire::EntryFacts};
 use dunlin_nest::shm;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Next, Timer};
 use dunlin_peers::{PeerError, RequestHandlers, request};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::mutex::lock;
@@ -195,16 +195,16 @@ impl Names {
                     .any(is_native)
     }
 
-    /// Starts the thread that sends listings and keeps the placeholders up to date.
+    /// Starts to send listings and to keep the placeholders up to date. No node announces that it needs listings.
     pub fn follow(self: &Arc<Self>) -> io::Result<()> {
         let (mut sent, mut sent_at) = (ShmListing::default(), Instant::now());
         let mut is_heard = false;
-        timers::repeat("shm names", self, Duration::ZERO, move |names| {
+        Timer::new("shm names").start(self, move |names| {
             names.pass_on_changes(None);
             lock(&names.listings).expire();
             is_heard = is_heard || names.has_audience();
             if !is_heard {
-                return Some(REPEAT_EVERY);
+                return Next::Within(REPEAT_EVERY);
             }
             names.update_placeholders();
             let (listing, entries) = names.list();
@@ -213,10 +213,13 @@ impl Names {
                 (sent, sent_at) = (listing, Instant::now());
             }
             let pause = MOMENT + PAUSE_PER_ENTRY * entries;
+            if lock(&names.placeholders).is_empty() {
+                return Next::Within(pause);
+            }
             // A user who changes a placeholder all the time must not keep this thread busy.
             std::thread::sleep(pause / 16);
             names.await_change(pause);
-            Some(Duration::ZERO)
+            Next::After(Duration::ZERO)
         })
     }
 

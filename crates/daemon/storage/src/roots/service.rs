@@ -10,7 +10,7 @@ use dunlin_files::link::{Link, WaitingCall};
 use dunlin_files::mount::Mounted;
 use dunlin_files::wire::VERSION;
 use dunlin_peers::failure::{failure, log};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Timer, Trigger};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
@@ -23,7 +23,6 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -56,7 +55,7 @@ pub(super) struct Service {
     under_way: Mutex<Vec<Wish>>,
     /// Held while the service is told who lives, so that it does not get an older list last.
     telling: Mutex<()>,
-    volume_news: Mutex<Option<SyncSender<()>>>,
+    volume_news: Trigger,
 }
 
 impl Service {
@@ -67,7 +66,7 @@ impl Service {
             tickets: Mutex::default(),
             under_way: Mutex::default(),
             telling: Mutex::default(),
-            volume_news: Mutex::default(),
+            volume_news: Trigger::default(),
         }
     }
 }
@@ -102,7 +101,7 @@ impl FileRoots {
                 }
                 match (line.map(WaitingCall::on), this.socket_calls.get()) {
                     (Some(Ok(call)), Some(take)) => take(call),
-                    _ if wish == Wish::Recalls => drop(recalls.try_send(())),
+                    _ if wish == Wish::Recalls => recalls.fire(),
                     _ => this.begin(wish),
                 }
             }
@@ -120,17 +119,19 @@ impl FileRoots {
         Ok(identity)
     }
 
-    /// Looks after the [sleepers] now, and after each message. An earlier daemon may have left some.
-    fn follow_recalls(self: &Arc<Self>) -> io::Result<SyncSender<()>> {
-        let (weak, (tell, news)) = (Arc::downgrade(self), sync_channel(1));
-        timers::spawn("file sleepers", move || {
-            for this in [()].into_iter().chain(news).map_while(|()| weak.upgrade()) {
-                let link = Link::connect(&this.config.state_dir);
-                let followed = link.map(|link| sleepers::follow(this.nest.init_pid(), || this.recalls(&link)));
-                log("asking the file service for mapped files", followed);
-            }
-        })?;
-        Ok(tell)
+    /// Looks after the [sleepers] now, and after each firing. An earlier daemon may have left some.
+    fn follow_recalls(self: &Arc<Self>) -> io::Result<Arc<Trigger>> {
+        let (weak, recalled) = (Arc::downgrade(self), Arc::<Trigger>::default());
+        Timer::new("file sleepers")
+            .woken_by(&recalled)
+            .run(&recalled, move |_| {
+                if let Some(this) = weak.upgrade() {
+                    let link = Link::connect(&this.config.state_dir);
+                    let followed = link.map(|link| sleepers::follow(this.nest.init_pid(), || this.recalls(&link)));
+                    log("asking the file service for mapped files", followed);
+                }
+            })?;
+        Ok(recalled)
     }
 
     /// The views and the volumes, once with each of their device numbers.
@@ -179,16 +180,13 @@ impl FileRoots {
         self.announce_volumes();
     }
 
-    /// Gets a message when the register, the mounts or the service's standing in a volume may have changed.
-    pub fn news_of_volumes(&self) -> Receiver<()> {
-        let (tell, news) = sync_channel(1);
-        *lock(&self.service.volume_news) = Some(tell);
-        news
+    /// Fires when the register, the mounts or the service's standing in a volume may have changed.
+    pub fn news_of_volumes(&self) -> &Trigger {
+        &self.service.volume_news
     }
 
     pub(super) fn announce_volumes(&self) {
-        // One message stands for any number.
-        let _ = lock(&self.service.volume_news).as_ref().map(|tell| tell.try_send(()));
+        self.service.volume_news.fire();
     }
 
     fn begin(self: Arc<Self>, wish: Wish) {

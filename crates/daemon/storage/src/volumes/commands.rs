@@ -4,7 +4,6 @@ use super::{SEE_LIST, Volumes, WORK_WITHIN, failed, paths};
 use dunlin_cluster::register::{Amendment, overlapping};
 use dunlin_files::control::{VolumeOrder, VolumeStatus};
 use dunlin_peers::failure::{failure, invalid, unreachable};
-use dunlin_peers::timers;
 use dunlin_peers::{ANSWER_WITHIN, RequestHandlers, request};
 use dunlin_proto::control::{Failure, FailureKind, RunRow};
 use dunlin_proto::ids::{Pid, Slot};
@@ -165,7 +164,10 @@ impl Volumes {
     fn register(&self, path: &str, volume: Volume) -> Result<(), Failure> {
         let (id, uid) = (volume.id, volume.uid);
         self.vote(uid, Amendment::AddVolume(path.into(), volume))?;
-        timers::wait_until(ANSWER_WITHIN, Duration::from_millis(1), || self.find(id).is_ok());
+        let members = &self.peers.members;
+        members.wait_until(ANSWER_WITHIN, |table| {
+            table.register.volumes.values().any(|it| it.id == id)
+        });
         if let Err(error) = self.mount(id) {
             self.vote(uid, Amendment::ReleaseVolume(id, 0))?;
             self.roots.tend(id, VolumeOrder::Forget).map_err(failed)?;

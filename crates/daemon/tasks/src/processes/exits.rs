@@ -6,7 +6,7 @@
 //! process. If none has it, the status is `Unknown`.
 
 use super::NestProc;
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Timer, Trigger};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::{lock, lock_after};
@@ -88,10 +88,12 @@ pub struct Exits {
     state: Mutex<State>,
     recorded: Condvar,
     on_end: OnEnd,
+    /// Fires after each call of `on_end`.
+    pub reported: Trigger,
 }
 
 impl Exits {
-    /// Starts the thread that waits. It calls `on_end` for every watched process that ends.
+    /// Starts a timer that calls `on_end` for every watched process that ends.
     pub fn start(proc: NestProc, on_end: impl Fn(Pid, ExitStatus) + Send + Sync + 'static) -> io::Result<Arc<Exits>> {
         let exits = Arc::new(Exits {
             epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
@@ -99,8 +101,10 @@ impl Exits {
             state: Mutex::default(),
             recorded: Condvar::new(),
             on_end: Box::new(on_end),
+            reported: Trigger::default(),
         });
-        timers::every("exits", &exits, Duration::ZERO, |exits| exits.turn())?;
+        let timer = Timer::new("exits").woken_by_input(exits.epoll.try_clone()?);
+        timer.run(&exits, |exits| exits.turn())?;
         Ok(exits)
     }
 
@@ -132,7 +136,7 @@ impl Exits {
 
     /// Reports the end of a process that was gone before it could be watched.
     pub fn vanished(&self, pid: Pid) {
-        (self.on_end)(pid, self.ended(pid).map_or(ExitStatus::Unknown, |ended| ended.status));
+        self.report(pid, self.ended(pid).map_or(ExitStatus::Unknown, |ended| ended.status));
     }
 
     /// Ends the watches of a process that leaves this node. What happens to its task here is not its end any more.
@@ -210,8 +214,7 @@ impl Exits {
     }
 
     fn turn(&self) {
-        // The timeout lets the thread notice that `Exits` was dropped.
-        for token in dunlin_sys::epoll::wait(self.epoll.as_fd(), Duration::from_secs(1)) {
+        for token in dunlin_sys::epoll::wait(self.epoll.as_fd(), Duration::ZERO) {
             let watch = lock(&self.state).watches.get(&token).cloned();
             if let Some(watch) = watch {
                 self.settle(&watch);
@@ -228,7 +231,12 @@ impl Exits {
             None => self.record(watch.pid, status, watch.uid),
         };
         watch.tell(Seen::Ended(status));
-        (self.on_end)(watch.pid, ended.status);
+        self.report(watch.pid, ended.status);
+    }
+
+    fn report(&self, pid: Pid, status: ExitStatus) {
+        (self.on_end)(pid, status);
+        self.reported.fire();
     }
 
     fn status_of(&self, watch: &Watch) -> ExitStatus {

@@ -4,20 +4,19 @@ use crate::surrogates::registry::{HiddenKind, HiddenTasks};
 use dunlin_nest::cgroup::LimitedGroup;
 use dunlin_nest::{Grouping, Nest};
 use dunlin_peers::failure::{failure, log, nest_failure, unreachable};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Condition, Watched};
 use dunlin_peers::{Peers, RequestHandlers, request};
 use dunlin_process::files::sandbox::shows_devices;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, FailureKind, Limits, Obstacle, ProcessRow, Quota};
 use dunlin_proto::ids::{Pid, Slot};
-use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// For how long a kill at the memory limit explains the end of a run. An empty group is kept as long.
@@ -32,7 +31,7 @@ struct CheckQuota(Quota);
 
 request!(CheckQuota, "check quota", Result<u64, String>);
 
-struct Watched {
+struct WatchedGroup {
     /// A start that is under way has a further reference.
     group: Arc<LimitedGroup>,
     used_at: Instant,
@@ -40,7 +39,7 @@ struct Watched {
     untold_kills: u64,
 }
 
-impl Watched {
+impl WatchedGroup {
     fn count_kills(&mut self) -> io::Result<()> {
         let kills = self.group.take_kills()?;
         self.untold_kills += kills;
@@ -54,7 +53,7 @@ pub struct Quotas {
     nest: Nest,
     hidden: Arc<HiddenTasks>,
     /// Held while a group is joined or removed.
-    all: Mutex<BTreeMap<Quota, Watched>>,
+    all: Watched<BTreeMap<Quota, WatchedGroup>>,
 }
 
 impl Quotas {
@@ -63,12 +62,12 @@ impl Quotas {
         let this = Quotas {
             nest,
             hidden,
-            all: Mutex::default(),
+            all: Watched::default(),
         };
         for quota in this.nest.quotas() {
             log(
                 "taking up the limits of a run",
-                this.watch(&mut lock(&this.all), quota).map(drop),
+                this.watch(&mut this.all.lock(), quota).map(drop),
             );
         }
         Arc::new(this)
@@ -89,7 +88,7 @@ impl Quotas {
     pub fn start_in<T>(&self, grouping: Grouping, start: impl FnOnce(Vec<OwnedFd>) -> T) -> io::Result<T> {
         let _kept = grouping
             .quota
-            .map(|quota| self.watch(&mut lock(&self.all), quota))
+            .map(|quota| self.watch(&mut self.all.lock(), quota))
             .transpose()?;
         self.nest.open_groups(grouping).map(start)
     }
@@ -99,7 +98,7 @@ impl Quotas {
         let Some(quota) = grouping.quota else {
             return self.nest.join(host, grouping);
         };
-        let mut all = lock(&self.all);
+        let mut all = self.all.lock();
         let group = self.watch(&mut all, quota)?;
         // The keepers of an earlier visit have the same memory, which would count twice. Only a new group is free of that.
         let tasks = self.kinds_in(&group)?;
@@ -119,7 +118,7 @@ impl Quotas {
 
     /// Whether the kernel has just killed a process at this memory limit.
     pub fn has_just_killed(&self, quota: Quota) -> bool {
-        lock(&self.all).get_mut(&quota).is_some_and(|watched| {
+        self.all.lock().get_mut(&quota).is_some_and(|watched| {
             log("counting the kills at a memory limit", watched.count_kills());
             watched.killed_at.is_some_and(|at| at.elapsed() < EXPLAINS_FOR)
         })
@@ -128,7 +127,7 @@ impl Quotas {
     /// Removes empty groups. Returns how many processes the kernel has killed at each memory limit since the last call.
     pub fn look(&self) -> Vec<(Quota, u64)> {
         let mut kills = Vec::new();
-        lock(&self.all).retain(|quota, watched| {
+        self.all.lock().retain(|quota, watched| {
             log("counting the kills at a memory limit", watched.count_kills());
             let untold = std::mem::take(&mut watched.untold_kills);
             kills.extend((untold > 0).then_some((*quota, untold)));
@@ -140,9 +139,14 @@ impl Quotas {
         kills
     }
 
+    /// The condition that [`Quotas::look`] has groups to look at.
+    pub fn when_any(&self) -> Condition {
+        self.all.when_any()
+    }
+
     /// Fills in [`ProcessRow::limits`] for processes of this node, which are sorted by PID.
     pub fn fill_in(&self, rows: &mut [ProcessRow]) -> io::Result<()> {
-        for (quota, watched) in lock(&self.all).iter() {
+        for (quota, watched) in self.all.lock().iter() {
             for (_, pid) in members(&watched.group)? {
                 if let Ok(at) = rows.binary_search_by_key(&pid, |row| row.pid) {
                     rows[at].limits = quota.limits;
@@ -152,10 +156,10 @@ impl Quotas {
         Ok(())
     }
 
-    fn watch(&self, all: &mut BTreeMap<Quota, Watched>, quota: Quota) -> io::Result<Arc<LimitedGroup>> {
+    fn watch(&self, all: &mut BTreeMap<Quota, WatchedGroup>, quota: Quota) -> io::Result<Arc<LimitedGroup>> {
         let watched = match all.entry(quota) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => place.insert(Watched {
+            Entry::Vacant(place) => place.insert(WatchedGroup {
                 group: Arc::new(self.nest.limited_group(quota)?),
                 used_at: Instant::now(),
                 killed_at: None,

@@ -4,6 +4,7 @@
 //! Moves fill both. An entry of [`HiddenTasks`] is made before its task can be seen. It is removed after the task is
 //! gone, or has become the process whose PID it has.
 
+use dunlin_peers::timers::{Condition, Watched};
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Incarnation, Pid, Slot};
 use dunlin_sys::mutex::lock;
@@ -66,12 +67,12 @@ pub struct Arriving(Arc<()>);
 
 /// The tasks of the nest that are no ordinary programs, by PID.
 #[derive(Debug, Default)]
-pub struct HiddenTasks(Mutex<BTreeMap<Pid, HiddenTask>>);
+pub struct HiddenTasks(Watched<BTreeMap<Pid, HiddenTask>>);
 
 impl HiddenTasks {
     /// Hides `pid`, or changes its kind. Its stops and continuations stay known, unless it was killed.
     pub fn insert(&self, pid: Pid, kind: HiddenKind) {
-        let mut tasks = lock(&self.0);
+        let mut tasks = self.0.lock();
         // The same task gets another kind. After a kill it is a new task.
         let same = tasks.get(&pid).filter(|task| !lock(&task.job).killed);
         let task = HiddenTask {
@@ -86,38 +87,44 @@ impl HiddenTasks {
 
     /// Removes the entry of a task that is gone or has become a process. Returns its last kind.
     pub fn remove(&self, pid: Pid) -> Option<HiddenKind> {
-        lock(&self.0).remove(&pid).map(|t| t.kind)
+        self.0.lock().remove(&pid).map(|t| t.kind)
     }
 
     /// Removes the entry of a keeper or of a leaving task that is gone. The entry of a later task with this PID stays.
     pub fn remove_ended(&self, pid: Pid) {
-        let mut tasks = lock(&self.0);
+        let mut tasks = self.0.lock();
         let kind = tasks.get(&pid).map(|task| task.kind);
         if matches!(kind, Some(HiddenKind::Leaving | HiddenKind::Keeper)) {
             tasks.remove(&pid);
         }
     }
 
+    /// The condition that any task is hidden.
+    pub fn when_any(&self) -> Condition {
+        self.0.when_any()
+    }
+
     /// The kind of `pid`. `None` if it is an ordinary program, or nothing.
     pub fn kind(&self, pid: Pid) -> Option<HiddenKind> {
-        lock(&self.0).get(&pid).map(|t| t.kind)
+        self.0.lock().get(&pid).map(|t| t.kind)
     }
 
     /// Records that a move is turning this task into its process.
     pub fn set_arriving(&self, pid: Pid, by: &Arriving) {
-        if let Some(task) = lock(&self.0).get_mut(&pid) {
+        if let Some(task) = self.0.lock().get_mut(&pid) {
             task.arriving = Arc::downgrade(&by.0);
         }
     }
 
     /// Like [`HiddenTasks::kind`], but such a surrogate counts as a blank.
     pub fn acts_as(&self, pid: Pid) -> Option<HiddenKind> {
-        lock(&self.0).get(&pid).map(HiddenTask::acts_as)
+        self.0.lock().get(&pid).map(HiddenTask::acts_as)
     }
 
     /// All tasks that [act as](HiddenTasks::acts_as) blanks.
     pub fn arriving(&self) -> Vec<Pid> {
-        lock(&self.0)
+        self.0
+            .lock()
             .iter()
             .filter(|it| it.1.acts_as() == HiddenKind::Blank)
             .map(|it| *it.0)
@@ -131,20 +138,22 @@ impl HiddenTasks {
 
     /// All tasks that have had this kind for at least `age`.
     pub fn all(&self, kind: HiddenKind, age: Duration) -> Vec<Pid> {
-        let tasks = lock(&self.0);
+        let tasks = self.0.lock();
         let found = tasks.iter().filter(|(_, t)| t.kind == kind && t.since.elapsed() >= age);
         found.map(|(pid, _)| *pid).collect()
     }
 
     /// The stops and continuations of a surrogate. Hold the lock while you stop or continue it.
     pub fn job(&self, pid: Pid) -> Option<Arc<Mutex<SurrogateState>>> {
-        lock(&self.0).get(&pid).map(|task| task.job.clone())
+        self.0.lock().get(&pid).map(|task| task.job.clone())
     }
 
     /// All surrogates that are stopped, as [`SurrogateState::stopped`] says.
     pub fn stopped(&self) -> Vec<Pid> {
         // Release the lock first: a thread that holds a job's lock may call methods of `HiddenTasks`.
-        let jobs: Vec<_> = lock(&self.0)
+        let jobs: Vec<_> = self
+            .0
+            .lock()
             .iter()
             .map(|(pid, task)| (*pid, task.job.clone()))
             .collect();
@@ -164,19 +173,19 @@ impl HiddenTasks {
     /// Records that the surrogate leaves to show its parent that the process has ended.
     pub fn set_ended(&self, pid: Pid) {
         self.insert(pid, HiddenKind::Leaving);
-        if let Some(task) = lock(&self.0).get_mut(&pid) {
+        if let Some(task) = self.0.lock().get_mut(&pid) {
             task.shows_end = true;
         }
     }
 
     /// Whether the last task with this PID has left, or is leaving, because its process has ended.
     pub fn shows_end(&self, pid: Pid) -> bool {
-        lock(&self.0).get(&pid).is_some_and(|task| task.shows_end)
+        self.0.lock().get(&pid).is_some_and(|task| task.shows_end)
     }
 
     /// Whether the task leaves although its process may live. No program may see its end.
     pub fn is_left_over(&self, pid: Pid) -> bool {
-        let tasks = lock(&self.0);
+        let tasks = self.0.lock();
         tasks
             .get(&pid)
             .is_some_and(|task| task.kind == HiddenKind::Leaving && !task.shows_end)
