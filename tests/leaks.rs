@@ -1,5 +1,8 @@
-//! After `down` nothing is left of a lab with real daemons, whichever part was killed before.
+//! Daemons give back their memory and their threads. After `down` nothing is left of a lab, whichever part was killed before.
 
+use crate::support::commands::{must, start};
+use crate::support::disks::Disks;
+use crate::support::until;
 use dunlin_lab::processes::Identity;
 use dunlin_lab::{Lab, Options, down, status};
 
@@ -128,4 +131,26 @@ fn daemons_are_no_larger_after_many_moves_than_after_a_few() {
     lab.until("the daemons have given back what they used", |_| {
         anonymous_kib() <= after_few
     });
+}
+
+#[test]
+fn an_idle_daemon_has_few_threads_also_after_work() {
+    const MAX_THREADS: usize = 25;
+    let lab = Lab::up("idle", &Options::default());
+    let _disks = Disks::new(&lab, [32; 3]);
+    let until_few = || {
+        for node in ["n1", "n2", "n3"] {
+            let tasks = format!("/proc/{}/task", lab.daemon(node).expect("its daemon runs").pid);
+            until(&format!("{node} has at most {MAX_THREADS} threads"), || {
+                std::fs::read_dir(&tasks).unwrap().count() <= MAX_THREADS
+            });
+        }
+    };
+    until_few();
+    start(&lab, "n1", &["--volume", "/disk/data", "--cwd", "/"], "exec sleep 1000");
+    let pid = start(&lab, "n1", &["--cwd", "/"], "exec sleep 1000");
+    for node in ["n2", "n1"] {
+        must(&lab, &["move", &pid.to_string(), node]);
+    }
+    until_few();
 }
