@@ -35,6 +35,23 @@ fn no_module_depends_on_itself() {
     );
 }
 
+/// All else must reach the drain through `Subsystem`. `Node` and `Policy` would lead to the subsystems by their fields.
+#[test]
+fn the_drain_names_no_subsystem_but_moves() {
+    let (daemon, mut files) = (crates().join("daemon"), BTreeMap::new());
+    collect(&daemon.join("node/src"), &mut Vec::new(), &mut files);
+    let mut paths = Reader::default();
+    for (_, file) in files.iter().filter(|(module, _)| module.starts_with(&["drain".into()])) {
+        paths.visit_file(&parse(file));
+    }
+    let named_crates = paths.0.iter().filter_map(|path| path[0].strip_prefix("dunlin_"));
+    let of_daemon = BTreeSet::from_iter(named_crates.filter(|name| daemon.join(name).exists()));
+    assert_eq!(of_daemon, BTreeSet::from(["moves", "peers", "tasks"]));
+    let mut graph = between_siblings(&graph_of(&daemon.join("node/src")));
+    let siblings = graph.remove(&vec!["drain".to_owned()]).expect("the drain");
+    assert_eq!(Vec::from_iter(siblings).concat(), ["balance", "forwarding"]);
+}
+
 /// A cycle is found. A module and its own children do not count as one.
 #[test]
 fn circles_are_seen() {
