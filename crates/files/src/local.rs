@@ -1,14 +1,12 @@
 //! What both the server and the client find out about the files and processes of this node.
 
 use crate::wire::{NewTime, NodeAttributes};
-use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, parse_call};
 use rustix::fs::{self, AtFlags, Statx, StatxFlags, StatxTimestamp};
 use rustix::io::{Errno, Result, pread};
 use serde::{Deserialize, Serialize};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::{Duration, SystemTime};
 
 /// The largest file that is compared by its digest.
@@ -141,24 +139,6 @@ pub fn awaited_call(thread: i32) -> Option<(i64, [u64; 6])> {
 pub fn offset_in(thread: i32, descriptor: i32) -> Option<u64> {
     let text = ProcDir::process(thread).text(&format!("fdinfo/{descriptor}")).ok()?;
     Some(FdInfo::parse(&text).ok()?.position)
-}
-
-/// Runs `look`, which needs a lock of a thread, such as that of its address space. `None` if that takes too long, as when the
-/// holder of the lock waits for a page. Such a thread is not looked at again until that look has ended.
-pub fn unless_stalled<T: Send + 'static>(thread: i32, look: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    const PATIENCE: Duration = Duration::from_secs(2);
-    static STALLED: Mutex<Vec<(i32, Weak<()>)>> = Mutex::new(Vec::new());
-    let mut stalled = lock(&STALLED);
-    stalled.retain(|(_, looking)| looking.strong_count() > 0);
-    if stalled.iter().any(|(other, _)| *other == thread) {
-        return None;
-    }
-    drop(stalled);
-    let (looking, (tell, result)) = (Arc::new(()), mpsc::channel());
-    let weak = Arc::downgrade(&looking);
-    crate::spawn("look", move || drop((tell.send(look()), looking)));
-    let result = result.recv_timeout(PATIENCE);
-    result.inspect_err(|_| lock(&STALLED).push((thread, weak))).ok()
 }
 
 /// The path by which calls without a variant for descriptors reach this very file, also a symbolic link.

@@ -4,6 +4,7 @@
 //! that have changed since its start. See docs/design/services.md.
 
 use crate::{Needs, SharedFiles};
+use dunlin_nest::Nest;
 use dunlin_process::files::{KERNEL_TREES, proc_fd};
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
@@ -12,19 +13,20 @@ use dunlin_runs::catalog::Catalog;
 use dunlin_storage::roots::FileRoots;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Ids;
+use dunlin_sys::stall::{Subject, Task};
 use dunlin_tasks::Tasks;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::collections::{BTreeSet, VecDeque};
 use std::ffi::OsStr;
 use std::fs::{self, File, Metadata};
 use std::io::Read;
-use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+const SEARCH: Task = Task::within("written files", Duration::from_secs(20));
 /// How many names are looked at for one process.
 const MOST_NAMES: usize = 5000;
 /// How many files an obstacle names.
@@ -63,7 +65,8 @@ impl WrittenFiles {
     /// The obstacle that a process would leave such files.
     pub fn files_left(&self, pid: Pid) -> Option<Obstacle> {
         (!self.roots.shares_all() && self.roots.has_own_files(pid)).then_some(())?;
-        let dir = ProcDir::process(self.tasks.nest.host_pid(pid).ok()??);
+        let host = self.tasks.nest.host_pid(pid).ok()??;
+        let dir = ProcDir::process(host);
         // The counters include the children that have ended. They begin anew in a move.
         let counters = dir.text("io").unwrap_or_default();
         let has =
@@ -88,7 +91,7 @@ impl WrittenFiles {
             .into_iter()
             .chain(table.register.volumes.keys().cloned());
         let search = Search {
-            root: self.tasks.nest.root(),
+            nest: self.tasks.nest.clone(),
             exempt: elsewhere
                 .map(PathBuf::from)
                 .chain(KERNEL_TREES.iter().chain(&TRANSIENT).map(PathBuf::from))
@@ -98,8 +101,19 @@ impl WrittenFiles {
             since: started.map_or(born, |at| at.min(born)),
             has_used_disk: has("write_bytes"),
         };
-        let (cwd, arguments) = (dir.link("cwd").ok()?, dir.bytes("cmdline").ok()?);
-        let found = rights.lend(|| search.run(&cwd, &arguments)).ok()?;
+        let run = move || {
+            let (cwd, arguments) = (dir.link("cwd").ok()?, dir.bytes("cmdline").ok()?);
+            rights.lend(|| search.run(&cwd, &arguments)).ok()
+        };
+        let name = &self.tasks.config.name;
+        let found = match SEARCH.run(Subject::Process(host), run) {
+            Ok(found) => found?,
+            Err(error) => {
+                let why = format!("they cannot be searched: {error}");
+                let hint = format!("check its file servers; `dunlin drain {name} --leave-files` does not search");
+                return Some(obstacle(pid, "file", "the files that it has written", why, hint));
+            }
+        };
         // Root may paste the hint into a shell, and a user has chosen the name.
         let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
         let directory = found.first()?.parent()?.to_str().filter(is_plain).unwrap_or("DIR");
@@ -107,7 +121,6 @@ impl WrittenFiles {
             std::iter::successors(Some(pid), |it| Some(self.tasks.proc.life(*it).ok()??.parent)).take(MOST_ANCESTORS);
         let first = lineage.find(|it| self.catalog.bound(*it).is_some()).unwrap_or(pid);
         let names = Vec::from_iter(found.iter().map(|path| path.to_string_lossy())).join(", ");
-        let name = &self.tasks.config.name;
         Some(obstacle(
             pid,
             "file",
@@ -153,15 +166,15 @@ impl WrittenFiles {
     }
 }
 
-struct Search<'a> {
-    root: BorrowedFd<'a>,
+struct Search {
+    nest: Nest,
     exempt: Vec<PathBuf>,
     user: u32,
     since: SystemTime,
     has_used_disk: bool,
 }
 
-impl Search<'_> {
+impl Search {
     /// Goes by breadth, so that a large directory does not hide the named files.
     fn run(&self, cwd: &Path, arguments: &[u8]) -> Vec<PathBuf> {
         // The first argument is the program.
@@ -216,7 +229,7 @@ impl Search<'_> {
             OFlags::PATH | OFlags::CLOEXEC,
             ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
         );
-        let file = File::from(rustix::fs::openat2(self.root, path, how, Mode::empty(), within).ok()?);
+        let file = File::from(rustix::fs::openat2(self.nest.root(), path, how, Mode::empty(), within).ok()?);
         let path = fs::read_link(proc_fd(&file)).ok().filter(|path| counts(path))?;
         let meta = file.metadata().ok()?;
         Some((file, path, meta))

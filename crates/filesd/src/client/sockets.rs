@@ -9,9 +9,10 @@
 use super::callers::Caller;
 use super::{View, replies};
 use dunlin_files::control::{self, FileSet, SocketAct, SocketCall, SocketVerdict};
-use dunlin_files::local::{awaited_call, unless_stalled};
+use dunlin_files::local::awaited_call;
 use dunlin_files::wire::{EntryName, FIRST_SCAFFOLD, NodeAttributes};
 use dunlin_sys::nr::{self, open_flags};
+use dunlin_sys::stall::unless_stalled;
 use dunlin_sys::vmcopy::{self, Span};
 use fuser::{FileAttr, Generation, ReplyEntry};
 use rustix::event::PollFlags;

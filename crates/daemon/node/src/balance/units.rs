@@ -10,6 +10,7 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::CpuLoad;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stall::{Subject, Task};
 use dunlin_tasks::processes::{Life, programs};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,8 @@ use std::time::{Duration, Instant};
 pub(super) const KNOWN_FOR: Duration = Duration::from_secs(60);
 /// A process that wants less CPU than this, in thousandths of one, does not help by leaving.
 const LEAST_WANTED: u32 = 20;
+
+const EXAMINE: Task = Task::per_call("examine", Duration::from_secs(20));
 
 /// The kind of the obstacle of `--stay`.
 const WISH: &str = "wish";
@@ -100,16 +103,21 @@ impl Balance {
 
     /// Notes that a process was refused. Finds out whether the process cannot leave alone, and whether its tree can.
     pub(super) fn note_refusal(&self, pid: Pid) {
-        let examine = |pid: Pid, tree: bool| match self.preflight.examine_here(
-            pid,
-            None,
-            tree,
-            self.asker(),
-            &mut BTreeSet::new(),
-        ) {
-            Ok(Ok(obstacles)) => obstacles,
-            // It has ended, or is being moved.
-            Ok(Err(_)) | Err(_) => Vec::new(),
+        let user = self.proc.users(pid).ok().flatten().map_or(u32::MAX, |(real, _)| real);
+        let examine = |pid: Pid, tree: bool| {
+            let (preflight, asker) = (self.preflight.clone(), self.asker());
+            let examine = move || {
+                preflight
+                    .examine_here(pid, None, tree, asker, &mut BTreeSet::new())
+                    .ok()?
+                    .ok()
+            };
+            // There is no result if it has ended, is being moved, or stalls.
+            EXAMINE
+                .run(Subject::OfUser(user, pid.0 as u64), examine)
+                .ok()
+                .flatten()
+                .unwrap_or_default()
         };
         let obstacles = examine(pid, false);
         if obstacles.is_empty() {

@@ -57,12 +57,10 @@ impl Buffers {
         Ok(Buffers { send, receive })
     }
 
-    /// Fails while an earlier daemon uses the buffers. One that ends by SIGTERM lets the next one in before its
-    /// threads have ended, and a splice(2) that waits for the lock of a pipe still moves its bytes afterwards.
-    ///
-    /// A lock of fcntl(2) belongs to the process. It lasts until the last thread has left the kernel.
+    /// Fails while an earlier daemon uses the buffers. The next daemon starts beside a stalled thread of the last,
+    /// and a splice(2) that waits for the lock of a pipe still moves its bytes afterwards.
     pub fn turn<'a>(&'a self, end: &'a OwnedFd, inode: Inode, inspector: &'a mut Inspector) -> io::Result<Turn<'a>> {
-        let locked = fcntl_lock(&self.send.position, FlockOperation::NonBlockingLockExclusive);
+        let locked = dunlin_sys::stall::closer::lock_for_thread(&self.send.position);
         locked.map_err(|error| io::Error::other(format!("an earlier daemon still uses the relay: {error}")))?;
         Ok(Turn {
             buffers: self,
