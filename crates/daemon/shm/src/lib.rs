@@ -41,6 +41,7 @@ pub use union::{ListShm, ProbeShm, changes::ChangeShm};
 use dunlin_files::shm::store;
 use dunlin_nest::Nest;
 use dunlin_pager::segments::{Barrier, Outside, SegmentState, Segments, Window};
+use dunlin_peers::timers::{Timer, Trigger};
 use dunlin_peers::{PeerError, Peers, Request, RequestHandlers};
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
@@ -63,8 +64,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use table::Table;
 use union::Union;
@@ -92,7 +92,7 @@ pub struct SharedMemory {
     union: Option<Arc<Union>>,
     /// Held while the processes of a segment are attached or detached.
     adopting: Mutex<()>,
-    upkeep: OnceLock<SyncSender<()>>,
+    upkeep: Trigger,
 }
 
 /// What the engine needs of this daemon.
@@ -187,7 +187,7 @@ impl SharedMemory {
             programs,
             gate,
             adopting: Mutex::default(),
-            upkeep: OnceLock::new(),
+            upkeep: Trigger::default(),
         }))
     }
 
@@ -207,14 +207,12 @@ impl SharedMemory {
         }
     }
 
-    /// Starts the threads that look after the segments.
+    /// Starts the timers that look after the segments.
     pub fn follow(self: &Arc<Self>) -> io::Result<()> {
         self.programs.follow()?;
-        self.table.repeat("segment heirs", self, None, deaths::follow)?;
-        let (bell, rings) = sync_channel(1);
-        let _ = self.upkeep.set(bell);
-        self.table
-            .repeat("segment upkeep", self, Some(rings), SharedMemory::tidy)?;
+        self.table.repeat(Timer::new("segment heirs"), self, deaths::follow)?;
+        let upkeep = Timer::new("segment upkeep").woken_by(&self.upkeep);
+        self.table.repeat(upkeep, self, SharedMemory::tidy)?;
         self.union.iter().try_for_each(Union::follow)?;
         self.names.follow()
     }

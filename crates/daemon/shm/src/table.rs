@@ -1,15 +1,13 @@
 //! What this node knows of its segments, apart from their pages.
 
 use super::records::{SegmentRecord, Stage};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{Next, Timer, Watched};
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::SegmentId;
-use dunlin_sys::mutex::lock;
 use dunlin_sys::sysv::Attachment;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a segment stays for a process that is about to move.
@@ -53,7 +51,7 @@ impl Row {
 
 /// All segments of this node.
 #[derive(Default)]
-pub(super) struct Table(Mutex<BTreeMap<SegmentId, Row>>);
+pub(super) struct Table(Watched<BTreeMap<SegmentId, Row>>);
 
 impl Table {
     /// Adds a segment. Whatever an earlier daemon may have seen counts as having happened now.
@@ -71,40 +69,35 @@ impl Table {
             is_reported: false,
             calls: Arc::default(),
         };
-        lock(&self.0).insert(row.record.segment, row);
+        self.0.lock().insert(row.record.segment, row);
     }
 
     pub(super) fn remove(&self, segment: SegmentId) {
-        lock(&self.0).remove(&segment);
+        self.0.lock().remove(&segment);
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.0).is_empty()
+        self.0.lock().is_empty()
     }
 
-    /// Starts a timer that calls `work` while there are segments. `work` returns the pause before the next call. A message
-    /// in `rings` ends the pause, and `part` must own its sender.
+    /// Starts a timer that calls `work` while there are segments. `work` returns the next pause.
     pub(super) fn repeat<T: Send + Sync + 'static>(
         self: &Arc<Self>,
-        name: &str,
+        timer: Timer<'_>,
         part: &Arc<T>,
-        rings: Option<Receiver<()>>,
         mut work: impl FnMut(&T) -> Duration + Send + 'static,
     ) -> io::Result<()> {
-        /// The pause on a node without segments.
-        const IDLE: Duration = Duration::from_secs(1);
-        let table = self.clone();
-        timers::repeat(name, part, Duration::ZERO, move |part| {
-            let pause = if table.is_empty() { IDLE } else { work(part) };
-            let Some(rings) = &rings else { return Some(pause) };
-            let _ = rings.recv_timeout(pause);
-            Some(Duration::ZERO)
+        const FIRST_WITHIN: Duration = Duration::from_millis(500);
+        let (timer, table) = (timer.polls(FIRST_WITHIN, self.0.when_any()), self.clone());
+        timer.start(part, move |part| match table.is_empty() {
+            true => Next::Idle,
+            false => Next::After(work(part)),
         })
     }
 
     /// Reads or changes a row. `None` if there is no such segment.
     pub(super) fn with<T>(&self, segment: SegmentId, work: impl FnOnce(&mut Row) -> T) -> Option<T> {
-        lock(&self.0).get_mut(&segment).map(work)
+        self.0.lock().get_mut(&segment).map(work)
     }
 
     pub(super) fn get(&self, segment: SegmentId) -> Option<SegmentRecord> {
@@ -121,7 +114,8 @@ impl Table {
     }
 
     pub(super) fn find(&self, test: impl Fn(&SegmentRecord) -> bool) -> Option<SegmentRecord> {
-        lock(&self.0)
+        self.0
+            .lock()
             .values()
             .map(|row| &row.record)
             .find(|record| test(record))
@@ -131,6 +125,7 @@ impl Table {
     /// Keeps a segment from ending for some time, and returns its stage. If the manager is just closing it, this waits for
     /// the outcome, which takes a few seconds at most.
     pub(super) fn pin(&self, segment: SegmentId, time: Duration) -> Option<Stage> {
+        let is_settled = |all: &BTreeMap<SegmentId, Row>| all.get(&segment).is_none_or(|row| !row.is_closing);
         loop {
             let pin = |row: &mut Row| {
                 row.pinned_until = row.pinned_until.max(Instant::now() + time);
@@ -138,7 +133,7 @@ impl Table {
             };
             match self.with(segment, pin)? {
                 Some(stage) => return Some(stage),
-                None => std::thread::sleep(Duration::from_millis(1)),
+                None => _ = self.0.wait_until(Duration::MAX, is_settled),
             }
         }
     }

@@ -107,7 +107,7 @@ impl SharedMemory {
     }
 
     fn tidy_soon(&self) {
-        let _ = self.upkeep.get().map(|bell| bell.try_send(()));
+        self.upkeep.fire();
     }
 
     /// Whether processes here use a segment, or soon may.

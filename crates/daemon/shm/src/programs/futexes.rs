@@ -6,6 +6,7 @@
 
 use super::{Programs, Sharer};
 use crate::ask_all;
+use dunlin_peers::timers::{Timer, Trigger};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::waiting;
 use dunlin_proto::ids::{Pid, SegmentId};
@@ -14,9 +15,8 @@ use dunlin_sys::inspect::thread_time;
 use dunlin_sys::procfs::ProcDir;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -33,10 +33,10 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// thread arrived there. Answers that are further apart than this are void.
 const DOUBT_FOR: Duration = Duration::from_secs(1);
 
-/// Wakes the thread that scans.
+/// Wakes the timer that scans.
 #[derive(Default)]
 pub struct Alarm {
-    bell: OnceLock<SyncSender<()>>,
+    bell: Trigger,
     /// The processes have changed since they were listed.
     have_changed: AtomicBool,
 }
@@ -44,7 +44,7 @@ pub struct Alarm {
 impl Alarm {
     /// Asks for a scan soon.
     pub fn ring(&self) {
-        let _ = self.bell.get().map(|bell| bell.try_send(()));
+        self.bell.fire();
     }
 
     /// Other processes use segments now.
@@ -72,18 +72,17 @@ enum OwnerState {
 }
 
 impl Programs {
-    /// Starts the threads that look for sleepers and for dead owners.
+    /// Starts to poll for sleepers and for dead owners. The kernel announces neither.
     pub fn follow(self: &Arc<Self>) -> io::Result<()> {
         if !self.table.is_empty() {
             self.end_lost_children();
         }
         let (mut sharers, mut listed_at, mut suspects) = (Vec::new(), Instant::now(), BTreeSet::new());
         let scan = move |programs: &Programs| programs.scan(&mut sharers, &mut listed_at);
-        let (bell, rings) = sync_channel(1);
-        let _ = self.alarm.bell.set(bell);
-        self.table.repeat("sleepers", self, Some(rings), scan)?;
+        self.table
+            .repeat(Timer::new("sleepers").woken_by(&self.alarm.bell), self, scan)?;
         let check = move |programs: &Programs| programs.check(&mut suspects);
-        self.table.repeat("mutex owners", self, None, check)
+        self.table.repeat(Timer::new("mutex owners"), self, check)
     }
 
     /// Reports all sleepers to the engine. Returns the longest pause before the next scan.
