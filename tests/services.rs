@@ -143,11 +143,18 @@ fn a_service_waits_for_the_node_that_has_its_files() {
         &["--name", "web", "--restart", "always", "--cwd", "/"],
         "exec sleep 1000",
     );
+    let flags = ["--name", "moved", "--restart", "on-failure", "--cwd", "/"];
+    lab.move_process(start(&lab, "n3", &flags, "exec sleep 1000"), "n1");
     must(&lab, &["lab", "off", "n3"]);
-    until("status tells", || must_tell(&lab).contains("web waits for n3"));
-    assert!(lab.ps().is_empty());
+    for name in ["web", "moved"] {
+        until("status tells", || {
+            must_tell(&lab).contains(&format!("{name} waits for n3"))
+        });
+    }
+    lab.until("neither runs", |rows| rows.is_empty());
     must(&lab, &["lab", "on", "n3"]);
     assert_eq!(next(&lab, "web", Pid(0)).node, "n3");
+    assert_eq!(next(&lab, "moved", Pid(0)).node, "n3");
 }
 
 #[test]

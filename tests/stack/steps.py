@@ -116,7 +116,7 @@ class Step:
         with ThreadPoolExecutor() as pool:
             moving = pool.submit(self.attempt, *self.move_words(self.name, ends[1]), may_fail=True)
             time.sleep(0.03 * 100 ** self.chance.random())
-            harmed = self.off_and_on(needing, [self.name])
+            harmed = self.off_and_on(needing | {self.name})
             moving.result()
         return harmed
 
@@ -145,11 +145,9 @@ class Step:
         self.lab.make_room(self.node)
         return harmed
 
-    def off_and_on(self, needing, moving=()):
-        harmed = {*needing, *moving}
+    def off_and_on(self, harmed):
         is_long = self.chance.random() < 0.5
         say(f"  {self.node} is off {'until it is missed' if is_long else 'briefly'}, which may harm {sorted(harmed)}")
-        pids = self.stack.pids if moving else self.stack.first_pids(self.asked)
         self.lab.must("lab", "off", self.node)
         if is_long:
             missed = {f"{self.node} is dead", f"{self.node} is off"}
@@ -157,13 +155,4 @@ class Step:
             self.stack.until_spared_are_served(harmed)
         self.lab.must("lab", "on", self.node)
         until_none(self.lab.absences)
-
-        # Files that were open stay lost, also its program's. Such a survivor could fail at any later time.
-        def kill_survivors():
-            found = [pid for name, pid in self.stack.first_pids(self.asked).items() & pids.items() if name in needing]
-            for pid in found:
-                self.lab.call("--node", self.asked, "kill", "-s", "KILL", pid)
-            return found and f"{found} outlive SIGKILL"
-
-        until_none(kill_survivors)
         return harmed

@@ -2,7 +2,7 @@
 
 use super::{DATA, agent, listed, shell, sleeper, until_on};
 use crate::file_root::does;
-use crate::support::commands::{must, start};
+use crate::support::commands::{events, must, start};
 use crate::support::disks::Disks;
 use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
@@ -165,4 +165,40 @@ fn a_service_waits_for_the_disk_of_its_volume() {
     disks.cut_power("n1");
     disks.restore_power("n1");
     until("the second start", || has_started(2));
+}
+
+#[test]
+fn a_service_starts_anew_after_a_reboot_of_the_node_with_its_files() {
+    let lab = Lab::up("volume-outlived", &Options::default());
+    let mut disks = Disks::new(&lab, [32; 3]);
+    // It keeps the volume on n1.
+    sleeper(&lab, "n1");
+    until_on(&lab, "n1");
+    let service = |name: &str, node: &str, more: &[&str]| {
+        let flags = [&["--name", name, "--restart", "always", "--cwd", "/"], more].concat();
+        start(&lab, node, &flags, "exec sleep 1000")
+    };
+    let by_volume = service("by-volume", "n2", &["--volume", DATA]);
+    let by_root = service("by-root", "n1", &[]);
+    lab.move_process(by_root, "n3");
+    let spared = [service("apart", "n2", &[]), sleeper(&lab, "n2")];
+
+    disks.cut_power("n1");
+    disks.restore_power("n1");
+    lab.until("both run anew", |rows| {
+        let named = |name| rows.iter().find(|row| row.name.as_deref() == Some(name));
+        // The new nest of n1 may use a PID again.
+        named("by-volume").is_some_and(|row| row.pid != by_volume)
+            && named("by-root").is_some_and(|row| row.node == "n1")
+    });
+    let killed = events(&lab, "killed");
+    assert!(
+        killed.len() == 2 && killed.iter().all(|it| it.ends_with("its files were on n1")),
+        "{killed:?}"
+    );
+    let rows = lab.ps();
+    assert!(
+        spared.iter().all(|pid| rows.iter().any(|row| row.pid == *pid)),
+        "{rows:?}"
+    );
 }

@@ -7,6 +7,7 @@ use crate::supervisor::Supervisor;
 use dunlin_moves::MovesSubsystem;
 use dunlin_network::NetworkSubsystem;
 use dunlin_peers::RequestHandlers;
+use dunlin_proto::ids::Slot;
 use dunlin_runs::RunsSubsystem;
 use dunlin_storage::StorageSubsystem;
 use dunlin_tasks::Tasks;
@@ -67,5 +68,9 @@ impl Subsystem for Policy {
     /// The supervisor begins later, and not at all in a shutdown.
     fn start(&self) -> io::Result<()> {
         self.balance.begin()
+    }
+
+    fn node_lost(&self, node: Slot) {
+        self.supervisor.end_without_files(node);
     }
 }

@@ -3,6 +3,7 @@
 //! `dunlin_cluster::services` decides. This room asks the nodes, has the voters agree, and starts what is due here.
 
 mod inquiry;
+mod lost_files;
 mod watch;
 
 use crate::launcher::{Launch, Launcher, Setting, start_failure};
@@ -24,6 +25,7 @@ use dunlin_proto::register::{Instance, Restart, Service};
 use dunlin_runs::RunsSubsystem;
 use dunlin_runs::catalog::Catalog;
 use dunlin_runs::locator::Locator;
+use dunlin_runs::signals::Signals;
 use dunlin_storage::roots::FileRoots;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
@@ -47,6 +49,7 @@ pub struct Supervisor {
     consensus: Arc<Consensus>,
     catalog: Arc<Catalog>,
     locator: Arc<Locator>,
+    signals: Arc<Signals>,
     launcher: Arc<Launcher>,
     roots: Arc<FileRoots>,
     files: Arc<SharedFiles>,
@@ -81,6 +84,7 @@ impl Supervisor {
             consensus: tasks.consensus.clone(),
             catalog: runs.catalog.clone(),
             locator: runs.locator.clone(),
+            signals: runs.signals.clone(),
             launcher,
             roots,
             files,

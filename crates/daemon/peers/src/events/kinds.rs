@@ -63,6 +63,8 @@ pub enum What {
     Incomplete(Program, u64, String),
     /// A process on this node is killed, because the others have called this node dead.
     Outvoted(Program),
+    /// A service is killed, because it has lost its files with that node.
+    FilesLost(Program, String),
     /// This node has taken over the process table entries of others.
     Heir(String),
     /// This node has no lease any more, and has stopped the processes that others know of.
@@ -126,6 +128,7 @@ impl What {
             What::Lost(program, node) => ("lost", true, Some(node), Some(program)),
             What::Incomplete(program, _, node) => ("killed", true, Some(node), Some(program)),
             What::Outvoted(program) => ("killed", true, None, Some(program)),
+            What::FilesLost(program, node) => ("killed", true, Some(node), Some(program)),
             What::Heir(nodes) => ("heir", false, Some(nodes), None),
             What::Stopped => ("stopped", true, None, None),
             What::Resumed => ("resumed", false, None, None),
@@ -206,6 +209,9 @@ impl fmt::Display for What {
             What::Reborn(node) => write!(f, "{node} was started anew: what ran there before is lost"),
             What::Rebooted => write!(f, "this node was started anew: what ran here before is lost"),
             What::Lost(program, node) => write!(f, "{program} is lost: it was on {node}"),
+            What::FilesLost(program, node) => {
+                write!(f, "{program} is killed, and will start anew: its files were on {node}")
+            }
             What::Incomplete(program, pages, node) => {
                 write!(
                     f,
