@@ -1,7 +1,8 @@
 //! Keeps this node among the living members, and tells the subsystems when the members change.
 
 use crate::node::Node;
-use dunlin_peers::{Peers, timers};
+use dunlin_peers::Peers;
+use dunlin_peers::timers::{self, Next, Timer};
 use dunlin_proto::members::Members;
 use dunlin_tasks::processes::fence;
 use std::io;
@@ -43,7 +44,15 @@ fn adapt(node: &Node, members: &Members) {
 /// Enters the cluster now, and again whenever this node has been called dead.
 pub(super) fn keep_entering(node: &Arc<Node>) -> io::Result<()> {
     enter(node);
-    timers::every("enter", node, ENTER_EVERY, |node| enter(node))
+    // The subsystems get a moment to see that this node was called dead.
+    let timer = Timer::new("enter").polls(ENTER_EVERY / 2, node.tasks.peers.members.when_away());
+    timer.start(node, |node| {
+        enter(node);
+        match node.tasks.consensus.is_away() {
+            true => Next::After(ENTER_EVERY),
+            false => Next::Idle,
+        }
+    })
 }
 
 /// If the others do not count on this node, has them do so. First, what they have called dead must end.

@@ -8,7 +8,7 @@ use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::What;
 use dunlin_peers::failure::failure;
 use dunlin_peers::members::{self, UNSTORED, twins};
-use dunlin_peers::timers;
+use dunlin_peers::timers::{self, Next, Timer};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
@@ -37,9 +37,9 @@ struct Drained {
 impl Drain {
     /// Starts to do what an interrupted drain, its undoing or a reboot has left to do.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
-        timers::repeat("mark", self, FOLLOW_EVERY, |this| {
+        Timer::new("mark").after(FOLLOW_EVERY).start(self, |this| {
             let has_failed = !this.tasks.consensus.is_away() && this.follow_mark().is_err();
-            Some(if has_failed { AGAIN_AFTER } else { FOLLOW_EVERY })
+            Next::Within(if has_failed { AGAIN_AFTER } else { FOLLOW_EVERY })
         })?;
         // `dunlin status` names a disk that fails.
         timers::every("store mark", self, AGAIN_AFTER, |this| drop(settle(&this.tasks.config)))
