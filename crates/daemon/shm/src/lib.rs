@@ -47,6 +47,7 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_proto::peer::Purpose;
+use dunlin_sys::stall::Turns;
 use dunlin_sys::uffd::Uffd;
 use dunlin_sys::{PAGE, shared};
 use dunlin_tasks::Tasks;
@@ -64,7 +65,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use table::Table;
 use union::Union;
@@ -91,7 +92,7 @@ pub struct SharedMemory {
     /// `None` in a nest without the shm service.
     union: Option<Arc<Union>>,
     /// Held while the processes of a segment are attached or detached.
-    adopting: Mutex<()>,
+    adopting: Turns<Memory>,
     upkeep: Trigger,
 }
 
@@ -186,7 +187,7 @@ impl SharedMemory {
             table,
             programs,
             gate,
-            adopting: Mutex::default(),
+            adopting: Turns::new(),
             upkeep: Trigger::default(),
         }))
     }
@@ -210,7 +211,8 @@ impl SharedMemory {
     /// Starts the timers that look after the segments.
     pub fn follow(self: &Arc<Self>) -> io::Result<()> {
         self.programs.follow()?;
-        self.table.repeat(Timer::new("segment heirs"), self, deaths::follow)?;
+        self.table
+            .repeat(Timer::new("segment heirs"), self, |it| deaths::follow(it))?;
         let upkeep = Timer::new("segment upkeep").woken_by(&self.upkeep);
         self.table.repeat(upkeep, self, SharedMemory::tidy)?;
         self.union.iter().try_for_each(Union::follow)?;

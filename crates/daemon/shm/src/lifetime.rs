@@ -13,7 +13,6 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::PAGE;
-use dunlin_sys::mutex::lock;
 use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::sysv::Attachment;
 use rustix::io::Errno;
@@ -95,7 +94,7 @@ impl SharedMemory {
         if let Some(segment) = known().filter(|segment| self.table.pin(*segment, time) == Some(Stage::Shared)) {
             return Ok(segment);
         }
-        let _adopting = lock(&self.adopting);
+        let _adopting = self.adopting.take(memory).map_err(io::Error::from)?;
         let segment = match known() {
             Some(segment) => segment,
             None => self.begin_adoption(open()?)?,
@@ -274,7 +273,8 @@ impl SharedMemory {
     /// Otherwise nobody here uses it, and it loses its name or becomes a placeholder.
     /// After an error, this must be called again.
     pub(super) fn end(&self, segment: SegmentId) -> io::Result<()> {
-        let _adopting = lock(&self.adopting);
+        let turn = self.table.get(segment).map(|it| self.adopting.take(it.memory));
+        let _adopting = turn.transpose()?;
         let (Some(record), Some(state)) = (self.table.get(segment), self.state_of(segment)) else {
             return Ok(());
         };

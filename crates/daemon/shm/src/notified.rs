@@ -209,8 +209,8 @@ impl SharedMemory {
         let record = self.table.of_memory(waiter.memory);
         if record.is_none() && !placeholder::is(&waiter.access.file) {
             // The file is ordinary. It is watched already while it is about to become a segment.
-            let adopting = self.adopting.try_lock();
-            if adopting.is_ok() {
+            let adopting = self.adopting.try_take(waiter.memory);
+            if adopting.is_some() {
                 self.gate.unwatch(&waiter.access.file);
             } else if !is_late && *intent != Intent::OpenToMap {
                 return Ok(false);

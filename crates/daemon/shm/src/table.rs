@@ -85,7 +85,7 @@ impl Table {
         self: &Arc<Self>,
         timer: Timer<'_>,
         part: &Arc<T>,
-        mut work: impl FnMut(&T) -> Duration + Send + 'static,
+        mut work: impl FnMut(&Arc<T>) -> Duration + Send + 'static,
     ) -> io::Result<()> {
         const FIRST_WITHIN: Duration = Duration::from_millis(500);
         let (timer, table) = (timer.polls(FIRST_WITHIN, self.0.when_any()), self.clone());

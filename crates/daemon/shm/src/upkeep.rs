@@ -15,6 +15,7 @@ use dunlin_pager::segments::SegmentState;
 use dunlin_peers::{Request, RequestHandlers, request};
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_sys::stall::{Subject, Task};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,6 +26,8 @@ use std::time::{Duration, Instant};
 const TIDY_EVERY: Duration = Duration::from_secs(1);
 /// The pause while pages are leaving a node.
 const WHILE_FETCHING: Duration = Duration::from_millis(100);
+/// The start and the end of a segment touch the memory of its processes.
+const ATTACH: Task = Task::per_call("segment stage", Duration::from_secs(1));
 
 /// Asks how a node uses a segment.
 #[derive(Debug, Serialize, Deserialize)]
@@ -260,7 +263,7 @@ impl SharedMemory {
     }
 
     /// Looks at all segments. Returns the pause before the next look.
-    pub(super) fn tidy(&self) -> Duration {
+    pub(super) fn tidy(self: &Arc<Self>) -> Duration {
         private::look(&self.programs);
         let mut pause = TIDY_EVERY;
         for state in self.engine.states() {
@@ -270,7 +273,8 @@ impl SharedMemory {
             };
             let is_unknown = || self.is_member_on(state.manager, segment) == Some(false);
             if stage == Stage::Ending {
-                if let Err(error) = self.end(segment) {
+                let this = self.clone();
+                if let Ok(Err(error)) = ATTACH.run(Subject::Object(segment.nonce), move || this.end(segment)) {
                     tracing::warn!(%segment, %error, "a segment has not ended yet");
                 }
             } else if state.is_managed_here && !is_isolated {
@@ -283,7 +287,7 @@ impl SharedMemory {
     }
 
     /// Takes the next step for a segment that this node manages. Returns a pause if the step after it is due soon.
-    fn manage(&self, segment: SegmentId) -> Option<Duration> {
+    fn manage(self: &Arc<Self>, segment: SegmentId) -> Option<Duration> {
         let polled_at = Instant::now();
         let members = self.poll(segment)?;
         if let Some(record) = self
@@ -291,7 +295,8 @@ impl SharedMemory {
             .get(segment)
             .filter(|it| it.stage == Stage::Adopting && members.len() > 1)
         {
-            self.finish_adoption(record.memory);
+            let (this, subject) = (self.clone(), Subject::Object(segment.nonce));
+            ATTACH.run(subject, move || this.finish_adoption(record.memory)).ok()?;
         }
         let is_nameless = self.spread_removal(segment, &members);
         let mut users = members

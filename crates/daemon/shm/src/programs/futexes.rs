@@ -78,10 +78,10 @@ impl Programs {
             self.end_lost_children();
         }
         let (mut sharers, mut listed_at, mut suspects) = (Vec::new(), Instant::now(), BTreeSet::new());
-        let scan = move |programs: &Programs| programs.scan(&mut sharers, &mut listed_at);
+        let scan = move |programs: &Arc<Programs>| programs.scan(&mut sharers, &mut listed_at);
         self.table
             .repeat(Timer::new("sleepers").woken_by(&self.alarm.bell), self, scan)?;
-        let check = move |programs: &Programs| programs.check(&mut suspects);
+        let check = move |programs: &Arc<Programs>| programs.check(&mut suspects);
         self.table.repeat(Timer::new("mutex owners"), self, check)
     }
 
