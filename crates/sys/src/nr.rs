@@ -45,12 +45,20 @@ pub const CACHESTAT: i64 = 451;
 /// futex_wait(2), which the `libc` crate does not have.
 pub const FUTEX_WAIT: i64 = 455;
 
-/// The flags of a call that opens a file by its path. Those of openat2(2) are in no register.
+/// The flags of a call that waits at a named pipe, if it opens that. Those of openat2(2) are in no register.
+///
+/// /proc does not show whether a call is a 32-bit one. Its number then looks like fstat(2), lseek(2) or preadv(2), but
+/// those begin with a descriptor, and the last two fail on a pipe.
 pub fn open_flags(number: i64, arguments: [u64; 6]) -> Option<u32> {
+    const OPEN_32: i64 = 5;
+    const CREAT_32: i64 = 8;
+    const OPENAT_32: i64 = 295;
+    const ADDRESSES_32: std::ops::Range<u64> = 1 << 22..1 << 32;
     match number {
-        CREAT => Some((libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC) as u32),
-        OPEN => Some(arguments[1] as u32),
-        OPENAT => Some(arguments[2] as u32),
+        OPEN_32 if !ADDRESSES_32.contains(&arguments[0]) => None,
+        CREAT | CREAT_32 => Some((libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC) as u32),
+        OPEN | OPEN_32 => Some(arguments[1] as u32),
+        OPENAT | OPENAT_32 => Some(arguments[2] as u32),
         _ => None,
     }
 }

@@ -184,7 +184,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_shmdt,             None,      T::Always,              R::IfSharing,         A::Segments),
         row(libc::SYS_inotify_init,      Some(291), T::Always,              R::IfInView,          A::Watches),
         row(libc::SYS_inotify_init1,     Some(332), T::Always,              R::IfInView,          A::Watches),
-        row(libc::SYS_inotify_add_watch, Some(292), T::Always,              R::IfProxy,           A::Watches),
+        row(libc::SYS_inotify_add_watch, Some(292), T::Always,              R::IfInView,          A::Watches),
         row(libc::SYS_inotify_rm_watch,  Some(293), T::Always,              R::IfProxy,           A::Watches),
         row(libc::SYS_sync,              Some(36),  T::NoCookie,            R::IfServed,          A::Syncs),
         row(libc::SYS_syncfs,            Some(344), T::NoCookie,            R::IfServed,          A::Syncs),
