@@ -10,7 +10,6 @@
 //! ends, because the copy of a process that does not run closes its descriptors. Init has copies of everything that
 //! the daemon holds, so programs only wait while there is no daemon.
 
-mod appetite;
 mod census;
 mod kinds;
 mod lifecycle;
@@ -20,6 +19,7 @@ mod openers;
 mod opening;
 mod passed_fds;
 mod passing;
+mod read_size;
 mod readers;
 mod relay;
 mod socket_calls;

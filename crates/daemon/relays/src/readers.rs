@@ -1,7 +1,7 @@
 //! Finds the processes of the nest that can read a pipe or socket, and how many bytes they wait for.
 
 use super::Relays;
-use super::appetite::Appetite;
+use super::read_size::ReadSize;
 use super::transfer::WINDOW_BYTES;
 use dunlin_nest::tasks::descendants_of;
 use dunlin_process::relaying::Inode;
@@ -39,7 +39,7 @@ pub(super) struct Readers {
     /// The PID in the nest, a thread's id on this machine, and the number of the descriptor.
     known: Vec<(Pid, i32, i32)>,
     next_search: Instant,
-    appetite: RefCell<Appetite>,
+    read_size: RefCell<ReadSize>,
 }
 
 impl Readers {
@@ -57,7 +57,7 @@ impl Readers {
             object,
             known: Vec::new(),
             next_search: Instant::now(),
-            appetite: RefCell::default(),
+            read_size: RefCell::default(),
         }
     }
 
@@ -145,7 +145,7 @@ impl Readers {
                     // One key can be several bytes.
                     Object::Unnamed(inode) if Inode::terminal(inode.number).is_some() => WINDOW_BYTES as u64,
                     Object::Unnamed(_) => 1,
-                    Object::Fifo(..) => self.appetite.borrow_mut().of(*host),
+                    Object::Fifo(..) => self.read_size.borrow_mut().of(*host),
                 },
             })
         });

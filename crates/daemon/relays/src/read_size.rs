@@ -10,14 +10,14 @@ use dunlin_sys::procfs::{ProcDir, special};
 const FIRST_TRY: u64 = 64;
 
 #[derive(Default)]
-pub(super) struct Appetite {
+pub(super) struct ReadSize {
     portion: u64,
     /// The program's count of reads before that portion.
     reads: u64,
     single_bytes: u64,
 }
 
-impl Appetite {
+impl ReadSize {
     /// The next portion for the process with this PID on the machine.
     pub fn of(&mut self, host: i32) -> u64 {
         let text = ProcDir::process(host).text("io").unwrap_or_default();
@@ -46,9 +46,9 @@ mod tests {
     #[test]
     fn portions_grow_only_for_large_reads() {
         for (size, largest) in [(1, 2), (8192, WINDOW_BYTES as u64)] {
-            let (mut appetite, mut reads) = (Appetite::default(), 9);
+            let (mut read_size, mut reads) = (ReadSize::default(), 9);
             let portions = (0..200).map(|_| {
-                let portion = appetite.after(reads);
+                let portion = read_size.after(reads);
                 reads += portion.div_ceil(size);
                 portion
             });
