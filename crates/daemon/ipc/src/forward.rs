@@ -12,11 +12,9 @@ use super::attachments::Attachments;
 use super::requests::{AwaitCalls, CheckClients, ClientStates};
 use super::search::Search;
 use crate::queues::Queues;
-use dunlin_nest::Nest;
 use dunlin_nest::Response;
 use dunlin_nest::deputy::messages::{RemoteOperation, Ticket};
 use dunlin_nest::tasks::has_ended;
-use dunlin_peers::Peers;
 use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::nest_failure;
 use dunlin_peers::timers::{self, Next, Timer, Watched};
@@ -26,7 +24,6 @@ use dunlin_sys::ipc::residue;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::calls::{Call, fail};
-use dunlin_tasks::surrogates::registry::HiddenTasks;
 use forwarded_call::{ForwardedCall, state_of};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,9 +45,7 @@ const OTHERWISE: Response = fail(Errno::NOMEM);
 
 /// The calls of this node's programs on objects of other nodes.
 pub struct Forwarder {
-    nest: Nest,
-    peers: Arc<Peers>,
-    hidden: Arc<HiddenTasks>,
+    tasks: Arc<Tasks>,
     modulus: u16,
     queues: Arc<Queues>,
     search: Arc<Search>,
@@ -72,15 +67,13 @@ struct Parked {
 
 impl Forwarder {
     pub fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         queues: Arc<Queues>,
         search: Arc<Search>,
         attachments: Arc<Attachments>,
     ) -> Arc<Forwarder> {
         Arc::new(Forwarder {
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            hidden: tasks.hidden.clone(),
+            tasks: tasks.clone(),
             modulus: tasks.config.modulus,
             queues,
             search,
@@ -158,14 +151,14 @@ impl Forwarder {
             return Some(vec![Slot(residue(id, self.modulus))]);
         }
         // Shared memory moves with its processes, so its id does not tell where it is.
-        let mut nodes = self.peers.others();
+        let mut nodes = self.tasks.peers.others();
         if operation.counts_attachments()
             && self
                 .search
                 .in_nest(|| Ok(dunlin_sys::sysv::exists(id)))
                 .unwrap_or(false)
         {
-            nodes.push(self.attachments.is_segment_here(id).then_some(self.peers.own())?);
+            nodes.push(self.attachments.is_segment_here(id).then_some(self.tasks.peers.own())?);
         }
         Some(nodes)
     }
@@ -215,7 +208,7 @@ impl Forwarder {
     fn await_reports(self: &Arc<Self>, node: Slot) {
         let this = self.clone();
         let listen = move || loop {
-            let woken = this.peers.ask(node, &AwaitCalls).unwrap_or_else(|_| {
+            let woken = this.tasks.peers.ask(node, &AwaitCalls).unwrap_or_else(|_| {
                 thread::sleep(RETRY_AFTER);
                 Vec::new()
             });
@@ -242,7 +235,7 @@ impl Forwarder {
     }
 
     fn states(&self, from: Slot, CheckClients { mut tickets, processes }: CheckClients) -> io::Result<ClientStates> {
-        let (nest, hidden) = (&self.nest, &self.hidden);
+        let (nest, hidden) = (&self.tasks.nest, &self.tasks.hidden);
         tickets.retain(|ticket| nest.listener().is_waiting(ticket.id) || lock(&self.open).contains_key(ticket));
         let mut states = ClientStates {
             waiting: tickets,

@@ -12,20 +12,17 @@ use crate::queues::Queues;
 use copy::Copy;
 use dunlin_cluster::custody::{Fate, Holding, fate};
 use dunlin_cluster::register::Amendment;
-use dunlin_nest::Nest;
 use dunlin_nest::deputy::messages::IpcSpace;
 use dunlin_nest::tasks::has_ended;
-use dunlin_peers::consensus::Consensus;
+use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::{failure, log};
-use dunlin_peers::{Peers, RequestHandlers};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::saved::IpcLimits;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{in_ipc, new_ipc};
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::{NestProc, programs};
-use dunlin_tasks::surrogates::registry::HiddenTasks;
+use dunlin_tasks::processes::programs;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -44,12 +41,8 @@ type Turn = Arc<Mutex<Option<Instant>>>;
 
 /// This node's side of all handovers.
 pub struct Handover {
-    nest: Nest,
-    peers: Arc<Peers>,
-    proc: Arc<NestProc>,
-    hidden: Arc<HiddenTasks>,
+    tasks: Arc<Tasks>,
     custody: Arc<Custody>,
-    consensus: Arc<Consensus>,
     queues: Arc<Queues>,
     clients: Arc<Clients>,
     turns: Mutex<BTreeMap<Slot, Turn>>,
@@ -58,19 +51,10 @@ pub struct Handover {
 }
 
 impl Handover {
-    pub(super) fn new(
-        tasks: &Tasks,
-        consensus: Arc<Consensus>,
-        queues: Arc<Queues>,
-        clients: Arc<Clients>,
-    ) -> Arc<Handover> {
+    pub(super) fn new(tasks: &Arc<Tasks>, queues: Arc<Queues>, clients: Arc<Clients>) -> Arc<Handover> {
         Arc::new(Handover {
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            proc: tasks.proc.clone(),
-            hidden: tasks.hidden.clone(),
+            tasks: tasks.clone(),
             custody: queues.custody.clone(),
-            consensus,
             queues,
             clients,
             turns: Mutex::default(),
@@ -90,7 +74,7 @@ impl Handover {
 
     /// The makers of which this node has objects.
     pub fn makers(&self) -> io::Result<Vec<Slot>> {
-        let (own, mut makers) = (self.peers.own(), Vec::from_iter(self.custody.held().into_keys()));
+        let (own, mut makers) = (self.tasks.peers.own(), Vec::from_iter(self.custody.held().into_keys()));
         if self.custody.has_own() && !self.copy(own, &self.custody.nest).is_empty()? {
             makers.push(own);
         }
@@ -110,18 +94,21 @@ impl Handover {
         let Some(_direction) = is_due().then(|| lock(&self.direction)).filter(|_| is_due()) else {
             return Ok(());
         };
-        let (own, turn) = (self.peers.own(), self.turn(self.peers.own()));
+        let (own, turn) = (self.tasks.peers.own(), self.turn(self.tasks.peers.own()));
         let conclude = || {
             let _turn = lock(&turn);
             self.conclude(own)
         };
         conclude()?;
         let custodian = self.custody.custodian(own);
-        if !self.peers.members.table().is_living(custodian.node) {
+        if !self.tasks.peers.members.table().is_living(custodian.node) {
             tracing::warn!(node = %custodian.node, "this node's IPC objects are lost with their custodian");
             self.vote(own, custodian.epoch, own)?;
         } else if custodian.node != own {
-            let asked = self.peers.ask_within(custodian.node, &ReturnObjects {}, RETURN_WITHIN);
+            let asked = self
+                .tasks
+                .peers
+                .ask_within(custodian.node, &ReturnObjects {}, RETURN_WITHIN);
             asked.map_err(io::Error::other)?;
         }
         conclude()?;
@@ -142,14 +129,14 @@ impl Handover {
     }
 
     fn send(&self, maker: Slot, to: Slot) -> io::Result<()> {
-        let (own, turn) = (self.peers.own(), self.turn(maker));
+        let (own, turn) = (self.tasks.peers.own(), self.turn(maker));
         let mut stepped_at = lock(&turn);
         *stepped_at = None;
         self.conclude(maker)?;
         if self.custody.custodian(maker).node != own {
             return Ok(());
         }
-        self.nest.ensure_deputy()?;
+        self.tasks.nest.ensure_deputy()?;
         // A paused copy needs a vote to go on. This one shows that votes are possible.
         self.vote(maker, self.custody.custodian(maker).epoch, own)?;
         let custodian = self.custody.custodian(maker);
@@ -159,7 +146,8 @@ impl Handover {
         let namespace = held.map_or_else(|| self.namespace_for(maker), |held| Ok(held.namespace))?;
         self.custody.keep(maker, Holding::Paused(epoch), namespace.clone())?;
         let ask = |step| {
-            self.peers
+            self.tasks
+                .peers
                 .ask(to, &TakeObjects { maker, epoch, step })
                 .map_err(io::Error::other)
         };
@@ -206,13 +194,13 @@ impl Handover {
             HandoverStep::Begin(limits) => {
                 let (undecided, custodian) = (self.settle(maker)?, self.custody.custodian(maker));
                 ensure(
-                    undecided.is_none() && custodian.epoch == epoch && custodian.node != self.peers.own(),
+                    undecided.is_none() && custodian.epoch == epoch && custodian.node != self.tasks.peers.own(),
                     OVER,
                 )?;
-                self.nest.ensure_deputy()?;
+                self.tasks.nest.ensure_deputy()?;
                 self.check_unused(maker)?;
                 let namespace = self.namespace_for(maker)?;
-                match maker == self.peers.own() {
+                match maker == self.tasks.peers.own() {
                     true => ensure(
                         self.copy(maker, &namespace).is_empty()?,
                         "the nest has made other objects",
@@ -235,7 +223,7 @@ impl Handover {
         let Some(Held { holding, namespace }) = self.custody.held().remove(&maker) else {
             return Ok(None);
         };
-        match fate(self.peers.own(), self.custody.custodian(maker), holding) {
+        match fate(self.tasks.peers.own(), self.custody.custodian(maker), holding) {
             Fate::Undecided(epoch) => return Ok(Some(epoch)),
             Fate::Serve if holding == Holding::Serving => {}
             Fate::Serve => {
@@ -254,7 +242,7 @@ impl Handover {
     /// Like [`Handover::settle`], but ends the epoch if that is needed.
     fn conclude(&self, maker: Slot) -> io::Result<()> {
         if let Some(epoch) = self.settle(maker)? {
-            self.vote(maker, epoch, self.peers.own())?;
+            self.vote(maker, epoch, self.tasks.peers.own())?;
             self.settle(maker)?;
         }
         Ok(())
@@ -262,7 +250,7 @@ impl Handover {
 
     fn vote(&self, maker: Slot, epoch: u64, to: Slot) -> io::Result<()> {
         dunlin_sys::fuse::step();
-        let voted = self.consensus.amend(Amendment::PassObjects(maker, epoch, to));
+        let voted = self.tasks.consensus.amend(Amendment::PassObjects(maker, epoch, to));
         voted.map_err(|why| io::Error::other(why.message))?;
         self.learn(maker, epoch + 1)
     }
@@ -271,17 +259,17 @@ impl Handover {
     fn learn(&self, maker: Slot, epoch: u64) -> io::Result<()> {
         let is_known = || self.custody.custodian(maker).epoch >= epoch;
         if !is_known() {
-            self.consensus.catch_up();
+            self.tasks.consensus.catch_up();
         }
         ensure(is_known(), "the result of a vote has not arrived")
     }
 
     /// Fails if a program could make native calls on the objects.
     fn check_unused(&self, maker: Slot) -> io::Result<()> {
-        if maker == self.peers.own() {
-            ensure(self.hidden.arriving().is_empty(), "a program is arriving")?;
-            for pid in programs(&self.proc, &self.hidden)? {
-                let is_over = self.nest.host_pid(pid)?.is_none_or(has_ended);
+        if maker == self.tasks.peers.own() {
+            ensure(self.tasks.hidden.arriving().is_empty(), "a program is arriving")?;
+            for pid in programs(&self.tasks.proc, &self.tasks.hidden)? {
+                let is_over = self.tasks.nest.host_pid(pid)?.is_none_or(has_ended);
                 ensure(is_over, &format!("process {pid} runs on the node that has made them"))?;
             }
         }
@@ -289,7 +277,7 @@ impl Handover {
     }
 
     fn namespace_for(&self, maker: Slot) -> io::Result<Arc<OwnedFd>> {
-        match maker == self.peers.own() {
+        match maker == self.tasks.peers.own() {
             true => Ok(self.custody.nest.clone()),
             false => new_ipc().map(Arc::new),
         }
@@ -297,10 +285,10 @@ impl Handover {
 
     fn copy<'a>(&'a self, maker: Slot, namespace: &'a OwnedFd) -> Copy<'a> {
         Copy {
-            nest: &self.nest,
+            nest: &self.tasks.nest,
             queues: &self.queues,
             maker,
-            space: if maker == self.peers.own() {
+            space: if maker == self.tasks.peers.own() {
                 IpcSpace::Nest
             } else {
                 IpcSpace::Of(maker)

@@ -73,7 +73,7 @@ impl IpcSubsystem {
                 queues: queues.clone(),
             }),
             forwarder: Forwarder::new(tasks, queues.clone(), search.clone(), attachments),
-            handover: Handover::new(tasks, tasks.consensus.clone(), queues.clone(), clients.clone()),
+            handover: Handover::new(tasks, queues.clone(), clients.clone()),
             clients,
             queues,
         })

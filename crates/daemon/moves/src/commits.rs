@@ -12,16 +12,14 @@ use crate::router::Router;
 use crate::threads::{MoveEvent, MoveThread};
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::{SourceEvent, SourceStage};
-use dunlin_nest::{Nest, Record};
+use dunlin_nest::Record;
 use dunlin_peers::failure::{log, not_yet};
-use dunlin_peers::{LOOK_WITHIN, Peers, RequestHandlers, request};
+use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Claim, Member};
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::home::Home;
-use dunlin_tasks::surrogates::registry::Residents;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -64,24 +62,18 @@ impl Record for Proof {
 
 /// Knows which moves are committed, and decides those that have lost their home.
 pub struct Commits {
+    tasks: Arc<Tasks>,
     here: Slot,
-    nest: Nest,
-    peers: Arc<Peers>,
-    home: Arc<Home>,
-    residents: Arc<Residents>,
     router: Arc<Router>,
     /// The moves from and to this node that are known to be committed.
     commits: Mutex<BTreeSet<MoveId>>,
 }
 
 impl Commits {
-    pub(super) fn new(tasks: &Tasks, router: Arc<Router>) -> Arc<Commits> {
+    pub(super) fn new(tasks: &Arc<Tasks>, router: Arc<Router>) -> Arc<Commits> {
         Arc::new(Commits {
+            tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            home: tasks.home.clone(),
-            residents: tasks.residents.clone(),
             router,
             commits: Mutex::default(),
         })
@@ -99,7 +91,7 @@ impl Commits {
 
     pub(super) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |commits, _, request: WasCommitted| {
-            match commits.peers.is_dead(request.home) {
+            match commits.tasks.peers.is_dead(request.home) {
                 true => commits.has_proof(&request),
                 false => Err(not_yet("it does not know yet that the home of the move is dead")),
             }
@@ -113,7 +105,7 @@ impl Commits {
 
     /// Restores the proofs that an earlier daemon has kept.
     pub fn restore(&self) -> io::Result<()> {
-        let proofs = records::<Proof>(&self.nest)?;
+        let proofs = records::<Proof>(&self.tasks.nest)?;
         lock(&self.commits).extend(proofs.into_iter().map(|Proof(id)| id));
         Ok(())
     }
@@ -130,7 +122,7 @@ impl Commits {
     /// Keeps the proof of a move to this node that was committed, when everything else about the move is forgotten.
     pub(super) fn keep_commit(&self, id: MoveId) {
         if self.is_committed(id) {
-            let kept = self.nest.shelf().keep_soon(id, &Proof(id), &[]);
+            let kept = self.tasks.nest.shelf().keep_soon(id, &Proof(id), &[]);
             log("keeping the proof of a move", kept);
         }
     }
@@ -145,9 +137,10 @@ impl Commits {
         }
         drop(arrivals);
         for (source, moves) in by_source {
-            let undecided = match self.peers.is_dead(source) {
+            let undecided = match self.tasks.peers.is_dead(source) {
                 true => Vec::new(),
                 false => match self
+                    .tasks
                     .peers
                     .ask_within(source, &ListUndecided { moves: moves.clone() }, LOOK_WITHIN)
                 {
@@ -159,7 +152,7 @@ impl Commits {
                 lock(&self.commits).remove(&id);
                 log(
                     "dropping the proof of a move",
-                    self.nest.shelf::<Proof>().forget_soon(id),
+                    self.tasks.nest.shelf::<Proof>().forget_soon(id),
                 );
             }
         }
@@ -185,7 +178,8 @@ impl Commits {
             }
         }
         let is_in_table = || {
-            self.home
+            self.tasks
+                .home
                 .table(|table| claims.iter().any(|claim| table.has_moved(claim, *destination)))
         };
         Ok(self.is_committed(*id) || is_in_table())
@@ -194,7 +188,7 @@ impl Commits {
     /// Decides the moves from and to this node that wait for a dead home.
     pub(crate) fn decide_orphans(&self) {
         let waits =
-            |(id, thread): (&MoveId, &MoveThread)| self.peers.is_dead(thread.home).then_some((*id, thread.home));
+            |(id, thread): (&MoveId, &MoveThread)| self.tasks.peers.is_dead(thread.home).then_some((*id, thread.home));
         let leaving: Vec<_> = self.router.sources().iter().filter_map(waits).collect();
         let arriving: Vec<_> = self.router.destinations().iter().filter_map(waits).collect();
         // A source that knows of the commit needs its home no more.
@@ -227,13 +221,13 @@ impl Commits {
             destination,
         };
         let mut answers = vec![self.has_proof(&request).ok()];
-        for (_, answer) in self.peers.ask_others(&request, LOOK_WITHIN) {
+        for (_, answer) in self.tasks.peers.ask_others(&request, LOOK_WITHIN) {
             answers.push(answer.ok());
         }
         let is_known = answers.iter().all(Option::is_some);
         let was_committed = answers.contains(&Some(true));
         let answer = (is_known || was_committed).then_some(was_committed);
-        tracing::info!(%id, home = %self.peers.name(home), ?answer, "a move has lost its home");
+        tracing::info!(%id, home = %self.tasks.peers.name(home), ?answer, "a move has lost its home");
         answer
     }
 
@@ -247,14 +241,14 @@ impl Commits {
             members.into_iter().map(claim).collect()
         };
         if id.source == self.here {
-            let all = records::<OutgoingRecord>(&self.nest)?.into_iter();
+            let all = records::<OutgoingRecord>(&self.tasks.nest)?.into_iter();
             let record = all.map(|kept| kept.record).find(|record| record.plan.move_id == id);
             return Ok(match record.map(|record| (record.plan.destination, record.stage)) {
                 Some((to, SourceStage::Parked(members))) => (to, claims(members)),
                 _ => (self.here, Vec::new()),
             });
         }
-        let (own, others): (Vec<_>, Vec<_>) = records::<IncomingRecord>(&self.nest)?
+        let (own, others): (Vec<_>, Vec<_>) = records::<IncomingRecord>(&self.tasks.nest)?
             .into_iter()
             .map(|kept| kept.record)
             .partition(|record| record.move_id == id);
@@ -265,7 +259,7 @@ impl Commits {
             .flat_map(|other| &other.members)
             .map(|member| member.pid)
             .collect();
-        members.retain(|member| self.residents.get(member.pid).is_none() && !others.contains(&member.pid));
+        members.retain(|member| self.tasks.residents.get(member.pid).is_none() && !others.contains(&member.pid));
         Ok((self.here, claims(members)))
     }
 }

@@ -31,28 +31,18 @@ use crate::relatives::Relatives;
 use crate::requests::{Examine, GetClocks};
 use crate::router::Router;
 use crate::transfer::Transfers;
-use dunlin_nest::{Nest, Response};
-use dunlin_pager::spaces::Pager;
-use dunlin_peers::config::NodeConfig;
+use dunlin_nest::Response;
+use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::failure;
-use dunlin_peers::{Peers, RequestHandlers};
 use dunlin_process::machine::Machine;
 use dunlin_process::tracee::clocks;
-use dunlin_process::tracee::install::{Installer, Verdict};
+use dunlin_process::tracee::install::Verdict;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_relays::Relays;
 use dunlin_shm::SharedMemory;
 use dunlin_storage::roots::FileRoots;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::home::Home;
-use dunlin_tasks::home::introductions::Introductions;
-use dunlin_tasks::processes::Busy;
-use dunlin_tasks::processes::exits::Exits;
-use dunlin_tasks::processes::quotas::Quotas;
-use dunlin_tasks::surrogates::job_control::JobControl;
-use dunlin_tasks::surrogates::registry::{HiddenTasks, Residents};
-use dunlin_tasks::surrogates::tasks::Surrogates;
 use dunlin_transport::Channel;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -60,21 +50,7 @@ use std::sync::Arc;
 /// Takes in the processes that other nodes move here.
 pub struct Destination {
     here: Slot,
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    peers: Arc<Peers>,
-    quotas: Arc<Quotas>,
     tasks: Arc<Tasks>,
-    exits: Arc<Exits>,
-    hidden: Arc<HiddenTasks>,
-    residents: Arc<Residents>,
-    surrogates: Arc<Surrogates>,
-    job_control: Arc<JobControl>,
-    home: Arc<Home>,
-    introductions: Arc<Introductions>,
-    busy: Arc<Busy>,
-    pager: Pager,
-    installer: Arc<Installer>,
     streams: StreamsPart,
     relays: Arc<Relays>,
     roots: Arc<FileRoots>,
@@ -103,21 +79,7 @@ impl Destination {
     ) -> Arc<Destination> {
         let this = Arc::new(Destination {
             here: Slot(tasks.config.slot),
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
             tasks: tasks.clone(),
-            quotas: tasks.quotas.clone(),
-            exits: tasks.exits.clone(),
-            hidden: tasks.hidden.clone(),
-            residents: tasks.residents.clone(),
-            surrogates: tasks.surrogates.clone(),
-            job_control: tasks.job_control.clone(),
-            home: tasks.home.clone(),
-            introductions: tasks.introductions.clone(),
-            busy: tasks.busy.clone(),
-            pager: tasks.pager.clone(),
-            installer: tasks.installer.clone(),
             streams: StreamsPart::new(needs),
             relays: needs.relays.clone(),
             roots: needs.roots.clone(),
@@ -157,7 +119,10 @@ impl Destination {
         handlers.add(self, |_, _, GetClocks| Ok(clocks::now()));
         handlers.add(self, |_, _, _: LinkProbe| Ok(()));
         handlers.add(self, |destination, _, GetMachine| {
-            let machine = Machine::here(destination.nest.init_pid(), !destination.config.cpu.hide.is_empty());
+            let machine = Machine::here(
+                destination.tasks.nest.init_pid(),
+                !destination.tasks.config.cpu.hide.is_empty(),
+            );
             machine.map_err(|why| failure(FailureKind::Other, format!("its machine: {why}"), None))
         });
     }
@@ -175,13 +140,13 @@ impl Destination {
     /// Answers a system call that the nest's filter has reported, if a traced thread has made it for a restore.
     /// Otherwise returns `false`.
     pub fn notified(&self, id: u64, tid: Pid, number: i64, arguments: &[u64; 6]) -> bool {
-        let listener = self.nest.listener().as_fd();
-        let response = match self.installer.notified(listener, id, tid, number, arguments) {
+        let listener = self.tasks.nest.listener().as_fd();
+        let response = match self.tasks.installer.notified(listener, id, tid, number, arguments) {
             None => return false,
             Some(Verdict::Return(value)) => Response::Value(value),
             Some(Verdict::Fail(errno)) => Response::Errno(errno),
         };
-        if let Err(error) = self.nest.respond(id, response) {
+        if let Err(error) = self.tasks.nest.respond(id, response) {
             tracing::warn!(%error, "a call of a traced process could not be answered");
         }
         true

@@ -3,9 +3,7 @@
 use crate::memory::Arrivals;
 use crate::relatives::Relatives;
 use dunlin_cluster::relocation::home::HomeEvent;
-use dunlin_nest::Nest;
-use dunlin_peers::Peers;
-use dunlin_peers::events::{Events, What};
+use dunlin_peers::events::What;
 use dunlin_peers::failure::log;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Incarnation, Pid, Slot};
@@ -13,11 +11,8 @@ use dunlin_proto::relocation::{Ending, EntryChange, Notice};
 use dunlin_runs::catalog::Catalog;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::home::{Effects, Home};
-use dunlin_tasks::processes::exits::Exits;
-use dunlin_tasks::processes::{Busy, program};
-use dunlin_tasks::surrogates::registry::{HiddenTasks, Residents};
-use dunlin_tasks::surrogates::tasks::Surrogates;
+use dunlin_tasks::home::Effects;
+use dunlin_tasks::processes::program;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -32,17 +27,9 @@ pub trait Moves: Effects {
 
 /// Passes on the ends of processes that have moved.
 pub struct ExitForwarder {
+    tasks: Arc<Tasks>,
     here: Slot,
-    nest: Nest,
-    peers: Arc<Peers>,
-    events: Arc<Events>,
-    exits: Arc<Exits>,
     catalog: Arc<Catalog>,
-    hidden: Arc<HiddenTasks>,
-    residents: Arc<Residents>,
-    surrogates: Arc<Surrogates>,
-    home: Arc<Home>,
-    busy: Arc<Busy>,
     arrivals: Arc<Arrivals>,
     relatives: Arc<Relatives>,
     /// Processes that have arrived and ended before the table here knew of their arrival.
@@ -54,23 +41,15 @@ pub struct ExitForwarder {
 impl ExitForwarder {
     /// Knows of no end yet.
     pub fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         catalog: Arc<Catalog>,
         arrivals: Arc<Arrivals>,
         relatives: Arc<Relatives>,
     ) -> Arc<ExitForwarder> {
         Arc::new(ExitForwarder {
+            tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            events: tasks.events.clone(),
-            exits: tasks.exits.clone(),
             catalog,
-            hidden: tasks.hidden.clone(),
-            residents: tasks.residents.clone(),
-            surrogates: tasks.surrogates.clone(),
-            home: tasks.home.clone(),
-            busy: tasks.busy.clone(),
             arrivals,
             relatives,
             early_ends: Mutex::default(),
@@ -81,8 +60,9 @@ impl ExitForwarder {
     /// See [`Effects::entry_ended`].
     pub(crate) fn entry_ended(&self, pid: Pid, at: Slot, ending: Ending) {
         if let Ending::Lost = ending {
-            self.events
-                .record(&What::Lost(program(&self.nest, pid), self.peers.name(at)));
+            self.tasks
+                .events
+                .record(&What::Lost(program(&self.tasks.nest, pid), self.tasks.peers.name(at)));
         }
         self.catalog.end(pid, status_of(ending), at);
         self.end_departed(pid, status_of(ending));
@@ -107,6 +87,7 @@ impl ExitForwarder {
     fn ended_here(&self, pid: Pid, ids: &[Pid], incarnation: Incarnation, status: ExitStatus, moves: &impl Moves) {
         let mut early = lock(&self.early_ends);
         let (nodes, known) = self
+            .tasks
             .home
             .table(|table| (table.to_be_told_of_end(pid, ids), table.incarnation(pid)));
         // If the arrival is not in the table yet, wait for that. A PID that has left this node before has no entry
@@ -118,18 +99,19 @@ impl ExitForwarder {
         drop(early);
         tracing::info!(%pid, ?status, ?incarnation, told = ?nodes, "a process from elsewhere has ended here");
         let ending = Ending::Exited(status);
-        self.peers.await_caches();
+        self.tasks.peers.await_caches();
         for to in nodes.iter().copied().filter(|to| *to != self.here) {
             let notice = Notice::Ended {
                 pid,
                 incarnation,
                 ending,
             };
-            self.home.post(to, notice, moves);
+            self.tasks.home.post(to, notice, moves);
         }
         // Do this last, because the table then forgets which other nodes have to be told.
         if nodes.contains(&self.here) {
-            self.home
+            self.tasks
+                .home
                 .decide(HomeEvent::Ended(self.here, pid, incarnation, ending), moves);
         }
     }
@@ -137,12 +119,12 @@ impl ExitForwarder {
     /// Enters processes that came by a move in the table. If one has ended since, its end is reported now.
     pub(crate) fn learned(&self, changes: Vec<EntryChange>, moves: &impl Moves) {
         let pids: Vec<Pid> = changes.iter().map(|change| change.pid).collect();
-        self.home.decide(HomeEvent::Learn(changes), moves);
+        self.tasks.home.decide(HomeEvent::Learn(changes), moves);
         for pid in pids {
             // A node may have died before the process was known here.
-            if let Some(resident) = self.residents.get(pid) {
+            if let Some(resident) = self.tasks.residents.get(pid) {
                 self.arrivals
-                    .end_if_incomplete(pid, &resident, |node| self.peers.is_dead(node));
+                    .end_if_incomplete(pid, &resident, |node| self.tasks.peers.is_dead(node));
             }
             let early = lock(&self.early_ends).remove(&pid);
             if let Some((ids, incarnation, status)) = early {
@@ -153,16 +135,16 @@ impl ExitForwarder {
 
     /// Ends the surrogate, at the home, of a process that has ended on another node, and records the exit status.
     fn end_departed(&self, pid: Pid, status: ExitStatus) {
-        self.exits.record(pid, status, program(&self.nest, pid).uid);
-        if self.hidden.kind(pid).is_none() {
+        self.tasks.exits.record(pid, status, program(&self.tasks.nest, pid).uid);
+        if self.tasks.hidden.kind(pid).is_none() {
             // The old copy may still be stopped here, because the source does not know of the commit yet. It becomes a
             // surrogate first.
-            if lock(&self.busy).contains_key(&pid) {
+            if lock(&self.tasks.busy).contains_key(&pid) {
                 lock(&self.ends).insert(pid, status);
             }
             return;
         }
-        let surrogates = self.surrogates.clone();
+        let surrogates = self.tasks.surrogates.clone();
         // Only the thread that attached to a process may make ptrace(2) calls for it, so use a new one.
         let span = tracing::Span::current();
         let ended = dunlin_sys::threads::spawn("end-surrogate", move || {

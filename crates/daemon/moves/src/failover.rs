@@ -11,19 +11,14 @@ use crate::relatives::Relatives;
 use crate::{Commits, Router, TICK};
 use dunlin_cluster::relocation::home::{AUDIT_AFTER, HomeEvent, Recollection};
 use dunlin_cluster::succession::Succession;
-use dunlin_nest::Nest;
-use dunlin_peers::config::NodeConfig;
-use dunlin_peers::events::{Events, What};
+use dunlin_peers::events::What;
 use dunlin_peers::failure::not_yet;
 use dunlin_peers::timers::{Next, Timer};
-use dunlin_peers::{Peers, Request, RequestHandlers, request};
+use dunlin_peers::{Request, RequestHandlers, request};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::home::Home;
-use dunlin_tasks::home::introductions::Introductions;
-use dunlin_tasks::surrogates::registry::{HiddenTasks, Residents};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,15 +52,8 @@ struct State {
 
 /// Follows the deaths, returns and reboots of nodes, for the home of this one.
 pub struct Failover {
+    tasks: Arc<Tasks>,
     here: Slot,
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    peers: Arc<Peers>,
-    events: Arc<Events>,
-    hidden: Arc<HiddenTasks>,
-    residents: Arc<Residents>,
-    home: Arc<Home>,
-    introductions: Arc<Introductions>,
     arrivals: Arc<Arrivals>,
     relatives: Arc<Relatives>,
     /// Carries the messages of the home.
@@ -83,22 +71,15 @@ pub struct Failover {
 impl Failover {
     /// Starts nothing yet.
     pub fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         arrivals: Arc<Arrivals>,
         relatives: Arc<Relatives>,
         router: Arc<Router>,
         commits: Arc<Commits>,
     ) -> Arc<Failover> {
         Arc::new(Failover {
+            tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            events: tasks.events.clone(),
-            hidden: tasks.hidden.clone(),
-            residents: tasks.residents.clone(),
-            home: tasks.home.clone(),
-            introductions: tasks.introductions.clone(),
             arrivals,
             relatives,
             router,
@@ -128,8 +109,12 @@ impl Failover {
 
     /// Starts the timer that does what follows from deaths.
     pub fn start(self: &Arc<Self>) -> std::io::Result<()> {
-        let timer = Timer::new("failover").woken_by(&self.peers.members.changed);
-        let conditions = self.router.when_moving().into_iter().chain([self.home.when_in_doubt()]);
+        let timer = Timer::new("failover").woken_by(&self.tasks.peers.members.changed);
+        let conditions = self
+            .router
+            .when_moving()
+            .into_iter()
+            .chain([self.tasks.home.when_in_doubt()]);
         let timer = conditions.fold(timer, |timer, it| timer.polls(TICK, it));
         timer.start(self, |failover| {
             failover.follow_deaths();
@@ -143,7 +128,7 @@ impl Failover {
     }
 
     fn follow_deaths(&self) {
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         let living = Succession::of(&table);
         if !living.is_living(self.here) {
             // The others have called this node dead. It keeps nothing until it has returned.
@@ -156,7 +141,7 @@ impl Failover {
             let has_died = |slot: &Slot| known.is_living(*slot) && !living.is_living(*slot);
             let inherits = |slot: &Slot| living.keeper(*slot) == self.here && known.keeper(*slot) != self.here;
             // A dead node may return before its processes are found to be lost. The search then begins anew.
-            let is_searching = self.home.has_lost() || self.home.has_unconfirmed();
+            let is_searching = self.tasks.home.has_lost() || self.tasks.home.has_unconfirmed();
             let must_ask = is_searching || all.iter().any(|slot| has_died(slot) || inherits(slot));
             // A daemon that was just started takes over nothing new.
             if known != Succession::default() {
@@ -167,8 +152,8 @@ impl Failover {
                 has_died: must_ask,
             });
             // What waits for dead nodes goes to their heirs, too.
-            for (to, notice) in self.home.unconfirmed_notices() {
-                self.home.post(to, notice, &*self.router);
+            for (to, notice) in self.tasks.home.unconfirmed_notices() {
+                self.tasks.home.post(to, notice, &*self.router);
             }
             state.audit_at = None;
             state.to_ask = all
@@ -176,16 +161,16 @@ impl Failover {
                 .filter(|slot| must_ask && living.is_living(*slot))
                 .collect();
             if !must_ask {
-                self.home.inherit();
+                self.tasks.home.inherit();
             }
         }
         self.number.store(table.number, Ordering::Relaxed);
         if state.to_ask.is_empty() {
-            if state.audit_at.is_none() && self.home.has_unconfirmed() {
+            if state.audit_at.is_none() && self.tasks.home.has_unconfirmed() {
                 state.audit_at = Some(Instant::now() + AUDIT_AFTER);
             }
             state.is_audit = state.audit_at.take_if(|at| *at <= Instant::now()).is_some();
-            if !state.is_audit && !self.home.has_lost() {
+            if !state.is_audit && !self.tasks.home.has_lost() {
                 return;
             }
             let all = table.nodes.iter().map(|node| node.slot);
@@ -197,9 +182,9 @@ impl Failover {
         }
         let is_audit = std::mem::take(&mut state.is_audit);
         self.router.decide(HomeEvent::Asked { is_audit });
-        let is_new = !self.home.has_inherited();
-        if is_new || is_audit && self.home.has_unconfirmed() {
-            self.home.inherit();
+        let is_new = !self.tasks.home.has_inherited();
+        if is_new || is_audit && self.tasks.home.has_unconfirmed() {
+            self.tasks.home.inherit();
             state.audit_at = Some(Instant::now() + AUDIT_AFTER);
         }
         if !is_new {
@@ -207,9 +192,9 @@ impl Failover {
         }
         let inherited = std::mem::take(&mut state.inherits).into_iter();
         let dead = inherited.filter(|slot| !living.is_living(*slot));
-        let dead: Vec<String> = dead.map(|slot| self.peers.name(slot)).collect();
+        let dead: Vec<String> = dead.map(|slot| self.tasks.peers.name(slot)).collect();
         if !dead.is_empty() {
-            self.events.record(&What::Heir(dead.join(", ")));
+            self.tasks.events.record(&What::Heir(dead.join(", ")));
         }
     }
 
@@ -231,14 +216,14 @@ impl Failover {
         R: Request<Reply = Recollection> + Sync,
     {
         let mut answered = Vec::new();
-        for (node, answer) in self.peers.ask_each(nodes, request, ANSWER_WITHIN) {
+        for (node, answer) in self.tasks.peers.ask_each(nodes, request, ANSWER_WITHIN) {
             match answer {
                 Ok(known) => {
                     answered.push((node, known.entries.len()));
                     self.router.decide(HomeEvent::Recalled(node, known));
                 }
                 Err(error) => {
-                    tracing::debug!(node = %self.peers.name(node), %error, "a node has not told what it has");
+                    tracing::debug!(node = %self.tasks.peers.name(node), %error, "a node has not told what it has");
                 }
             }
         }

@@ -3,10 +3,8 @@
 
 use crate::asker::Asker;
 use crate::shared_paths::SharedPaths;
-use dunlin_nest::Nest;
-use dunlin_peers::config::NodeConfig;
 use dunlin_peers::failure::unreachable;
-use dunlin_peers::{Peers, RequestHandlers, request};
+use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::files::content::{self, Hash};
 use dunlin_process::files::{FileRef, FileRoot, NestFiles, SharedDirectory, Use, nfs_mounts};
@@ -64,25 +62,21 @@ pub enum Comparison {
 
 /// Knows which files this node shares with the others.
 pub struct SharedFiles {
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    peers: Arc<Peers>,
+    tasks: Arc<Tasks>,
     roots: Arc<FileRoots>,
 }
 
 impl SharedFiles {
-    pub(super) fn new(tasks: &Tasks, roots: Arc<FileRoots>) -> Arc<SharedFiles> {
+    pub(super) fn new(tasks: &Arc<Tasks>, roots: Arc<FileRoots>) -> Arc<SharedFiles> {
         Arc::new(SharedFiles {
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
+            tasks: tasks.clone(),
             roots,
         })
     }
 
     /// The files as the nest's programs see them.
     pub(super) fn in_nest(&self) -> NestFiles<'_> {
-        NestFiles::new(self.nest.root(), &self.config.shared)
+        NestFiles::new(self.tasks.nest.root(), &self.tasks.config.shared)
     }
 
     /// The files as processes with this file root see them.
@@ -92,7 +86,7 @@ impl SharedFiles {
 
     /// The file root with which these processes move. Those with another one than the first are refused later.
     pub(super) fn root_of(&self, process_set: &[(Pid, i32)], asker: Asker) -> Option<Root> {
-        let lasts = |node| node != self.peers.own() && !self.peers.is_dead(node);
+        let lasts = |node| node != self.tasks.peers.own() && !self.tasks.peers.is_dead(node);
         let (hosts, is_kept) = (Vec::from_iter(process_set.iter().map(|it| it.1)), |node| {
             asker.keeps_files(lasts(node))
         });
@@ -114,8 +108,8 @@ impl SharedFiles {
         let node = self
             .roots
             .node_of(pid)
-            .or((!self.roots.shares_all()).then(|| self.peers.own()))?;
-        Some(paths.note_of_root(&self.peers.name(node)))
+            .or((!self.roots.shares_all()).then(|| self.tasks.peers.own()))?;
+        Some(paths.note_of_root(&self.tasks.peers.name(node)))
     }
 
     /// Registers these requests.
@@ -128,9 +122,9 @@ impl SharedFiles {
 
     /// The directories that the nodes share, as this node sees them.
     pub fn shared_paths(&self) -> SharedPaths {
-        let mounts = nfs_mounts(self.nest.root()).unwrap_or_default();
+        let mounts = nfs_mounts(self.tasks.nest.root()).unwrap_or_default();
         let points = mounts.into_iter().flat_map(|mount| mount.points);
-        SharedPaths::new(self.config.shared.clone(), points.collect())
+        SharedPaths::new(self.tasks.config.shared.clone(), points.collect())
     }
 
     /// The obstacles that a destination has for these plans. `examine` asks it for those that the plans alone show.
@@ -154,13 +148,17 @@ impl SharedFiles {
         if directories.is_empty() {
             return Vec::new();
         }
-        let notes = self.peers.ask(to, &CompareShared { directories }).unwrap_or_default();
+        let notes = self
+            .tasks
+            .peers
+            .ask(to, &CompareShared { directories })
+            .unwrap_or_default();
         notes.iter().for_each(|note| tracing::warn!("{note}"));
         notes
     }
 
     fn compare_shared(&self, asked: &CompareShared) -> Vec<String> {
-        let (files, here) = (self.in_nest(), &self.config.name);
+        let (files, here) = (self.in_nest(), &self.tasks.config.name);
         let apart = asked.directories.iter().filter_map(|theirs| {
             let (apart, path) = (files.is_apart(theirs)?, String::from_utf8_lossy(&theirs.path));
             let hint = apart.hint();
@@ -194,7 +192,7 @@ impl SharedFiles {
             hash: None,
         };
         while let Some(left) = until.checked_duration_since(Instant::now()) {
-            match self.peers.ask(to, &request) {
+            match self.tasks.peers.ask(to, &request) {
                 Ok(Comparison::Done) => return Ok(true),
                 Ok(Comparison::NotYet) => {}
                 Ok(Comparison::NeedsHash) if request.hash.is_none() => {

@@ -7,8 +7,6 @@ use crate::Needs;
 use crate::kept_images::parked;
 use crate::records::{IncomingRecord, Left, OutgoingRecord};
 use dunlin_checkpoint::capture::abandoned::{Abandoned, fetch_from_refuge, is_abandoned_clone};
-use dunlin_nest::Nest;
-use dunlin_peers::config::NodeConfig;
 use dunlin_peers::failure::log;
 use dunlin_process::error::CaptureError;
 use dunlin_process::tracee::stop::{PATIENCE, stop_all};
@@ -21,8 +19,7 @@ use dunlin_sys::{nr, surrogate};
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::neighbours;
 use dunlin_tasks::surrogates::job_control::is_stopped;
-use dunlin_tasks::surrogates::registry::{HiddenKind, HiddenTasks};
-use dunlin_tasks::surrogates::tasks::Surrogates;
+use dunlin_tasks::surrogates::registry::HiddenKind;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -57,20 +54,14 @@ impl ToldOf {
 
 /// Deals with the tasks of an earlier daemon that no move takes over.
 pub(super) struct Leftovers {
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    hidden: Arc<HiddenTasks>,
-    surrogates: Arc<Surrogates>,
+    tasks: Arc<Tasks>,
     segments: Arc<SharedMemory>,
 }
 
 impl Leftovers {
-    pub(super) fn new(tasks: &Tasks, needs: &Needs) -> Arc<Leftovers> {
+    pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs) -> Arc<Leftovers> {
         Arc::new(Leftovers {
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            hidden: tasks.hidden.clone(),
-            surrogates: tasks.surrogates.clone(),
+            tasks: tasks.clone(),
             segments: needs.segments.clone(),
         })
     }
@@ -81,7 +72,7 @@ impl Leftovers {
             if source.left.iter().any(|left| left.pid == pid) {
                 continue;
             }
-            if let Some(host) = self.nest.host_pid(pid)? {
+            if let Some(host) = self.tasks.nest.host_pid(pid)? {
                 source.left.push(Left::of(pid, host));
             }
         }
@@ -100,13 +91,13 @@ impl Leftovers {
                 None
             }
         };
-        for (host, pid) in neighbours(&self.nest) {
-            if self.hidden.kind(pid).is_none() && is_abandoned_clone(host).unwrap_or(false) {
+        for (host, pid) in neighbours(&self.tasks.nest) {
+            if self.tasks.hidden.kind(pid).is_none() && is_abandoned_clone(host).unwrap_or(false) {
                 self.end_unborn(pid, host);
             }
         }
-        for (host, pid) in neighbours(&self.nest) {
-            if self.hidden.kind(pid).is_some() {
+        for (host, pid) in neighbours(&self.tasks.nest) {
+            if self.tasks.hidden.kind(pid).is_some() {
                 continue;
             }
             // Any thread may have been mapping a segment.
@@ -134,11 +125,11 @@ impl Leftovers {
                 match abandoned.is_blank() {
                     // A blank was making the entry of a child.
                     true => self.end_unborn(pid, host),
-                    false => self.hidden.insert(pid, HiddenKind::Keeper),
+                    false => self.tasks.hidden.insert(pid, HiddenKind::Keeper),
                 }
             } else if abandoned.is_blank() {
                 // This needs the events of the nest, which are not handled yet, so do it in a thread.
-                self.hidden.insert(pid, HiddenKind::Blank);
+                self.tasks.hidden.insert(pid, HiddenKind::Blank);
                 let leftovers = self.clone();
                 let comm = ProcDir::process(host).bytes("comm").unwrap_or_default();
                 let comm = comm.trim_ascii_end().to_vec();
@@ -163,7 +154,7 @@ impl Leftovers {
 
     /// Turns a blank that will not become a process into a surrogate. If no process here needs it, it is ended later.
     pub(crate) fn stand_for(&self, pid: Pid, host: i32, comm: &[u8]) {
-        self.hidden.insert(pid, HiddenKind::Blank);
+        self.tasks.hidden.insert(pid, HiddenKind::Blank);
         let stop = || -> Result<(), CaptureError> {
             for thread in stop_all(host)? {
                 // The exec ends the other threads, but waits for them while they are traced.
@@ -175,13 +166,13 @@ impl Leftovers {
         };
         let done = stop()
             .map_err(io::Error::other)
-            .and_then(|()| self.surrogates.become_surrogate_again(pid, host, comm));
-        self.hidden.insert(pid, self.surrogate_kind(pid));
+            .and_then(|()| self.tasks.surrogates.become_surrogate_again(pid, host, comm));
+        self.tasks.hidden.insert(pid, self.surrogate_kind(pid));
         log("making a surrogate stand again", done);
     }
 
     fn surrogate_kind(&self, pid: Pid) -> HiddenKind {
-        match Modulus(self.config.modulus).home(pid) == Some(Slot(self.config.slot)) {
+        match Modulus(self.tasks.config.modulus).home(pid) == Some(Slot(self.tasks.config.slot)) {
             true => HiddenKind::Departed,
             false => HiddenKind::Relative,
         }
@@ -189,7 +180,7 @@ impl Leftovers {
 
     /// Hides all surrogates of the nest, which are recognised by the program that they run.
     pub(crate) fn hide_surrogates(&self) {
-        for (host, pid) in neighbours(&self.nest) {
+        for (host, pid) in neighbours(&self.tasks.nest) {
             // A surrogate that is becoming a process still has the surrogate's program. It is none any more if it waits
             // in the script loop.
             let in_loop = || Abandoned::find(pid, host).is_ok_and(|found| found.is_some_and(|found| found.waits()));
@@ -199,8 +190,8 @@ impl Leftovers {
                     self.end_unborn(pid, host);
                     continue;
                 }
-                self.hidden.insert(pid, self.surrogate_kind(pid));
-                self.hidden.set_stopped(pid, is_stopped(host) == Some(true));
+                self.tasks.hidden.insert(pid, self.surrogate_kind(pid));
+                self.tasks.hidden.set_stopped(pid, is_stopped(host) == Some(true));
             }
         }
     }
@@ -208,7 +199,7 @@ impl Leftovers {
     /// Ends a task that was to become a surrogate. Its parent is PID 1 or a surrogate, which do not report its end:
     /// programs make siblings, unless the entry of a child was lost.
     fn end_unborn(&self, pid: Pid, host: i32) {
-        self.hidden.insert(pid, HiddenKind::Leaving);
+        self.tasks.hidden.insert(pid, HiddenKind::Leaving);
         if let Some(host) = rustix::process::Pid::from_raw(host) {
             let ended = rustix::process::kill_process(host, rustix::process::Signal::KILL);
             log("ending what was to become a surrogate", ended.map_err(io::Error::from));

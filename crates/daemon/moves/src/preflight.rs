@@ -15,29 +15,19 @@ use crate::Needs;
 use crate::files::SharedFiles;
 use crate::memory::Arrivals;
 use crate::parts::streams::StreamsPart;
-use dunlin_nest::Nest;
 use dunlin_network::datapath::Datapath;
-use dunlin_peers::Peers;
-use dunlin_peers::config::NodeConfig;
 use dunlin_process::surroundings::OpenFiles;
 use dunlin_proto::ids::Slot;
 use dunlin_relays::Relays;
 use dunlin_shm::SharedMemory;
 use dunlin_storage::volumes::Volumes;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::Busy;
-use dunlin_tasks::surrogates::registry::{HiddenTasks, Residents};
 use std::sync::Arc;
 
 /// Looks at processes that are to move, and reserves them.
 pub struct Preflight {
+    tasks: Arc<Tasks>,
     here: Slot,
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    peers: Arc<Peers>,
-    hidden: Arc<HiddenTasks>,
-    residents: Arc<Residents>,
-    busy: Arc<Busy>,
     streams: StreamsPart,
     datapath: Datapath,
     segments: Arc<SharedMemory>,
@@ -51,16 +41,11 @@ pub struct Preflight {
 }
 
 impl Preflight {
-    pub(super) fn new(tasks: &Tasks, needs: &Needs, files: Arc<SharedFiles>) -> Arc<Preflight> {
+    pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs, files: Arc<SharedFiles>) -> Arc<Preflight> {
         let open_files = Arc::<OpenFiles>::default();
         Arc::new(Preflight {
+            tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            hidden: tasks.hidden.clone(),
-            residents: tasks.residents.clone(),
-            busy: tasks.busy.clone(),
             streams: StreamsPart::new(needs),
             datapath: needs.datapath.clone(),
             segments: needs.segments.clone(),

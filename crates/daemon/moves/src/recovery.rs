@@ -16,24 +16,17 @@ use crate::router::Router;
 use crate::source::Mover;
 use crate::upkeep::Upkeep;
 use dunlin_cluster::relocation::source::SourceRecord;
-use dunlin_nest::Nest;
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::exits::Exits;
-use dunlin_tasks::surrogates::registry::HiddenTasks;
-use dunlin_tasks::surrogates::tasks::Surrogates;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
 /// Continues the moves of an earlier daemon, and then starts the periodic work.
 pub struct Recovery {
-    nest: Nest,
-    hidden: Arc<HiddenTasks>,
-    surrogates: Arc<Surrogates>,
+    tasks: Arc<Tasks>,
     keepers: Arc<Keepers>,
     arrivals: Arc<Arrivals>,
-    exits: Arc<Exits>,
     router: Arc<Router>,
     leftovers: Arc<Leftovers>,
     mover: Arc<Mover>,
@@ -43,7 +36,7 @@ pub struct Recovery {
 
 impl Recovery {
     pub(super) fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         needs: &Needs,
         router: Arc<Router>,
         leftovers: Arc<Leftovers>,
@@ -52,12 +45,9 @@ impl Recovery {
         upkeep: Arc<Upkeep>,
     ) -> Arc<Recovery> {
         Arc::new(Recovery {
-            nest: tasks.nest.clone(),
-            hidden: tasks.hidden.clone(),
-            surrogates: tasks.surrogates.clone(),
+            tasks: tasks.clone(),
             keepers: needs.keepers.clone(),
             arrivals: needs.arrivals.clone(),
-            exits: tasks.exits.clone(),
             router,
             leftovers,
             mover,
@@ -77,10 +67,10 @@ impl Recovery {
         // Keep the lock, so that no surrogate is ended before it is known which are needed.
         let quiet = self.router.destinations();
         self.leftovers.hide_surrogates();
-        self.surrogates.finish_replacements()?;
+        self.tasks.surrogates.finish_replacements()?;
         let mut images = self.keepers.restore()?;
-        let destinations = records::<IncomingRecord>(&self.nest)?;
-        let mut sources = records::<OutgoingRecord>(&self.nest)?;
+        let destinations = records::<IncomingRecord>(&self.tasks.nest)?;
+        let mut sources = records::<OutgoingRecord>(&self.tasks.nest)?;
         let mut ended = self.arrivals.restore()?;
         for source in &mut sources {
             self.leftovers.find_frozen(source)?;
@@ -90,14 +80,14 @@ impl Recovery {
         let mut withdrawn = self.arrivals.take_up_spaces(&undecided)?;
         let unused = self.unused_images(&sources, &images)?;
         // Do this only now, because it may need pages, and they are served again.
-        if has_unread_moves(&self.nest)? {
+        if has_unread_moves(&self.tasks.nest)? {
             tracing::error!(
                 "processes that an earlier daemon has stopped stay stopped: one of them may run on another node"
             );
         } else {
             self.leftovers.free_the_abandoned(&told_of);
         }
-        for record in records::<Unfinished>(&self.nest)? {
+        for record in records::<Unfinished>(&self.tasks.nest)? {
             let is_known = |kept: &IncomingRecord| kept.record.move_id == record.id;
             if !destinations.iter().any(is_known) {
                 self.destination.finish(record.id, true);
@@ -106,7 +96,9 @@ impl Recovery {
         drop(quiet);
         // The end of a process that had just arrived is reported by its move, unless other processes of that move still
         // run.
-        let here = |pid: Pid| self.hidden.kind(pid).is_none() && self.nest.host_pid(pid).is_ok_and(|h| h.is_some());
+        let here = |pid: Pid| {
+            self.tasks.hidden.kind(pid).is_none() && self.tasks.nest.host_pid(pid).is_ok_and(|h| h.is_some())
+        };
         ended.retain(|pid| {
             !destinations.iter().any(|kept| {
                 let members = &kept.record.members;
@@ -116,7 +108,7 @@ impl Recovery {
         for kept in destinations {
             self.destination.recover(kept, &mut withdrawn)?;
         }
-        ended.into_iter().for_each(|pid| self.exits.vanished(pid));
+        ended.into_iter().for_each(|pid| self.tasks.exits.vanished(pid));
         for source in sources {
             let id = source.record.plan.move_id;
             let mut fates = KeptImages::of(&source, images.remove(&id).unwrap_or_default(), &unused);

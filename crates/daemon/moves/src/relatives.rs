@@ -11,9 +11,7 @@
 //! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
 
 use crate::memory::Arrivals;
-use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, task};
-use dunlin_peers::Peers;
 use dunlin_peers::failure::log;
 use dunlin_peers::timers::{Condition, Timer, Watched};
 use dunlin_proto::control::ExitStatus;
@@ -23,12 +21,8 @@ use dunlin_runs::locator::Locate;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::home::Home;
 use dunlin_tasks::processes::census;
-use dunlin_tasks::surrogates::event_queues::EventQueues;
-use dunlin_tasks::surrogates::job_control::JobControl;
-use dunlin_tasks::surrogates::registry::{HiddenKind, HiddenTasks};
-use dunlin_tasks::surrogates::tasks::Surrogates;
+use dunlin_tasks::surrogates::registry::HiddenKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -53,15 +47,9 @@ struct Followed {
 
 /// Looks after the surrogates that this node has of relatives.
 pub struct Relatives {
+    tasks: Arc<Tasks>,
     here: Slot,
     modulus: Modulus,
-    nest: Nest,
-    peers: Arc<Peers>,
-    hidden: Arc<HiddenTasks>,
-    surrogates: Arc<Surrogates>,
-    job_control: Arc<JobControl>,
-    event_queues: Arc<EventQueues>,
-    home: Arc<Home>,
     arrivals: Arc<Arrivals>,
     /// Set if a surrogate may not be needed any more, or must continue. The next tick looks.
     is_to_sweep: Watched<bool>,
@@ -69,17 +57,11 @@ pub struct Relatives {
 
 impl Relatives {
     /// Starts nothing yet.
-    pub fn new(tasks: &Tasks, arrivals: Arc<Arrivals>) -> Arc<Relatives> {
+    pub fn new(tasks: &Arc<Tasks>, arrivals: Arc<Arrivals>) -> Arc<Relatives> {
         Arc::new(Relatives {
+            tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
             modulus: Modulus(tasks.config.modulus),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            hidden: tasks.hidden.clone(),
-            surrogates: tasks.surrogates.clone(),
-            job_control: tasks.job_control.clone(),
-            event_queues: tasks.event_queues.clone(),
-            home: tasks.home.clone(),
             arrivals,
             is_to_sweep: Watched::default(),
         })
@@ -88,7 +70,7 @@ impl Relatives {
     /// Starts to ask whether relatives still live.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
         let mut followed = Followed::default();
-        let timer = Timer::new("relatives").polls(FOLLOW_AFTER, self.hidden.when_any());
+        let timer = Timer::new("relatives").polls(FOLLOW_AFTER, self.tasks.hidden.when_any());
         timer.run(self, move |relatives| relatives.follow_ends(&mut followed))
     }
 
@@ -110,21 +92,21 @@ impl Relatives {
     /// Stops hiding the tasks that have ended a while ago.
     pub(crate) fn forget_ended(&self) {
         let gone = |kind, age| {
-            let all = self.hidden.all(kind, age).into_iter();
-            all.filter(|pid| self.nest.host_pid(*pid).is_ok_and(|found| found.is_none()))
+            let all = self.tasks.hidden.all(kind, age).into_iter();
+            all.filter(|pid| self.tasks.nest.host_pid(*pid).is_ok_and(|found| found.is_none()))
         };
         // Only a surrogate reports the end of a keeper. Init or a program may have reaped it.
-        gone(HiddenKind::Keeper, Duration::ZERO).for_each(|pid| self.hidden.insert(pid, HiddenKind::Leaving));
-        gone(HiddenKind::Leaving, FORGET_AFTER).for_each(|pid| self.hidden.remove_ended(pid));
+        gone(HiddenKind::Keeper, Duration::ZERO).for_each(|pid| self.tasks.hidden.insert(pid, HiddenKind::Leaving));
+        gone(HiddenKind::Leaving, FORGET_AFTER).for_each(|pid| self.tasks.hidden.remove_ended(pid));
     }
 
     /// Ends the surrogates of relatives that no process here needs any more. No process may be arriving meanwhile.
     pub(crate) fn sweep(&self) {
         self.let_unseen_go_on();
-        self.job_control.remove_all(|pid| {
-            self.hidden.kind(pid).is_some() || self.nest.host_pid(pid).is_ok_and(|found| found.is_none())
+        self.tasks.job_control.remove_all(|pid| {
+            self.tasks.hidden.kind(pid).is_some() || self.tasks.nest.host_pid(pid).is_ok_and(|found| found.is_none())
         });
-        let relatives = self.hidden.all(HiddenKind::Relative, Duration::ZERO);
+        let relatives = self.tasks.hidden.all(HiddenKind::Relative, Duration::ZERO);
         if relatives.is_empty() {
             return;
         }
@@ -144,7 +126,7 @@ impl Relatives {
             let needed = needed_with(staying);
             quiet.retain(|pid| !needed.contains(pid));
         }
-        self.surrogates.discard_all(&quiet);
+        self.tasks.surrogates.discard_all(&quiet);
         if !quiet.is_empty() {
             // Their parents may be next.
             self.sweep_soon();
@@ -153,8 +135,8 @@ impl Relatives {
 
     /// Whether a program here sees the stops and the end of a task. `None` if there is no such task.
     fn is_child_of_program(&self, pid: Pid) -> Option<bool> {
-        let parent = task(self.nest.host_pid(pid).ok()??)?.parent;
-        Some(parent.0 > 1 && self.hidden.kind(parent).is_none())
+        let parent = task(self.tasks.nest.host_pid(pid).ok()??)?.parent;
+        Some(parent.0 > 1 && self.tasks.hidden.kind(parent).is_none())
     }
 
     /// Ends the surrogates of relatives that have ended on their nodes. The kernel then gives their children here to
@@ -163,15 +145,15 @@ impl Relatives {
     /// The end of a child is reported to a parent here at once, with its status (see [`dunlin_runs::signals`]). But a child
     /// can end unseen: while its parent moved, and the kernel reaped it because the parent ignores SIGCHLD.
     fn follow_ends(&self, followed: &mut Followed) {
-        let relatives = self.hidden.all(HiddenKind::Relative, Duration::ZERO);
+        let relatives = self.tasks.hidden.all(HiddenKind::Relative, Duration::ZERO);
         followed.gone.retain(|pid, _| relatives.binary_search(pid).is_ok());
         let next = relatives.partition_point(|pid| Some(*pid) <= followed.last);
         let (before, after) = relatives.split_at(next);
         for pid in after.iter().chain(before).take(FOLLOWED_AT_ONCE).copied() {
             followed.last = Some(pid);
             let Some(home) = self.modulus.home(pid) else { continue };
-            let keeper = self.home.table(|table| table.keeper_of(home));
-            let status = match self.peers.ask(keeper, &Locate { pid }) {
+            let keeper = self.tasks.home.table(|table| table.keeper_of(home));
+            let status = match self.tasks.peers.ask(keeper, &Locate { pid }) {
                 Ok(Located::Ended { status, .. }) => status,
                 // Its heir does not have it, so it died with its home.
                 Ok(Located::Nowhere) if keeper != home => ExitStatus::Signal { signal: 9, core: false },
@@ -196,7 +178,10 @@ impl Relatives {
                 continue;
             }
             tracing::debug!(%pid, "a relative has ended elsewhere");
-            log("ending what stands for a relative", self.surrogates.end(pid, status));
+            log(
+                "ending what stands for a relative",
+                self.tasks.surrogates.end(pid, status),
+            );
         }
     }
 
@@ -207,16 +192,17 @@ impl Relatives {
     }
 
     fn status(&self, pid: Pid) -> Option<Status> {
-        let host = self.nest.host_pid(pid).ok().flatten()?;
+        let host = self.tasks.nest.host_pid(pid).ok().flatten()?;
         ProcDir::process(host).status().ok()
     }
 
     /// Waits until everything that was done to these surrogates has reached their processes.
     pub fn pass_on(&self, surrogates: &[Pid], until: Instant) -> io::Result<()> {
         let mark = self
+            .tasks
             .event_queues
-            .mark(|mark| self.nest.tell(surrogates.to_vec(), mark))?;
-        match self.event_queues.wait(surrogates, mark, until) {
+            .mark(|mark| self.tasks.nest.tell(surrogates.to_vec(), mark))?;
+        match self.tasks.event_queues.wait(surrogates, mark, until) {
             true => Ok(()),
             false => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -260,14 +246,17 @@ impl Relatives {
     }
 
     fn stands(&self, pid: Pid) -> bool {
-        matches!(self.hidden.kind(pid), Some(HiddenKind::Departed | HiddenKind::Relative))
+        matches!(
+            self.tasks.hidden.kind(pid),
+            Some(HiddenKind::Departed | HiddenKind::Relative)
+        )
     }
 
     /// Continues stopped surrogates that have no parent here, because nobody sees the stop.
     fn let_unseen_go_on(&self) {
-        for pid in self.hidden.stopped() {
+        for pid in self.tasks.hidden.stopped() {
             if self.stands(pid) && self.is_child_of_program(pid) == Some(false) {
-                log("having a surrogate go on", self.surrogates.continue_unseen(pid));
+                log("having a surrogate go on", self.tasks.surrogates.continue_unseen(pid));
             }
         }
     }
@@ -298,9 +287,9 @@ impl Relatives {
         let mut living = BTreeSet::new();
         let mut absent = Vec::new();
         let mut children = BTreeMap::<Pid, Vec<Pid>>::new();
-        for (host, pid, task) in census::kin(&self.nest, is_asked) {
+        for (host, pid, task) in census::kin(&self.tasks.nest, is_asked) {
             let leaves = leaving.contains(&host);
-            let anchor = match self.hidden.kind(pid) {
+            let anchor = match self.tasks.hidden.kind(pid) {
                 // This includes a zombie, until the surrogate of its parent has reported its end. A process that leaves
                 // its home gets a surrogate here, which needs the same relatives.
                 None => !leaves || self.modulus.home(pid) == Some(self.here),
@@ -310,21 +299,21 @@ impl Relatives {
             if anchor {
                 anchors.push(pid);
             }
-            match self.hidden.kind(pid) {
+            match self.tasks.hidden.kind(pid) {
                 None if !task.ended && !leaves => drop(living.insert(pid)),
                 None | Some(HiddenKind::Relative) => absent.push(pid),
                 Some(HiddenKind::Departed | HiddenKind::Blank | HiddenKind::Keeper | HiddenKind::Leaving) => {}
             }
             // A keeper keeps the numbers of its group and session in use. If their leaders ended, they could not be
             // made again.
-            if leaves || self.hidden.kind(pid) == Some(HiddenKind::Keeper) {
+            if leaves || self.tasks.hidden.kind(pid) == Some(HiddenKind::Keeper) {
                 for leader in [task.group, task.session] {
                     if needed.insert(leader) {
                         anchors.push(leader);
                     }
                 }
             }
-            if task.inner.is_some() && self.hidden.kind(pid) == Some(HiddenKind::Keeper) {
+            if task.inner.is_some() && self.tasks.hidden.kind(pid) == Some(HiddenKind::Keeper) {
                 anchors.push(pid);
             }
             if leaves && task.inner == Some(Pid(1)) && needed.insert(pid) {
@@ -337,7 +326,7 @@ impl Relatives {
             }
             tasks.insert(pid, task);
         }
-        for parent in parents_below(&self.nest.reapers().unwrap_or_default(), children) {
+        for parent in parents_below(&self.tasks.nest.reapers().unwrap_or_default(), children) {
             if needed.insert(parent) {
                 anchors.push(parent);
             }

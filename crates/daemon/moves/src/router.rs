@@ -8,15 +8,13 @@ use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::home::HomeEvent;
 use dunlin_cluster::relocation::source::SourceEvent;
 use dunlin_cluster::relocation::{Now, stray};
-use dunlin_peers::Peers;
 use dunlin_peers::timers::{Condition, Watched};
 use dunlin_proto::frame;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Ending, MoveMsg, Notice, SourceToDestination};
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::home::{Effects, Home};
-use dunlin_tasks::processes::Busy;
+use dunlin_tasks::home::Effects;
 use dunlin_transport::Channel;
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -30,10 +28,8 @@ type Accept = Box<dyn Fn(MoveId, Slot, Vec<u8>) + Send + Sync>;
 
 /// Carries the messages of the move protocol, also for the home, and knows the threads of the moves.
 pub struct Router {
+    tasks: Arc<Tasks>,
     here: Slot,
-    peers: Arc<Peers>,
-    home: Arc<Home>,
-    busy: Arc<Busy>,
     ends: Arc<ExitForwarder>,
     links: Links,
     /// The threads of the moves away from this node.
@@ -46,12 +42,10 @@ pub struct Router {
 }
 
 impl Router {
-    pub(super) fn new(tasks: &Tasks, needs: &Needs) -> Arc<Router> {
+    pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs) -> Arc<Router> {
         Arc::new(Router {
+            tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
-            peers: tasks.peers.clone(),
-            home: tasks.home.clone(),
-            busy: tasks.busy.clone(),
             ends: needs.ends.clone(),
             links: Links::new(tasks.peers.clone()),
             sources: Watched::default(),
@@ -88,7 +82,7 @@ impl Router {
     /// Whether no process is being examined or moved here. Pages may still follow one.
     pub fn is_idle(&self) -> bool {
         let has_arrivals = !self.destinations.lock().is_empty();
-        !has_arrivals && lock(&self.busy).is_empty()
+        !has_arrivals && lock(&self.tasks.busy).is_empty()
     }
 
     /// Enters a move away from this node, and returns its events.
@@ -121,7 +115,7 @@ impl Router {
 
     /// Passes an event to the home, and carries out the actions that follow.
     pub(crate) fn decide(&self, event: HomeEvent) {
-        self.home.decide(event, self);
+        self.tasks.home.decide(event, self);
     }
 
     /// Forgets the connection to a node that has lost everything.
@@ -207,7 +201,7 @@ impl Router {
                 self.to_source(*move_id, SourceEvent::Drained(from, *pid))
             }
             MoveMsg::Noted(notice) => {
-                return self.home.noted(from, *notice, self);
+                return self.tasks.home.noted(from, *notice, self);
             }
         };
         if !delivered {
@@ -225,7 +219,7 @@ impl Router {
         // Keep the lock: what was sent before a death is known must be in the queue before anybody asks for the outcome.
         let sources = self.sources.lock();
         if let SourceEvent::FromHome(from, _) | SourceEvent::FromDestination(from, _) = &event
-            && self.peers.is_dead(*from)
+            && self.tasks.peers.is_dead(*from)
         {
             return true;
         }
@@ -240,7 +234,7 @@ impl Router {
             return Err(event);
         };
         if let DestinationEvent::FromHome(from, _) | DestinationEvent::FromSource(from, _) = &event
-            && self.peers.is_dead(*from)
+            && self.tasks.peers.is_dead(*from)
         {
             return Ok(());
         }
@@ -269,7 +263,7 @@ impl Effects for Router {
 
 impl Moves for Router {
     fn is_arriving(&self, pid: Pid) -> bool {
-        let by = lock(&self.busy).get(&pid).copied();
+        let by = lock(&self.tasks.busy).get(&pid).copied();
         by.is_some_and(|id| self.destinations.lock().contains_key(&id))
     }
 }

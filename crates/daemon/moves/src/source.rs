@@ -33,40 +33,20 @@ use crate::relatives::Relatives;
 use crate::router::Router;
 use crate::upkeep::Upkeep;
 use dunlin_cluster::relocation::source::{Plan, SourceEvent};
-use dunlin_nest::Nest;
-use dunlin_pager::server::{ImageStore, NewImage};
-use dunlin_peers::Peers;
-use dunlin_peers::config::NodeConfig;
-use dunlin_peers::events::Events;
+use dunlin_pager::server::NewImage;
 use dunlin_proto::ids::{ImageId, MoveId, Pid, Slot};
 use dunlin_shm::SharedMemory;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::home::Home;
-use dunlin_tasks::processes::Busy;
-use dunlin_tasks::processes::exits::Exits;
-use dunlin_tasks::surrogates::job_control::JobControl;
-use dunlin_tasks::surrogates::registry::HiddenTasks;
-use dunlin_tasks::surrogates::tasks::Surrogates;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
 /// Moves processes away from this node.
 pub struct Mover {
+    tasks: Arc<Tasks>,
     here: Slot,
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    peers: Arc<Peers>,
-    events: Arc<Events>,
-    exits: Arc<Exits>,
-    hidden: Arc<HiddenTasks>,
-    surrogates: Arc<Surrogates>,
-    job_control: Arc<JobControl>,
-    home: Arc<Home>,
-    busy: Arc<Busy>,
-    images: ImageStore,
     streams: StreamsPart,
     segments: Arc<SharedMemory>,
     arrivals: Arc<Arrivals>,
@@ -85,7 +65,7 @@ pub struct Mover {
 
 impl Mover {
     pub(super) fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         needs: &Needs,
         (router, commits): (Arc<Router>, Arc<Commits>),
         files: Arc<SharedFiles>,
@@ -94,18 +74,8 @@ impl Mover {
         parts: Arc<Parts>,
     ) -> Arc<Mover> {
         Arc::new(Mover {
+            tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            events: tasks.events.clone(),
-            exits: tasks.exits.clone(),
-            hidden: tasks.hidden.clone(),
-            surrogates: tasks.surrogates.clone(),
-            job_control: tasks.job_control.clone(),
-            home: tasks.home.clone(),
-            busy: tasks.busy.clone(),
-            images: tasks.images.clone(),
             streams: StreamsPart::new(needs),
             segments: needs.segments.clone(),
             arrivals: needs.arrivals.clone(),
@@ -126,13 +96,13 @@ impl Mover {
     fn end(&self, id: MoveId) {
         self.router.remove_source(id);
         self.commits.remove(id);
-        lock(&self.busy).retain(|_, by| *by != id);
+        lock(&self.tasks.busy).retain(|_, by| *by != id);
     }
 
     /// Whether the pages of a keeper may be read in the ways that pin them. The kernel then copies each page that is shared
     /// since a fork. The copies count against a memory limit, and could get a process killed.
     fn may_pin(&self, keeper: i32) -> bool {
-        let grouping = self.nest.grouping_for_move(keeper);
+        let grouping = self.tasks.nest.grouping_for_move(keeper);
         grouping.is_ok_and(|it| it.quota.is_none_or(|quota| quota.limits.memory_bytes.is_none()))
     }
 
@@ -146,7 +116,7 @@ impl Mover {
         shared: &[SharedPlace],
     ) -> io::Result<()> {
         let open = |name: &str| File::open(ProcDir::process(keeper).path(name));
-        self.images.register(NewImage {
+        self.tasks.images.register(NewImage {
             id,
             mem: open("mem")?,
             pagemap: open("pagemap")?,

@@ -21,20 +21,16 @@ pub use units::{Unit, first_of};
 
 use dunlin_cluster::balance::Balancer;
 use dunlin_moves::{Mover, Preflight};
-use dunlin_nest::Nest;
 use dunlin_network::datapath::Datapath;
-use dunlin_peers::config::NodeConfig;
-use dunlin_peers::events::{Events, unix_ms};
+use dunlin_peers::RequestHandlers;
+use dunlin_peers::events::unix_ms;
 use dunlin_peers::timers::Watched;
-use dunlin_peers::{Peers, RequestHandlers};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::Balancing;
 use dunlin_runs::locator::Locator;
 use dunlin_storage::roots::FileRoots;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::NestProc;
-use dunlin_tasks::processes::load::Meter;
-use dunlin_tasks::surrogates::registry::{HiddenTasks, Residents};
 use news::Setting;
 use sampling::Sampler;
 use std::collections::BTreeMap;
@@ -51,16 +47,9 @@ const KEY: &str = "node";
 /// The part of a daemon that balances.
 pub struct Balance {
     tasks: Arc<Tasks>,
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    peers: Arc<Peers>,
-    events: Arc<Events>,
-    hidden: Arc<HiddenTasks>,
-    residents: Arc<Residents>,
     locator: Arc<Locator>,
     datapath: Datapath,
     proc: NestProc,
-    meter: Arc<Meter>,
     mover: Arc<Mover>,
     preflight: Arc<Preflight>,
     roots: Arc<FileRoots>,
@@ -86,7 +75,7 @@ impl Balance {
         preflight: Arc<Preflight>,
         roots: Arc<FileRoots>,
     ) -> io::Result<Arc<Balance>> {
-        let config = tasks.config.clone();
+        let config = &tasks.config;
         let setting = tasks.nest.shelf::<Setting>().get(KEY)?;
         let proc = NestProc::open(tasks.nest.root())?;
         let mut seed = [0; 8];
@@ -101,16 +90,9 @@ impl Balance {
             verdicts: Verdicts::new(config.name.clone()),
             started: Instant::now(),
             tasks: tasks.clone(),
-            config,
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            events: tasks.events.clone(),
-            hidden: tasks.hidden.clone(),
-            residents: tasks.residents.clone(),
             locator,
             datapath,
             proc,
-            meter: tasks.meter.clone(),
             mover,
             preflight,
             roots,

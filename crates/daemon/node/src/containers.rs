@@ -7,11 +7,9 @@ mod runtime;
 use dunlin_images::bundle::{self, Bundle};
 use dunlin_images::confinement::SeccompFilter;
 use dunlin_images::store::{STORE, Store, remove_all};
-use dunlin_nest::Nest;
-use dunlin_peers::config::NodeConfig;
 use dunlin_peers::failure::{failure, invalid, log, unreachable};
 use dunlin_peers::timers;
-use dunlin_peers::{Peers, RequestHandlers, request};
+use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::containers::{CONTAINERS, Container, ContainerId};
 use dunlin_proto::control::{Failure, FailureKind, RunSpec};
 use dunlin_proto::ids::Pid;
@@ -23,9 +21,6 @@ use dunlin_storage::volumes::Volumes;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::Busy;
-use dunlin_tasks::processes::exits::Exits;
-use dunlin_tasks::surrogates::tasks::Surrogates;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::PathBuf;
@@ -44,12 +39,7 @@ request!(ClearContainers, "clear-containers", ());
 
 /// The containers, as far as this node has a part in them.
 pub struct Containers {
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    peers: Arc<Peers>,
-    exits: Arc<Exits>,
-    busy: Arc<Busy>,
-    surrogates: Arc<Surrogates>,
+    tasks: Arc<Tasks>,
     catalog: Arc<Catalog>,
     roots: Arc<FileRoots>,
     volumes: Arc<Volumes>,
@@ -80,17 +70,12 @@ fn failed(error: io::Error) -> Failure {
 
 impl Containers {
     pub fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         (catalog, roots): (Arc<Catalog>, Arc<FileRoots>),
         volumes: Arc<Volumes>,
     ) -> Arc<Containers> {
         Arc::new(Containers {
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            exits: tasks.exits.clone(),
-            busy: tasks.busy.clone(),
-            surrogates: tasks.surrogates.clone(),
+            tasks: tasks.clone(),
             catalog,
             roots,
             volumes,
@@ -106,11 +91,11 @@ impl Containers {
 
     /// Where this node keeps images.
     pub fn store(&self) -> PathBuf {
-        self.config.disk_dir.join(STORE)
+        self.tasks.config.disk_dir.join(STORE)
     }
 
     fn nests_root(&self) -> PathBuf {
-        ProcDir::process(self.nest.init_pid()).path("root")
+        ProcDir::process(self.tasks.nest.init_pid()).path("root")
     }
 
     /// Makes the new container of a run, if it has one. The run gets its volume and its command.
@@ -182,7 +167,7 @@ impl Containers {
         };
         let released = Vec::from_iter(rows.iter().map(|row| Ok(release(&row.path)?.path)));
         self.clear(only).map_err(failed)?;
-        for (_, answer) in self.peers.ask_others(&ClearContainers(only), REMOVED_WITHIN) {
+        for (_, answer) in self.tasks.peers.ask_others(&ClearContainers(only), REMOVED_WITHIN) {
             answer.map_err(|error| unreachable(&error))?;
         }
         released.into_iter().collect()
@@ -193,7 +178,7 @@ impl Containers {
         for entry in std::fs::read_dir(nest.join(&CONTAINERS[1..])).into_iter().flatten() {
             let path = format!("{CONTAINERS}/{}", entry?.file_name().to_string_lossy());
             let id = ContainerId::at(&path).filter(|id| only.is_none_or(|only| only == *id));
-            if let Some(id) = id.filter(|_| !self.peers.members.table().register.volumes.contains_key(&path)) {
+            if let Some(id) = id.filter(|_| !self.tasks.peers.members.table().register.volumes.contains_key(&path)) {
                 self.volumes.mount_all();
                 remove_all(&bundle::directory(&nest, id))?;
             }

@@ -2,8 +2,7 @@
 
 use crate::containers::Containers;
 use dunlin_moves::machine::hidden_features;
-use dunlin_nest::{Bounds, Grouping, Nest, SpawnError, SpawnSpec};
-use dunlin_peers::config::NodeConfig;
+use dunlin_nest::{Bounds, Grouping, SpawnError, SpawnSpec};
 use dunlin_peers::failure::failure;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec};
 use dunlin_proto::ids::{Pid, RunId};
@@ -16,8 +15,6 @@ use dunlin_runs::{Owner, Run, Runs, Wiring};
 use dunlin_storage::volumes::Volumes;
 use dunlin_sys::critical::Section;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::exits::Exits;
-use dunlin_tasks::processes::quotas::Quotas;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -63,10 +60,6 @@ pub type Listener = (Box<dyn Drain>, Box<dyn FnOnce() + Send>);
 /// Starts the runs of this node.
 pub struct Launcher {
     tasks: Arc<Tasks>,
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    exits: Arc<Exits>,
-    quotas: Arc<Quotas>,
     runs: Arc<Runs>,
     catalog: Arc<Catalog>,
     volumes: Arc<Volumes>,
@@ -84,10 +77,6 @@ impl Launcher {
     ) -> Arc<Launcher> {
         Arc::new(Launcher {
             tasks: tasks.clone(),
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            exits: tasks.exits.clone(),
-            quotas: tasks.quotas.clone(),
             runs,
             catalog,
             volumes,
@@ -100,8 +89,11 @@ impl Launcher {
         if !self.tasks.intake.is_closed() {
             return Ok(());
         }
-        let message = format!("node {} is drained, and starts no programs", self.config.name);
-        let hint = format!("name another --node, or: dunlin drain {} --undo", self.config.name);
+        let message = format!("node {} is drained, and starts no programs", self.tasks.config.name);
+        let hint = format!(
+            "name another --node, or: dunlin drain {} --undo",
+            self.tasks.config.name
+        );
         Err(failure(FailureKind::Other, message, Some(&hint)))
     }
 
@@ -131,7 +123,7 @@ impl Launcher {
         let confined = container
             .as_ref()
             .map(|_| with(Some(CONTAINER_TASKS)))
-            .filter(|it| self.nest.limited_group(*it).is_ok());
+            .filter(|it| self.tasks.nest.limited_group(*it).is_ok());
         let quota = confined.or_else(|| spec.limits.is_set().then(|| with(None)));
         let grouping = Grouping {
             quota,
@@ -139,14 +131,15 @@ impl Launcher {
         };
         let grouping = match container {
             Some((_, Some(first))) => self
+                .tasks
                 .nest
                 .host_pid(first)
-                .and_then(|host| self.nest.grouping_of(host.ok_or(io::ErrorKind::NotFound)?))
+                .and_then(|host| self.tasks.nest.grouping_of(host.ok_or(io::ErrorKind::NotFound)?))
                 .map_err(|error| start_failure(&error))?,
             _ => grouping,
         };
-        let (before, mut env) = (self.exits.latest(), spec.env);
-        hidden_features(&self.config).add_to(&mut env);
+        let (before, mut env) = (self.tasks.exits.latest(), spec.env);
+        hidden_features(&self.tasks.config).add_to(&mut env);
         let lost = move || lost.into_iter().for_each(|lost| lost());
         let id = setting.run.unwrap_or_else(|| self.runs.new_id());
         let _section = Section::begin();
@@ -165,9 +158,9 @@ impl Launcher {
                 mounts: setting.mounts,
                 control_groups,
             };
-            self.quotas.start_in(grouping, |groups| match &container {
+            self.tasks.quotas.start_in(grouping, |groups| match &container {
                 Some(entrance) => self.containers.start(entrance, spec(groups)),
-                None => self.nest.spawn(spec(groups)),
+                None => self.tasks.nest.spawn(spec(groups)),
             })?
         });
         let run = run.map_err(|error| not_started(&error, container.is_some()))?;
@@ -183,7 +176,7 @@ impl Launcher {
                 true,
             );
             // The program may have ended before it was registered. Then its end has been reported already.
-            if let Some(status) = self.exits.reaped_after(pid, before) {
+            if let Some(status) = self.tasks.exits.reaped_after(pid, before) {
                 self.ended(&run, pid, status);
             }
         }
@@ -193,7 +186,7 @@ impl Launcher {
     /// Records that the first process of a run has ended. A second call for the same process does no harm.
     pub fn ended(&self, run: &Run, pid: Pid, status: ExitStatus) {
         self.catalog.ended(pid, status);
-        self.exits.record(pid, status, run.owner().uid);
+        self.tasks.exits.record(pid, status, run.owner().uid);
         self.runs.ended(pid, status);
     }
 }

@@ -10,11 +10,9 @@ use crate::launcher::{Launch, Launcher, Setting, start_failure};
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::Fate;
 use dunlin_moves::SharedFiles;
-use dunlin_nest::{Nest, Record};
-use dunlin_peers::consensus::Consensus;
-use dunlin_peers::events::Events;
+use dunlin_nest::Record;
+use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::failure::{failure, invalid};
-use dunlin_peers::{LOOK_WITHIN, Peers};
 use dunlin_process::files::FileRoot;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::form;
@@ -43,10 +41,7 @@ const USERS_PAUSE: Duration = Duration::from_millis(200);
 
 /// Looks after the services of the cluster, as far as this node has a part in them.
 pub struct Supervisor {
-    nest: Nest,
-    peers: Arc<Peers>,
-    events: Arc<Events>,
-    consensus: Arc<Consensus>,
+    tasks: Arc<Tasks>,
     catalog: Arc<Catalog>,
     locator: Arc<Locator>,
     signals: Arc<Signals>,
@@ -71,17 +66,14 @@ impl Drop for Starting<'_> {
 impl Supervisor {
     /// Decides nothing before [`Supervisor::begin`].
     pub fn new(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         runs: &RunsSubsystem,
         launcher: Arc<Launcher>,
         roots: Arc<FileRoots>,
         files: Arc<SharedFiles>,
     ) -> Arc<Supervisor> {
         Arc::new(Supervisor {
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            events: tasks.events.clone(),
-            consensus: tasks.consensus.clone(),
+            tasks: tasks.clone(),
             catalog: runs.catalog.clone(),
             locator: runs.locator.clone(),
             signals: runs.signals.clone(),
@@ -112,7 +104,7 @@ impl Supervisor {
                 service: dunlin_sys::random() >> 1,
                 number: 0,
             },
-            node: self.peers.own(),
+            node: self.tasks.peers.own(),
             files,
             is_portable: launch.spec.container.is_some() || self.files.shared_paths().contains(cwd),
             restart,
@@ -122,9 +114,9 @@ impl Supervisor {
         };
         let _turn = (service.uid != 0).then(|| (lock(&self.adding), std::thread::sleep(USERS_PAUSE)));
         let starting = self.announce(service.instance);
-        self.consensus.amend(Amendment::Add(name, service.clone()))?;
+        self.tasks.consensus.amend(Amendment::Add(name, service.clone()))?;
         self.start(&service, &starting).inspect_err(|_| {
-            if let Err(error) = self.consensus.amend(Amendment::Remove(service.instance.service)) {
+            if let Err(error) = self.tasks.consensus.amend(Amendment::Remove(service.instance.service)) {
                 tracing::warn!(error = error.message, "a service that did not start is tried again");
             }
         })
@@ -132,7 +124,7 @@ impl Supervisor {
 
     /// Ends a service for good. Returns the process of its last instance, if that still runs.
     pub fn remove(&self, name: &str, caller: Caller) -> Result<Option<Pid>, Failure> {
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         let Some(service) = table.register.services.get(name) else {
             return Ok(None);
         };
@@ -143,10 +135,12 @@ impl Supervisor {
                 Some("ask root"),
             ));
         }
-        self.consensus.amend(Amendment::Remove(service.instance.service))?;
+        self.tasks
+            .consensus
+            .amend(Amendment::Remove(service.instance.service))?;
         // A node that has not begun a start by now makes none.
         let ask = || {
-            let fates = self.inquire(&[service.instance], &self.peers.members.table());
+            let fates = self.inquire(&[service.instance], &self.tasks.peers.members.table());
             fates.map(|mut all| all.pop().flatten())
         };
         let is_early = |fate: &Result<_, Failure>| !matches!(fate, Ok(Some(_)));
@@ -163,7 +157,7 @@ impl Supervisor {
 
     /// The paths of the volumes that services start with.
     pub fn volumes(&self) -> io::Result<Vec<String>> {
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         let all = table
             .register
             .services
@@ -188,17 +182,17 @@ impl Supervisor {
 
     /// Starts an instance behind the fence, after ending what earlier ones have left here.
     fn start(&self, service: &Service, _: &Starting<'_>) -> Result<Pid, Failure> {
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         let is_it = |other: &Service| other.instance == service.instance;
         if !table.register.services.values().any(is_it) {
             return invalid("the service was stopped just now", "start it again");
         }
         let launch = decode(&service.launch).map_err(|error| start_failure(&error))?;
         let setting = || -> io::Result<Setting> {
-            let root = (service.files != self.peers.own() && launch.spec.container.is_none())
+            let root = (service.files != self.tasks.peers.own() && launch.spec.container.is_none())
                 .then(|| self.roots.open_anew(Some(service.files)));
             let mounts = root.map(|root| root?.namespace().try_clone_to_owned()).transpose()?;
-            self.nest.end_instances(service.instance)?;
+            self.tasks.nest.end_instances(service.instance)?;
             Ok(Setting {
                 run: None,
                 mounts,

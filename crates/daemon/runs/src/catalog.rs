@@ -9,19 +9,17 @@ mod entries;
 pub use entries::remove_all;
 
 use crate::{NestMark, Run};
-use dunlin_peers::config::NodeConfig;
-use dunlin_peers::events::{Events, Program, What, unix_ms};
+use dunlin_peers::events::{Program, What, unix_ms};
 use dunlin_peers::timers::{Condition, Timer, Watched};
-use dunlin_peers::{Peers, RequestHandlers, request};
+use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Modulus, Pid, RunId, Slot};
 use dunlin_proto::peer::Caller;
 use dunlin_proto::register::{Bearer, Instance};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::quotas::Quotas;
-use dunlin_tasks::processes::{NestProc, user_name};
-use dunlin_tasks::surrogates::registry::{HiddenKind, HiddenTasks};
+use dunlin_tasks::processes::user_name;
+use dunlin_tasks::surrogates::registry::HiddenKind;
 use entries::Entries;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,26 +51,16 @@ request!(ListRuns, "runs", Vec<(RunRow, bool)>);
 
 /// The rows of this node.
 pub struct Catalog {
-    config: Arc<NodeConfig>,
-    peers: Arc<Peers>,
-    quotas: Arc<Quotas>,
-    events: Arc<Events>,
-    proc: Arc<NestProc>,
-    hidden: Arc<HiddenTasks>,
+    tasks: Arc<Tasks>,
     entries: Watched<Entries>,
 }
 
 impl Catalog {
     /// Reads what is stored.
-    pub fn open(tasks: &Tasks) -> io::Result<Arc<Catalog>> {
+    pub fn open(tasks: &Arc<Tasks>) -> io::Result<Arc<Catalog>> {
         let mark = NestMark::of(tasks.nest.init_pid())?;
         let catalog = Arc::new(Catalog {
-            config: tasks.config.clone(),
-            peers: tasks.peers.clone(),
-            quotas: tasks.quotas.clone(),
-            events: tasks.events.clone(),
-            proc: tasks.proc.clone(),
-            hidden: tasks.hidden.clone(),
+            tasks: tasks.clone(),
             entries: Watched::new(Entries::read(&tasks.config, mark.number())?),
         });
         let timer = Timer::new("catalog")
@@ -81,7 +69,7 @@ impl Catalog {
         timer.run(&catalog, |catalog| {
             catalog.entries.lock().prune(|pid| catalog.is_current(pid))
         })?;
-        let timer = Timer::new("quotas").polls(KILLS_EVERY, catalog.quotas.when_any());
+        let timer = Timer::new("quotas").polls(KILLS_EVERY, catalog.tasks.quotas.when_any());
         timer.run(&catalog, |catalog| catalog.tell_kills())?;
         Ok(catalog)
     }
@@ -106,7 +94,7 @@ impl Catalog {
         RunRow {
             run: run.id(),
             pid,
-            home: self.config.name.clone(),
+            home: self.tasks.config.name.clone(),
             uid: run.owner().uid,
             user: user_name(run.owner().uid),
             command: words.join(" ").chars().take(MAX_COMMAND).collect(),
@@ -138,18 +126,21 @@ impl Catalog {
     /// Notes that a process has ended on this node, if it is the first of a run.
     pub fn ended(&self, pid: Pid, status: ExitStatus) {
         if let Some(mut row) = self.bound(pid).filter(|_| status.is_by_sigkill()) {
-            row.is_out_of_memory = row.quota.is_some_and(|quota| self.quotas.has_just_killed(quota));
+            row.is_out_of_memory = row.quota.is_some_and(|quota| self.tasks.quotas.has_just_killed(quota));
             self.add(&row, false);
         }
-        if let Some(row) = self.end(pid, status, self.peers.own()).filter(|row| row.is_detached) {
-            self.events.record(&What::Exited(program_of(&row), status));
+        if let Some(row) = self
+            .end(pid, status, self.tasks.peers.own())
+            .filter(|row| row.is_detached)
+        {
+            self.tasks.events.record(&What::Exited(program_of(&row), status));
         }
     }
 
     /// The same for any node. Returns the row if that is news.
     pub fn end(&self, pid: Pid, status: ExitStatus, node: Slot) -> Option<RunRow> {
         let mut entries = self.entries.lock();
-        let (at_ms, node) = (unix_ms(), self.peers.name(node));
+        let (at_ms, node) = (unix_ms(), self.tasks.peers.name(node));
         let row = RunRow {
             end: Some(RunEnd { status, at_ms, node }),
             ..entries.bound(pid)?.clone()
@@ -199,7 +190,7 @@ impl Catalog {
             .rows()
             .filter(|(row, is_bound)| *is_bound && row.volumes.contains(&volume));
         rows.map(|(row, _)| row.pid)
-            .filter(|pid| self.hidden.kind(*pid).is_none() && self.has(*pid))
+            .filter(|pid| self.tasks.hidden.kind(*pid).is_none() && self.has(*pid))
             .collect()
     }
 
@@ -228,7 +219,7 @@ impl Catalog {
 
     /// The runs of the cluster that are over, oldest first, and the names of the nodes that did not answer.
     pub fn gather_ended(&self, caller: Caller) -> (Vec<RunRow>, Vec<String>) {
-        let (others, silent) = self.peers.survey(&ListRuns(caller));
+        let (others, silent) = self.tasks.peers.survey(&ListRuns(caller));
         let mut all: BTreeMap<RunId, (RunRow, bool)> = BTreeMap::new();
         for (row, runs) in others.into_iter().flatten().chain(self.list(caller)) {
             let known = all.entry(row.run).or_insert_with(|| (row.clone(), runs));
@@ -253,7 +244,7 @@ impl Catalog {
     }
 
     fn tell_kills(&self) {
-        for (quota, kills) in self.quotas.look() {
+        for (quota, kills) in self.tasks.quotas.look() {
             let run = self
                 .entries
                 .lock()
@@ -261,12 +252,12 @@ impl Catalog {
                 .find(|(row, _)| row.quota == Some(quota))
                 .map(|(row, _)| program_of(row));
             let bytes = quota.limits.memory_bytes.unwrap_or_default();
-            self.events.record(&What::OutOfMemory(run, bytes, kills));
+            self.tasks.events.record(&What::OutOfMemory(run, bytes, kills));
         }
     }
 
     fn is_home_of(&self, pid: Pid) -> bool {
-        Modulus(self.config.modulus).home(pid) == Some(self.peers.own())
+        Modulus(self.tasks.config.modulus).home(pid) == Some(self.tasks.peers.own())
     }
 
     /// Whether the process of a bound row still lives.
@@ -275,7 +266,7 @@ impl Catalog {
     }
 
     fn has(&self, pid: Pid) -> bool {
-        matches!(self.hidden.acts_as(pid), None | Some(HiddenKind::Blank)) && self.proc.may_have(pid)
+        matches!(self.tasks.hidden.acts_as(pid), None | Some(HiddenKind::Blank)) && self.tasks.proc.may_have(pid)
     }
 }
 

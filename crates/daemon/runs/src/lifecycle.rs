@@ -48,7 +48,7 @@ impl RunsSubsystem {
             store.clone(),
         );
         let runs = Runs::new(tasks.peers.own(), mark, store, consoles.clone(), logs.clone());
-        let locator = Locator::new(tasks, runs.clone(), catalog.clone(), tasks.lost_ports.clone());
+        let locator = Locator::new(tasks, runs.clone(), catalog.clone());
         Ok(Arc::new(RunsSubsystem {
             signals: Signals::new(tasks, locator.clone(), runs.clone()),
             names: RunNames::new(

@@ -8,22 +8,16 @@ mod labels;
 use crate::Runs;
 use crate::catalog::Catalog;
 use dunlin_cluster::table::Whereabouts;
-use dunlin_nest::Nest;
 use dunlin_peers::failure::{failure, nest_failure, no_process, unreachable};
 use dunlin_peers::timers;
-use dunlin_peers::{LOOK_WITHIN, PeerError, Peers, RequestHandlers, request};
+use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request};
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, ProcessRow};
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
 use dunlin_proto::peer::{Caller, Located};
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::home::Home;
-use dunlin_tasks::processes::exits::{Exits, Watch};
-use dunlin_tasks::processes::load::Meter;
-use dunlin_tasks::processes::quotas::Quotas;
-use dunlin_tasks::processes::{self, FROZEN, LostPorts, NestProc, SegmentsOf};
-use dunlin_tasks::surrogates::child_ends::ChildEnds;
-use dunlin_tasks::surrogates::registry::{HiddenTasks, Residents};
+use dunlin_tasks::processes::exits::Watch;
+use dunlin_tasks::processes::{self, FROZEN};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -69,36 +63,15 @@ type FindDependencies = Box<dyn Fn(&mut [ProcessRow]) + Send + Sync>;
 
 /// What this node knows of the processes of the cluster.
 pub struct Locator {
+    tasks: Arc<Tasks>,
     /// The slot of this node.
     slot: Slot,
     /// The cluster's modulus, by which a PID tells its home.
     modulus: Modulus,
-    /// The nest of this node.
-    nest: Nest,
-    /// The nest's `/proc`.
-    proc: Arc<NestProc>,
-    /// Measures the load of the processes here.
-    meter: Arc<Meter>,
-    /// The connections to the other nodes.
-    peers: Arc<Peers>,
-    quotas: Arc<Quotas>,
-    /// The tasks of the nest that are no ordinary programs.
-    hidden: Arc<HiddenTasks>,
-    /// The processes here that came from other nodes.
-    residents: Arc<Residents>,
-    child_ends: Arc<ChildEnds>,
-    /// The programs here that have lost ports to other nodes.
-    lost_ports: Arc<LostPorts>,
-    /// The shared memory that programs here have in common with those of other nodes.
-    segments_of: Arc<SegmentsOf>,
-    /// How processes have ended, and which are watched for their end.
-    exits: Arc<Exits>,
     /// The programs that `dunlin run` has started here, and their streams.
     runs: Arc<Runs>,
     /// The names and ends of runs.
     catalog: Arc<Catalog>,
-    /// Where the processes are that were made on this node.
-    home: Arc<Home>,
     /// It asks parts that are above this one, and are built later.
     find_dependencies: OnceLock<FindDependencies>,
 }
@@ -123,22 +96,11 @@ pub enum Place {
 
 impl Locator {
     /// Knows no dependencies yet.
-    pub fn new(tasks: &Tasks, runs: Arc<Runs>, catalog: Arc<Catalog>, lost_ports: Arc<LostPorts>) -> Arc<Locator> {
+    pub fn new(tasks: &Arc<Tasks>, runs: Arc<Runs>, catalog: Arc<Catalog>) -> Arc<Locator> {
         Arc::new(Locator {
+            tasks: tasks.clone(),
             slot: Slot(tasks.config.slot),
             modulus: Modulus(tasks.config.modulus),
-            proc: tasks.proc.clone(),
-            meter: tasks.meter.clone(),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            quotas: tasks.quotas.clone(),
-            hidden: tasks.hidden.clone(),
-            residents: tasks.residents.clone(),
-            child_ends: tasks.child_ends.clone(),
-            segments_of: tasks.segments_of.clone(),
-            exits: tasks.exits.clone(),
-            home: tasks.home.clone(),
-            lost_ports,
             runs,
             catalog,
             find_dependencies: OnceLock::new(),
@@ -164,15 +126,15 @@ impl Locator {
 
     /// A pidfd of a process on this node. `None` if the process is not here.
     pub fn here(&self, pid: Pid) -> io::Result<Option<OwnedFd>> {
-        if pid.0 <= LAST_OWN_PID || self.hidden.kind(pid).is_some() {
+        if pid.0 <= LAST_OWN_PID || self.tasks.hidden.kind(pid).is_some() {
             return Ok(None);
         }
-        self.nest.pidfd(pid)
+        self.tasks.nest.pidfd(pid)
     }
 
     /// Whether a process has come to this node by a move, and has not left or ended.
     pub fn has_arrived(&self, pid: Pid) -> bool {
-        self.residents.get(pid).is_some()
+        self.tasks.residents.get(pid).is_some()
     }
 
     /// Finds a process. This may wait for its home, or for a process that is just arriving.
@@ -180,15 +142,20 @@ impl Locator {
     /// If no living node has it and its home counts as dead, that is an error: the home may be back soon, with the process.
     pub fn locate(&self, pid: Pid) -> Result<Place, Failure> {
         let home = self.modulus.home(pid);
-        let has_heir = || self.home.table(|table| table.keeper(pid)) != home;
+        let has_heir = || self.tasks.home.table(|table| table.keeper(pid)) != home;
         let mut is_kept_by_heir = has_heir();
         let mut place = self.find(pid)?;
         // The process table learns a moment after the table of members that a node was let in.
-        if is_kept_by_heir && matches!(place, Place::Nowhere) && home.is_some_and(|home| !self.peers.is_dead(home)) {
-            self.home.wait_until(FOLLOWS_WITHIN, |table| table.keeper(pid) == home);
+        if is_kept_by_heir
+            && matches!(place, Place::Nowhere)
+            && home.is_some_and(|home| !self.tasks.peers.is_dead(home))
+        {
+            self.tasks
+                .home
+                .wait_until(FOLLOWS_WITHIN, |table| table.keeper(pid) == home);
             (is_kept_by_heir, place) = (has_heir(), self.find(pid)?);
         }
-        match home.and_then(|home| self.peers.members.node(home)) {
+        match home.and_then(|home| self.tasks.peers.members.node(home)) {
             Some(home) if is_kept_by_heir && matches!(place, Place::Nowhere) => Err(failure(
                 FailureKind::Unreachable,
                 format!("process {pid} is not found, and its home {} counts as dead", home.name),
@@ -211,7 +178,7 @@ impl Locator {
         if let Some(pidfd) = self.here(pid).map_err(nest_failure)? {
             return Ok(Place::Here(pidfd));
         }
-        match self.home.whereabouts(pid) {
+        match self.tasks.home.whereabouts(pid) {
             Whereabouts::EachNodesOwn => Ok(Place::Nowhere),
             Whereabouts::Known(place) if place.node() != self.slot => Ok(Place::At(place.node())),
             Whereabouts::Known(_) => self.arrived_or_ended(pid),
@@ -229,7 +196,7 @@ impl Locator {
         // the surrogate here exists.
         let is_coming = || {
             let is_run = self.runs.of(pid).is_some();
-            is_run || self.hidden.kind(pid).is_some() && self.exits.ended(pid).is_none()
+            is_run || self.tasks.hidden.kind(pid).is_some() && self.tasks.exits.ended(pid).is_none()
         };
         timers::wait_until(WORD_WITHIN, WORD_AFTER, || !is_coming());
         if let Some(pidfd) = self.here(pid).map_err(nest_failure)? {
@@ -240,7 +207,7 @@ impl Locator {
 
     /// How a process has ended, if that is remembered here.
     fn ended(&self, pid: Pid) -> Option<Place> {
-        let ended = self.exits.ended(pid)?;
+        let ended = self.tasks.exits.ended(pid)?;
         Some(Place::Ended {
             status: ended.status,
             uid: ended.uid,
@@ -248,7 +215,7 @@ impl Locator {
     }
 
     fn ask_home(&self, home: Slot, pid: Pid) -> Result<Place, Failure> {
-        match self.peers.ask(home, &Locate { pid }) {
+        match self.tasks.peers.ask(home, &Locate { pid }) {
             Ok(Located::At(slot)) => Ok(Place::At(slot)),
             Ok(Located::Ended { status, uid }) => Ok(Place::Ended { status, uid }),
             Ok(Located::Nowhere) => Ok(Place::Nowhere),
@@ -259,22 +226,23 @@ impl Locator {
 
     /// This node is the heir of the process's home, and has no entry of it.
     fn not_inherited(&self, pid: Pid) -> Place {
-        self.ended(pid).unwrap_or_else(|| match self.home.has_inherited() {
-            true => Place::Nowhere,
-            false => self.search(pid),
-        })
+        self.ended(pid)
+            .unwrap_or_else(|| match self.tasks.home.has_inherited() {
+                true => Place::Nowhere,
+                false => self.search(pid),
+            })
     }
 
     /// Asks all other nodes for a process whose entry may not be known.
     fn search(&self, pid: Pid) -> Place {
-        let answers = self.peers.ask_others(&HasProcess { pid }, LOOK_WITHIN);
+        let answers = self.tasks.peers.ask_others(&HasProcess { pid }, LOOK_WITHIN);
         let found = answers.into_iter().find(|(_, has)| matches!(has, Ok(true)));
         found.map_or(Place::Nowhere, |(node, _)| Place::At(node))
     }
 
     /// Answers a peer that asks this node, as the home of a process or its heir, where it is.
     pub fn located(&self, pid: Pid) -> Result<Located, Failure> {
-        let place = match self.home.table(|table| table.keeps(pid)) {
+        let place = match self.tasks.home.table(|table| table.keeps(pid)) {
             true => self.find(pid)?,
             // The peer knows other members than this node. To pass the question on could lead back to the peer.
             false => match self.here(pid).map_err(nest_failure)? {
@@ -287,15 +255,15 @@ impl Locator {
             Place::At(slot) => Located::At(slot),
             Place::Ended { status, uid } => Located::Ended { status, uid },
             // The node of its parent would end its surrogate before its output has come, and without its status.
-            Place::Nowhere if self.child_ends.has(pid) => Located::At(self.slot),
+            Place::Nowhere if self.tasks.child_ends.has(pid) => Located::At(self.slot),
             Place::Nowhere => Located::Nowhere,
         })
     }
 
     /// Watches a process on this node for its end.
     pub fn watch(&self, pid: Pid, pidfd: OwnedFd) -> io::Result<Arc<Watch>> {
-        let uid = self.proc.users(pid)?.map_or(u32::MAX, |(uid, _)| uid);
-        self.exits.watch(pid, pidfd, uid)
+        let uid = self.tasks.proc.users(pid)?.map_or(u32::MAX, |(uid, _)| uid);
+        self.tasks.exits.watch(pid, pidfd, uid)
     }
 
     /// Checks whether the caller may wait for a process of the user `uid`, move it, or read its log. Only root and the
@@ -314,7 +282,7 @@ impl Locator {
     /// Like [`Locator::permit`], for an answer that names files of a program on this node. If a user has started a
     /// set-user-ID program, he must not learn its files.
     pub fn permit_details(&self, caller: Caller, pid: Pid) -> Result<(), Failure> {
-        let users = self.proc.users(pid).map_err(nest_failure)?;
+        let users = self.tasks.proc.users(pid).map_err(nest_failure)?;
         let (uid, saved_uid) = users.ok_or_else(|| no_process(pid))?;
         self.permit(caller, uid, pid)?;
         self.permit(caller, saved_uid, pid)
@@ -322,26 +290,26 @@ impl Locator {
 
     /// The processes on this node, for `dunlin ps`; with `load`, including the load and the dependencies of each.
     pub fn local_rows(&self, load: bool) -> io::Result<Vec<ProcessRow>> {
-        let mut stopped = self.nest.stopped_by_fence()?;
+        let mut stopped = self.tasks.nest.stopped_by_fence()?;
         let mut rows = processes::rows(
-            &self.peers,
+            &self.tasks.peers,
             self.modulus,
-            &self.proc,
-            &self.hidden,
-            &self.residents,
-            &self.lost_ports,
-            load.then_some(&*self.meter),
+            &self.tasks.proc,
+            &self.tasks.hidden,
+            &self.tasks.residents,
+            &self.tasks.lost_ports,
+            load.then_some(&*self.tasks.meter),
         )?;
         if let Some(find) = self.find_dependencies.get().filter(|_| load) {
             find(&mut rows);
-            self.quotas.fill_in(&mut rows)?;
+            self.tasks.quotas.fill_in(&mut rows)?;
         }
         // The fence may have closed or opened meanwhile. It opens only after the end of all that was called dead.
-        stopped.extend(self.nest.stopped_by_fence()?);
+        stopped.extend(self.tasks.nest.stopped_by_fence()?);
         for row in rows.iter_mut().filter(|row| stopped.contains(&row.pid)) {
             row.state = FROZEN;
         }
-        for (pid, segments) in &*lock(&self.segments_of) {
+        for (pid, segments) in &*lock(&self.tasks.segments_of) {
             if let Some(row) = rows.iter_mut().find(|row| row.pid == *pid) {
                 row.segments = segments.clone();
             }
@@ -362,7 +330,7 @@ impl Locator {
 
     /// The processes of all nodes as these report them, and the names of the nodes that did not answer.
     fn gather_rows(&self, load: bool) -> io::Result<(BTreeMap<Pid, ProcessRow>, Vec<String>)> {
-        let (mut rows, silent) = self.peers.survey(&ListProcesses { load });
+        let (mut rows, silent) = self.tasks.peers.survey(&ListProcesses { load });
         rows.push(self.local_rows(load)?);
         let mut rows: Vec<ProcessRow> = rows.into_iter().flatten().collect();
         // A node that has lost its lease still shows what may go on elsewhere. Of two rows, the last one counts.

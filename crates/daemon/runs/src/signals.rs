@@ -17,9 +17,8 @@ mod setpgid;
 
 use crate::Runs;
 use crate::locator::{Locator, Place};
-use dunlin_nest::Nest;
 use dunlin_peers::failure::{failure, invalid, nest_failure, no_process, unreachable};
-use dunlin_peers::{PeerError, Peers, Reached, Request, RequestHandlers};
+use dunlin_peers::{PeerError, Reached, Request, RequestHandlers};
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind};
 use dunlin_proto::ids::{Modulus, Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
@@ -27,12 +26,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::siginfo::SigInfo;
 use dunlin_sys::{pidfd, ptrace};
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::exits::Exits;
-use dunlin_tasks::processes::{Busy, NestProc};
-use dunlin_tasks::surrogates::child_ends::ChildEnds;
-use dunlin_tasks::surrogates::job_control::{self, JobControl};
-use dunlin_tasks::surrogates::registry::HiddenTasks;
-use dunlin_tasks::surrogates::tasks::Surrogates;
+use dunlin_tasks::surrogates::job_control;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -54,19 +48,10 @@ const CAPTURED_AT_MOST: Duration = Duration::from_secs(300);
 
 /// What is needed to send a signal to any process of the cluster.
 pub struct Signals {
-    nest: Nest,
-    proc: Arc<NestProc>,
+    pub(crate) tasks: Arc<Tasks>,
     modulus: Modulus,
-    peers: Arc<Peers>,
-    hidden: Arc<HiddenTasks>,
-    job_control: Arc<JobControl>,
-    surrogates: Arc<Surrogates>,
     locator: Arc<Locator>,
     runs: Arc<Runs>,
-    exits: Arc<Exits>,
-    busy: Arc<Busy>,
-    /// The ends of children whose parents are yet to be told.
-    pub child_ends: Arc<ChildEnds>,
     /// The processes here that have signalled surrogates.
     pub senders: senders::Senders,
     key_reports: groups::KeyReports,
@@ -141,20 +126,12 @@ impl Sent<'_> {
 
 impl Signals {
     /// Knows no sender yet.
-    pub fn new(tasks: &Tasks, locator: Arc<Locator>, runs: Arc<Runs>) -> Arc<Signals> {
+    pub fn new(tasks: &Arc<Tasks>, locator: Arc<Locator>, runs: Arc<Runs>) -> Arc<Signals> {
         Arc::new(Signals {
-            nest: tasks.nest.clone(),
-            proc: tasks.proc.clone(),
+            tasks: tasks.clone(),
             modulus: Modulus(tasks.config.modulus),
-            peers: tasks.peers.clone(),
-            hidden: tasks.hidden.clone(),
-            job_control: tasks.job_control.clone(),
-            surrogates: tasks.surrogates.clone(),
             locator,
             runs,
-            exits: tasks.exits.clone(),
-            busy: tasks.busy.clone(),
-            child_ends: tasks.child_ends.clone(),
             senders: Default::default(),
             key_reports: Default::default(),
         })
@@ -205,8 +182,8 @@ pub fn send(signals: &Signals, pid: Pid, sent: Sent<'_>) -> Result<(), Failure> 
     let deadline = Instant::now() + CAPTURED_AT_MOST;
     while attempts < ATTEMPTS && Instant::now() < deadline {
         let reply = match signals.locator.locate(pid)? {
-            Place::Here(process) => deliver_to(signals, signals.peers.own(), pid, process, sent)?,
-            Place::At(slot) => match signals.peers.ask(slot, &request) {
+            Place::Here(process) => deliver_to(signals, signals.tasks.peers.own(), pid, process, sent)?,
+            Place::At(slot) => match signals.tasks.peers.ask(slot, &request) {
                 // Only a job signal may be repeated, because the process applies it once.
                 Err(PeerError::Lost { .. }) if sent.sequence.is_some() => {
                     attempts += 1;
@@ -235,13 +212,14 @@ fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: S
     if !(0..=LAST_SIGNAL).contains(&signal) {
         return invalid(format!("there is no signal {signal}"), "signals go up to 64");
     }
-    let users = signals.proc.users(pid).map_err(nest_failure)?;
+    let users = signals.tasks.proc.users(pid).map_err(nest_failure)?;
     if !may_signal(sent.by, users.ok_or_else(|| no_process(pid))?) {
         let message = format!("process {pid} is another user's");
         return Err(failure(FailureKind::Forbidden, message, Some("ask root")));
     }
     let mut newcomers = Vec::new();
     let delivered = signals
+        .tasks
         .job_control
         .while_not_captured(pid, WAITS_AT_MOST, |last_applied| {
             let Some(number) = sent.sequence else {
@@ -253,7 +231,7 @@ fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: S
             }
             let done = put(signals, pid, &process, sent)?;
             if signal == number::STOP
-                && let Some(host) = signals.nest.host_pid(pid)?
+                && let Some(host) = signals.tasks.nest.host_pid(pid)?
             {
                 job_control::wait_until_stopped(host);
             }
@@ -281,7 +259,7 @@ fn put(signals: &Signals, pid: Pid, process: &OwnedFd, sent: Sent<'_>) -> io::Re
     match sent.info {
         // PID 1 of the nest sends it, because the kernel sets the sender of a signal from outside the PID namespace to
         // 0. PID 1 uses the number of the process, as kill(2) does, and no pidfd.
-        Some(info) if sent.signal != 0 => signals.nest.signal(pid, sent.signal, info),
+        Some(info) if sent.signal != 0 => signals.tasks.nest.signal(pid, sent.signal, info),
         Some(_) | None => match pidfd::send(process, sent.signal, None) {
             Err(e) if e.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => Ok(false),
             sent => sent.map(|()| true),
@@ -303,10 +281,10 @@ fn child_changed(signals: &Signals, news: &ChildChanged) -> io::Result<Reached> 
     let is_here = || signals.locator.here(parent).map(|parent| parent.is_some());
     let stops = match news.change {
         // Showing an end does not hold up a capture of the parent. So refuse while one is going on.
-        Change::Ended(_) if signals.job_control.is_held(parent) => return Ok(Reached::NotYet),
+        Change::Ended(_) if signals.tasks.job_control.is_held(parent) => return Ok(Reached::NotYet),
         Change::Ended(status) => {
             let is_here = is_here()?;
-            if signals.nest.host_pid(child)?.is_some() {
+            if signals.tasks.nest.host_pid(child)?.is_some() {
                 end(signals, child, status)?;
             }
             return Ok(if is_here { Reached::Done } else { Reached::NotHere });
@@ -315,6 +293,7 @@ fn child_changed(signals: &Signals, news: &ChildChanged) -> io::Result<Reached> 
         Change::Continued => false,
     };
     let shown = signals
+        .tasks
         .job_control
         .while_not_captured(parent, Duration::ZERO, |_| match is_here()? {
             true => show_stop(signals, child, stops, news.last_applied),
@@ -326,9 +305,9 @@ fn child_changed(signals: &Signals, news: &ChildChanged) -> io::Result<Reached> 
 
 fn show_stop(signals: &Signals, child: Pid, stops: bool, last_applied: u64) -> io::Result<Reached> {
     let (Some(job), Some(surrogate), Some(host)) = (
-        signals.hidden.job(child),
-        signals.nest.pidfd(child)?,
-        signals.nest.host_pid(child)?,
+        signals.tasks.hidden.job(child),
+        signals.tasks.nest.pidfd(child)?,
+        signals.tasks.nest.host_pid(child)?,
     ) else {
         return Ok(Reached::Done);
     };
@@ -348,7 +327,7 @@ fn show_stop(signals: &Signals, child: Pid, stops: bool, last_applied: u64) -> i
         pidfd::send(surrogate, number::STOP, None)?;
         job_control::wait_until_stopped(host);
     } else {
-        let info = job_control::own_sigcont(signals.peers.boot());
+        let info = job_control::own_sigcont(signals.tasks.peers.boot());
         pidfd::send(surrogate, number::CONT, Some(&info))?;
     }
     Ok(Reached::Done)
@@ -357,7 +336,7 @@ fn show_stop(signals: &Signals, child: Pid, stops: bool, last_applied: u64) -> i
 /// Ends a surrogate, in a thread of its own: only the thread that attached to a process may make ptrace(2) calls for
 /// it.
 fn end(signals: &Signals, child: Pid, status: ExitStatus) -> io::Result<()> {
-    ptrace::as_tracer("end-surrogate", || signals.surrogates.end(child, status))?
+    ptrace::as_tracer("end-surrogate", || signals.tasks.surrogates.end(child, status))?
 }
 
 /// The signals that are treated specially.

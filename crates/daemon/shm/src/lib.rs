@@ -154,7 +154,7 @@ impl Outside for Daemon {
 impl SharedMemory {
     /// Starts to serve segments. [`SharedMemory::restore`] must be called before programs run on.
     pub fn start(
-        tasks: &Tasks,
+        tasks: &Arc<Tasks>,
         exe: &Path,
         flush_output: impl Fn(SegmentId) -> Option<Barrier> + Send + Sync + 'static,
     ) -> io::Result<Arc<SharedMemory>> {

@@ -9,15 +9,12 @@ pub mod private;
 
 use super::nest_shm::{NestShm, describe};
 use super::table::Table;
-use dunlin_nest::Nest;
 use dunlin_nest::tasks::descendants_of;
 use dunlin_pager::segments::{Segments, Window};
-use dunlin_peers::Peers;
-use dunlin_peers::events::{Events, Program, What};
+use dunlin_peers::events::{Program, What};
 use dunlin_process::files::FileId;
 use dunlin_process::memory::marks::Marker;
 use dunlin_process::memory::shared::{self, Memory, Place};
-use dunlin_process::tracee::install::Installer;
 use dunlin_proto::control::SegmentRow;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
 use dunlin_sys::holders;
@@ -25,8 +22,6 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::Attached;
-use dunlin_tasks::processes::SegmentsOf;
-use dunlin_tasks::surrogates::registry::HiddenTasks;
 use futexes::Alarm;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -42,13 +37,7 @@ struct Sharer {
 
 /// Examines and attaches the processes that have shared memory mapped.
 pub(super) struct Programs {
-    nest: Nest,
-    peers: Arc<Peers>,
-    installer: Arc<Installer>,
-    hidden: Arc<HiddenTasks>,
-    events: Arc<Events>,
-    /// What `dunlin ps` shows.
-    segments_of: Arc<SegmentsOf>,
+    tasks: Arc<Tasks>,
     engine: Arc<Segments>,
     shm: Arc<NestShm>,
     table: Arc<Table>,
@@ -61,14 +50,15 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub fn new(tasks: &Tasks, engine: Arc<Segments>, shm: Arc<NestShm>, table: Arc<Table>, alarm: Arc<Alarm>) -> Self {
+    pub fn new(
+        tasks: &Arc<Tasks>,
+        engine: Arc<Segments>,
+        shm: Arc<NestShm>,
+        table: Arc<Table>,
+        alarm: Arc<Alarm>,
+    ) -> Self {
         Programs {
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            installer: tasks.installer.clone(),
-            hidden: tasks.hidden.clone(),
-            events: tasks.events.clone(),
-            segments_of: tasks.segments_of.clone(),
+            tasks: tasks.clone(),
             engine,
             shm,
             table,
@@ -81,7 +71,7 @@ impl Programs {
 
     /// Whether this daemon makes the calls of a thread.
     pub fn is_injected(&self, tid: Pid) -> bool {
-        self.hidden.kind(tid).is_some() || lock(&self.injected).values().any(|other| *other == Some(tid))
+        self.tasks.hidden.kind(tid).is_some() || lock(&self.injected).values().any(|other| *other == Some(tid))
     }
 
     /// The thread in which this module makes calls, of the process with this PID on this machine.
@@ -91,14 +81,14 @@ impl Programs {
 
     /// The processes of the nest that run programs: their PIDs in the nest and on this machine.
     fn all(&self) -> Vec<(Pid, i32)> {
-        let mut all = descendants_of(self.nest.init_pid());
-        all.retain(|(pid, _)| pid.0 > LAST_OWN_PID && self.hidden.kind(*pid).is_none());
+        let mut all = descendants_of(self.tasks.nest.init_pid());
+        all.retain(|(pid, _)| pid.0 > LAST_OWN_PID && self.tasks.hidden.kind(*pid).is_none());
         all
     }
 
     /// The processes that have segments mapped, with those that are just arriving.
     fn sharers(&self) -> Vec<Sharer> {
-        let all = descendants_of(self.nest.init_pid()).into_iter();
+        let all = descendants_of(self.tasks.nest.init_pid()).into_iter();
         let all = all.map(|(pid, host)| Sharer {
             pid,
             host,
@@ -116,8 +106,8 @@ impl Programs {
         if counts.is_empty() {
             return counts;
         }
-        for (pid, host) in descendants_of(self.nest.init_pid()) {
-            let is_program = pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none();
+        for (pid, host) in descendants_of(self.tasks.nest.init_pid()) {
+            let is_program = pid.0 > LAST_OWN_PID && self.tasks.hidden.kind(pid).is_none();
             for place in self.places(host) {
                 if let Memory::SystemV(id) = place.memory
                     && let Some(count) = counts.get_mut(&id)
@@ -166,7 +156,7 @@ impl Programs {
 
     /// Updates what `dunlin ps` shows of these processes.
     fn show(&self, sharers: &[Sharer]) {
-        let mut shown = lock(&self.segments_of);
+        let mut shown = lock(&self.tasks.segments_of);
         shown.clear();
         for state in self.engine.states() {
             let Some(record) = self.table.get(state.id) else {
@@ -190,7 +180,7 @@ impl Programs {
     /// Removes a segment from what `dunlin ps` shows.
     pub fn hide(&self, segment: SegmentId) {
         let id = segment.to_string();
-        lock(&self.segments_of)
+        lock(&self.tasks.segments_of)
             .values_mut()
             .for_each(|rows| rows.retain(|row| row.id != id));
     }
@@ -267,7 +257,8 @@ impl Programs {
                 name: dir.text("comm").unwrap_or_default().trim_end().to_owned(),
             })
         };
-        self.events
+        self.tasks
+            .events
             .record(&What::Incoherent(program(), describe(record.name.as_ref())));
     }
 }

@@ -12,13 +12,10 @@ use crate::roots::FileRoots;
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::volumes::{Duty, duty};
 use dunlin_files::control::{Fulfilled, VolumeOrder, VolumeStatus};
-use dunlin_nest::Nest;
-use dunlin_peers::config::NodeConfig;
-use dunlin_peers::consensus::Consensus;
-use dunlin_peers::events::{Events, What};
+use dunlin_peers::events::What;
 use dunlin_peers::failure::{failure, log, unreachable};
 use dunlin_peers::timers::{Next, Timer};
-use dunlin_peers::{Peers, RequestHandlers, request};
+use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::FileRoot;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
@@ -55,11 +52,7 @@ request!(MeasureVolume, "measure-volume", u64);
 
 /// Looks after the volumes of the cluster, as far as this node has a part in them.
 pub struct Volumes {
-    config: Arc<NodeConfig>,
-    nest: Nest,
-    peers: Arc<Peers>,
-    events: Arc<Events>,
-    consensus: Arc<Consensus>,
+    tasks: Arc<Tasks>,
     catalog: Arc<Catalog>,
     roots: Arc<FileRoots>,
     /// Why volumes are not in the nest. Held while they are mounted.
@@ -80,13 +73,9 @@ fn failed(error: io::Error) -> Failure {
 
 impl Volumes {
     /// Does nothing before [`Volumes::begin`].
-    pub(crate) fn new(tasks: &Tasks, catalog: Arc<Catalog>, roots: Arc<FileRoots>) -> Arc<Volumes> {
+    pub(crate) fn new(tasks: &Arc<Tasks>, catalog: Arc<Catalog>, roots: Arc<FileRoots>) -> Arc<Volumes> {
         Arc::new(Volumes {
-            config: tasks.config.clone(),
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            events: tasks.events.clone(),
-            consensus: tasks.consensus.clone(),
+            tasks: tasks.clone(),
             catalog,
             roots,
             unmounted: Mutex::default(),
@@ -115,7 +104,12 @@ impl Volumes {
     /// Mounts the volumes, and starts two timers. Calls wait for the one that follows the votes, so it does nothing else.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
         self.mount_all();
-        let when_any = || self.peers.members.when_changed_or(|it| !it.register.volumes.is_empty());
+        let when_any = || {
+            self.tasks
+                .peers
+                .members
+                .when_changed_or(|it| !it.register.volumes.is_empty())
+        };
         let owners = Timer::new("owners").woken_by(self.roots.news_of_volumes());
         owners
             .polls(IDLE_FOR, when_any())
@@ -125,7 +119,7 @@ impl Volumes {
             })?;
         Timer::new("volumes").polls(LOOK_EVERY, when_any()).start(self, |this| {
             this.mount_all();
-            if !this.peers.members.table().register.volumes.is_empty() {
+            if !this.tasks.peers.members.table().register.volumes.is_empty() {
                 this.roots.show_volumes();
                 this.follow_programs();
             }
@@ -139,7 +133,7 @@ impl Volumes {
 
     /// The path and the entry of a volume.
     fn find(&self, id: VolumeId) -> io::Result<(String, Volume)> {
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         let found = table.register.volumes.iter().find(|it| it.1.id == id);
         found
             .map(|(path, it)| (path.clone(), it.clone()))
@@ -160,7 +154,7 @@ impl Volumes {
 
     /// Gives the nest the volumes of the register, and no others.
     pub fn mount_all(&self) {
-        let (mut unmounted, table) = (lock(&self.unmounted), self.peers.members.table());
+        let (mut unmounted, table) = (lock(&self.unmounted), self.tasks.peers.members.table());
         let all = &table.register.volumes;
         for (id, _) in self.roots.mounted_volumes() {
             if !all.values().any(|it| it.id == id) {
@@ -171,11 +165,11 @@ impl Volumes {
         // Before the first vote, its owner may still refuse the directory.
         for (path, volume) in all
             .iter()
-            .filter(|(_, it)| it.epoch > 0 || it.owner == self.peers.own())
+            .filter(|(_, it)| it.epoch > 0 || it.owner == self.tasks.peers.own())
         {
-            let mounted = self
-                .roots
-                .mount_volume(path, volume, || paths::open(&self.nest, &self.config, path, volume));
+            let mounted = self.roots.mount_volume(path, volume, || {
+                paths::open(&self.tasks.nest, &self.tasks.config, path, volume)
+            });
             unmounted.extend(mounted.err().map(|error| (volume.id, error.to_string())));
         }
     }
@@ -199,7 +193,7 @@ impl Volumes {
     }
 
     fn do_duty(&self, id: VolumeId) -> io::Result<()> {
-        let (table, own) = (self.peers.members.table(), self.peers.own());
+        let (table, own) = (self.tasks.peers.members.table(), self.tasks.peers.own());
         let Some((path, volume)) = table.register.volumes.iter().find(|it| it.1.id == id) else {
             return Ok(());
         };
@@ -212,7 +206,7 @@ impl Volumes {
         match duty(own, volume, standing) {
             Duty::Wait => {}
             Duty::Vote(to) => {
-                let voted = self.consensus.amend(Amendment::PassVolume(id, epoch, to));
+                let voted = self.tasks.consensus.amend(Amendment::PassVolume(id, epoch, to));
                 voted.map_err(|why| io::Error::other(format!("its calls wait for a vote: {}", why.message)))?;
             }
             Duty::Serve => {
@@ -220,7 +214,7 @@ impl Volumes {
                 // A client may have died while the last owner told of it.
                 self.roots.follow_members();
                 if standing.copy == CopyKind::Whole {
-                    self.events.record(&What::VolumeArrived(path.clone(), uid));
+                    self.tasks.events.record(&What::VolumeArrived(path.clone(), uid));
                 }
             }
             Duty::Cede => order(VolumeOrder::Cede(standing, epoch))?,
@@ -244,7 +238,7 @@ impl Volumes {
         let each = paths.iter().map(|path| {
             let id = self.permitted(path, uid)?.id;
             let checked = self.mount(id).and_then(|()| self.roots.check_volume(id, mounts));
-            let message = |error| format!("{} cannot use the volume {path}: {error}", self.config.name);
+            let message = |error| format!("{} cannot use the volume {path}: {error}", self.tasks.config.name);
             checked
                 .map(|()| id)
                 .map_err(|error| failure(FailureKind::Other, message(error), Some(SEE_LIST)))
@@ -254,7 +248,7 @@ impl Volumes {
 
     /// The obstacles that the volumes of these processes have at a destination: those of their runs, and those of their files.
     pub fn examine(&self, users: impl Iterator<Item = VolumeUser>, to: Slot) -> Result<Vec<Obstacle>, Failure> {
-        let (table, mut used, mut obstacles) = (self.peers.members.table(), BTreeMap::new(), Vec::new());
+        let (table, mut used, mut obstacles) = (self.tasks.peers.members.table(), BTreeMap::new(), Vec::new());
         if table.register.volumes.is_empty() {
             return Ok(obstacles);
         }
@@ -269,10 +263,13 @@ impl Volumes {
             let Some(&(pid, root)) = used.get(&volume.id) else {
                 continue;
             };
-            let asked = self.peers.ask_within(to, &ExamineVolume(volume.id, root), WORK_WITHIN);
+            let asked = self
+                .tasks
+                .peers
+                .ask_within(to, &ExamineVolume(volume.id, root), WORK_WITHIN);
             let why = asked.map_err(|error| unreachable(&error))?;
             obstacles.extend(why.map(|why| {
-                let why = format!("it cannot go to {}: {why}", self.peers.name(to));
+                let why = format!("it cannot go to {}: {why}", self.tasks.peers.name(to));
                 obstacle(pid, "volume", path, why, handover::MAKE_WAY)
             }));
         }
@@ -283,10 +280,10 @@ impl Volumes {
         self.mount(id)?;
         self.roots
             .check_volume(id, Some(self.roots.open(file_root)?.namespace()))?;
-        let Some(owner) = self.owner(id).filter(|it| *it != self.peers.own()) else {
+        let Some(owner) = self.owner(id).filter(|it| *it != self.tasks.peers.own()) else {
             return Ok(());
         };
-        let taken = self.peers.ask(owner, &MeasureVolume(id));
+        let taken = self.tasks.peers.ask(owner, &MeasureVolume(id));
         let taken = taken.map_err(|error| io::Error::other(unreachable(&error).message))?;
         self.roots.tend(id, VolumeOrder::CheckRoom(taken)).map(drop)
     }

@@ -119,7 +119,7 @@ impl ForwardedCall {
         let mut has_values = false;
         while let Some(node) = self.route() {
             self.request.call.caller = state_of(&call);
-            let progress = self.forwarder.peers.ask(node, &self.request);
+            let progress = self.forwarder.tasks.peers.ask(node, &self.request);
             if self.request.call.caller == CallerState::Killed {
                 // If the node has not heard it, it finds out when it checks its clients.
                 return;
@@ -221,7 +221,7 @@ impl ForwardedCall {
             && let Some(node) = self.nodes.last()
         {
             self.request.call.caller = CallerState::Killed;
-            if let Err(error) = self.forwarder.peers.ask(*node, &self.request) {
+            if let Err(error) = self.forwarder.tasks.peers.ask(*node, &self.request) {
                 tracing::warn!(pid = %self.request.call.pid, %error, "a killed process keeps what its last IPC call took");
             }
         }

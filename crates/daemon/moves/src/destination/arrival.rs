@@ -53,7 +53,7 @@ impl RebuiltArrival {
         for target in &site.targets {
             log(
                 "unregistering a surrogate",
-                destination.nest.unregister_surrogate(target.pid),
+                destination.tasks.nest.unregister_surrogate(target.pid),
             );
         }
         if !site.parts.iter().any(|part| part.is_awaited()) {
@@ -86,7 +86,7 @@ impl RebuiltProcess {
         let (pid, incarnation) = (record.pid, record.incarnation);
         let space = self.space.clone();
         let elsewhere = elsewhere(space.clone());
-        destination.residents.insert(
+        destination.tasks.residents.insert(
             pid,
             Resident {
                 moves: record.moves,
@@ -110,22 +110,25 @@ impl RebuiltProcess {
                 told_after_us: 0.0,
             },
         );
-        lock(&destination.busy).insert(pid, by);
-        destination.job_control.insert(pid, self.frozen.last_applied.clone());
-        destination.hidden.remove(pid);
+        lock(&destination.tasks.busy).insert(pid, by);
+        destination
+            .tasks
+            .job_control
+            .insert(pid, self.frozen.last_applied.clone());
+        destination.tasks.hidden.remove(pid);
         // Watch it before its first instruction, so that its exit status is known.
         let pidfd = self
             .prepared
             .pidfd
             .take()
             .filter(|fd| dunlin_sys::pidfd::send(fd, 0, None).is_ok());
-        match pidfd.map_or_else(|| destination.nest.pidfd(pid), |pidfd| Ok(Some(pidfd))) {
+        match pidfd.map_or_else(|| destination.tasks.nest.pidfd(pid), |pidfd| Ok(Some(pidfd))) {
             Ok(Some(pidfd)) => {
-                let watched = destination.exits.watch(pid, pidfd, record.uid);
+                let watched = destination.tasks.exits.watch(pid, pidfd, record.uid);
                 log("watching an arrived process", watched.map(|_| ()));
             }
             // It was killed. The kernel has told its parent here.
-            Ok(None) => destination.exits.vanished(pid),
+            Ok(None) => destination.tasks.exits.vanished(pid),
             Err(error) => tracing::error!(%pid, %error, "an arrived process cannot be watched"),
         }
     }

@@ -38,9 +38,9 @@ impl Destination {
             obstacles.push(obstacle(
                 first.image.lineage.pid,
                 "node",
-                &self.config.name,
+                &self.tasks.config.name,
                 "it is drained, and takes no programs in",
-                format!("dunlin drain {} --undo", self.config.name),
+                format!("dunlin drain {} --undo", self.tasks.config.name),
             ));
         }
         for plan in plans {
@@ -49,10 +49,12 @@ impl Destination {
                 .for_each(|file| self.segments.fetch_directory(&file.path));
             obstacles.extend(dunlin_checkpoint::restore::examine(plan, &files));
             let pid = plan.image.lineage.pid;
-            let Some(host) = self.nest.host_pid(pid)? else { continue };
-            if self.hidden.kind(pid).is_some() {
+            let Some(host) = self.tasks.nest.host_pid(pid)? else {
+                continue;
+            };
+            if self.tasks.hidden.kind(pid).is_some() {
                 obstacles.extend(dunlin_checkpoint::restore::examine_surrogate(plan, host));
-                obstacles.extend(self.surrogates.examine_fitness(&plan.image.lineage, host)?);
+                obstacles.extend(self.tasks.surrogates.examine_fitness(&plan.image.lineage, host)?);
             } else {
                 obstacles.push(obstacle(
                     pid,
@@ -72,7 +74,7 @@ impl Destination {
             let why = format!("the destination cannot make them: {error}");
             return obstacle(plan.image.lineage.pid, "file", "its mounts", why, "choose another node");
         }
-        let node = self.peers.name(plan.file_root.unwrap_or(self.here));
+        let node = self.tasks.peers.name(plan.file_root.unwrap_or(self.here));
         obstacle(
             plan.image.lineage.pid,
             "file",
@@ -90,19 +92,19 @@ impl Destination {
         };
         let root = proposal.pids.first().copied().unwrap_or(Pid(0));
         let mut obstacles = Vec::new();
-        let deciders = [Some(id.source), self.home.table(|table| table.keeper(root))];
+        let deciders = [Some(id.source), self.tasks.home.table(|table| table.keeper(root))];
         for node in deciders
             .into_iter()
             .flatten()
-            .filter(|node| *node != self.here && !self.introductions.is_known_by(*node))
+            .filter(|node| *node != self.here && !self.tasks.introductions.is_known_by(*node))
         {
             let unknown = obstacle(
                 root,
                 "node",
-                &self.config.name,
+                &self.tasks.config.name,
                 format!(
                     "it has just started, and {} does not know it yet",
-                    self.peers.name(node)
+                    self.tasks.peers.name(node)
                 ),
                 "try again in a moment",
             );
@@ -110,14 +112,17 @@ impl Destination {
         }
         if dunlin_sys::critical::is_ending() {
             let (why, hint) = ("its daemon is ending", "try again in a moment");
-            obstacles.push(passing(obstacle(root, "node", &self.config.name, why, hint)));
+            obstacles.push(passing(obstacle(root, "node", &self.tasks.config.name, why, hint)));
         }
-        if self.peers.is_dead(id.source) {
+        if self.tasks.peers.is_dead(id.source) {
             let returned = obstacle(
                 root,
                 "node",
-                &self.config.name,
-                format!("it does not know yet that {} has returned", self.peers.name(id.source)),
+                &self.tasks.config.name,
+                format!(
+                    "it does not know yet that {} has returned",
+                    self.tasks.peers.name(id.source)
+                ),
                 "try again in a moment",
             );
             obstacles.push(passing(returned));
@@ -125,7 +130,7 @@ impl Destination {
         for pid in &proposal.pids {
             // This PID may belong to a copy whose move away is not decided, to a blank of another move, or to a process
             // whose arrival its home does not know yet.
-            if let Some(other) = lock(&self.busy).get(pid).filter(|by| **by != id) {
+            if let Some(other) = lock(&self.tasks.busy).get(pid).filter(|by| **by != id) {
                 obstacles.push(obstacle(
                     *pid,
                     "kernel",
@@ -177,7 +182,7 @@ impl Destination {
                     .pids
                     .iter()
                     .copied()
-                    .filter(|pid| !self.hidden.is_surrogate(*pid))
+                    .filter(|pid| !self.tasks.hidden.is_surrogate(*pid))
                     .collect(),
             }))
         } else {

@@ -70,7 +70,8 @@ impl Forks {
             return Ok(());
         };
         // A surrogate that outlives an abort would keep the memory. That of a sandbox was made just now, and is swept.
-        let is_passing = lineage.needs_new_task && site.destination.hidden.kind(pid) == Some(HiddenKind::Relative);
+        let is_passing =
+            lineage.needs_new_task && site.destination.tasks.hidden.kind(pid) == Some(HiddenKind::Relative);
         if task.was_surrogate && !is_passing {
             while !matches!(state.read()?, ForkedPart::End) {}
             return Ok(());
@@ -78,6 +79,7 @@ impl Forks {
         // Pages count for the control group that the task has when it gets them.
         let joined = site
             .destination
+            .tasks
             .quotas
             .join(task.host, group.grouping, &self.empty_tasks(site));
         joined.map_err(during("putting it into its control groups"))?;
@@ -87,7 +89,12 @@ impl Forks {
             match state.read()? {
                 ForkedPart::Area(area) => {
                     // The task may have its own stack there. Then each process fetches those pages.
-                    let is_mapped = site.destination.surrogates.map(task.host, area).map_err(during(STEP))?;
+                    let is_mapped = site
+                        .destination
+                        .tasks
+                        .surrogates
+                        .map(task.host, area)
+                        .map_err(during(STEP))?;
                     areas.extend(is_mapped.then_some(area));
                 }
                 ForkedPart::Pages(Pages { address, bytes }) => {

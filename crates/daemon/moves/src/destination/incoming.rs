@@ -31,7 +31,7 @@ impl Destination {
     /// Starts the thread of a move to this node.
     pub(super) fn accept_proposal(self: &Arc<Self>, id: MoveId, home: Slot, proposal: Vec<u8>) {
         // Two for the pages of the first process.
-        self.peers.make_ready(id.source, 2);
+        self.tasks.peers.make_ready(id.source, 2);
         let spawned = self.spawn(id, home, move |site| {
             dunlin_sys::inspect::be_prompt();
             let machine = DestinationMove::start(site.destination.here, Limits::default(), id, home, proposal);
@@ -58,14 +58,15 @@ impl Destination {
         // If a process has ended, a later one may have its PID by now.
         let hosts: BTreeMap<Pid, i32> = kept.iter().map(|process| (process.pid, process.host)).collect();
         let here = |pid: Pid| {
-            let host = self.nest.host_pid(pid).ok().flatten();
-            self.hidden.kind(pid).is_none() && host.is_some_and(|host| hosts.get(&pid).is_none_or(|then| *then == host))
+            let host = self.tasks.nest.host_pid(pid).ok().flatten();
+            self.tasks.hidden.kind(pid).is_none()
+                && host.is_some_and(|host| hosts.get(&pid).is_none_or(|then| *then == host))
         };
         let mut waiting = Vec::new();
         for process in kept {
             let found = Abandoned::find(process.pid, process.host).ok().flatten();
             if found.is_some_and(|found| found.is_blank() && found.waits()) {
-                self.hidden.insert(process.pid, HiddenKind::Blank);
+                self.tasks.hidden.insert(process.pid, HiddenKind::Blank);
                 let space = withdrawn.remove(&process.pid);
                 waiting.push((process, space));
             }
@@ -75,14 +76,14 @@ impl Destination {
         } else if record.members.iter().any(|m| here(m.pid)) {
             Found::Running
         } else {
-            let root = record.members.first().and_then(|m| self.exits.ended(m.pid));
+            let root = record.members.first().and_then(|m| self.tasks.exits.ended(m.pid));
             Found::Ended(root.map_or(Ending::Lost, |ended| match ended.status {
                 ExitStatus::Unknown => Ending::Lost,
                 status => Ending::Exited(status),
             }))
         };
         // Their home may not know yet that they are here.
-        lock(&self.busy).extend(record.members.iter().map(|member| (member.pid, id)));
+        lock(&self.tasks.busy).extend(record.members.iter().map(|member| (member.pid, id)));
         let has_run = matches!(found, Found::Running | Found::Ended(Ending::Exited(_)));
         if has_run || record.ended.is_some() {
             self.commits.add(id);
@@ -114,7 +115,7 @@ impl Destination {
             let _in_span = span_of(id).entered();
             let (site, stage, machine) = begin(Site::new(this.clone(), id));
             Incoming::run(site, stage, machine, &events);
-            lock(&this.busy).retain(|_, by| *by != id);
+            lock(&this.tasks.busy).retain(|_, by| *by != id);
             this.router.remove_destination(id);
             this.transfers.forget(id);
         });
@@ -208,7 +209,7 @@ impl Incoming {
                     renamings: self.site.common.renamings.values().cloned().collect(),
                 };
                 steps::mark("putting together the record");
-                let stored = destination.nest.shelf().keep_soon(id, &kept, &[]);
+                let stored = destination.tasks.nest.shelf().keep_soon(id, &kept, &[]);
                 steps::mark("keeping the record");
                 if let Err(error) = stored {
                     // Stop as if the daemon had crashed: the other nodes give the move up, or wait for the next daemon.
@@ -220,7 +221,7 @@ impl Incoming {
                 destination.commits.keep_commit(id);
                 log(
                     "dropping a record",
-                    destination.nest.shelf::<IncomingRecord>().forget_soon(id),
+                    destination.tasks.nest.shelf::<IncomingRecord>().forget_soon(id),
                 );
             }
             DestinationAction::Resume => {
@@ -240,7 +241,7 @@ impl Incoming {
                 self.site.clear();
             }
             DestinationAction::Learn(changes) => destination.ends.learned(changes, &*destination.router),
-            DestinationAction::Post { to, notice } => destination.home.post(to, notice, &*destination.router),
+            DestinationAction::Post { to, notice } => destination.tasks.home.post(to, notice, &*destination.router),
         }
         true
     }

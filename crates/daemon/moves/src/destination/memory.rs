@@ -35,7 +35,11 @@ pub(super) fn fill_ahead(
         journal: None,
         ahead: Some(blank.memory().map_err(other)?),
     };
-    let space = destination.pager.adopt(space).map_err(|(error, _)| other(error))?;
+    let space = destination
+        .tasks
+        .pager
+        .adopt(space)
+        .map_err(|(error, _)| other(error))?;
     destination.ahead.insert(by, blank.tracee.pid, space, image);
     Ok(())
 }

@@ -128,15 +128,16 @@ impl Family {
         let client = ClientId(random());
         let images = members.iter().map(|(_, image)| *image).collect();
         let standby = destination
+            .tasks
             .pager
             .stand_by(client, images, destination.arrivals.connect())?;
         let (second, mut spaces) = (
-            Arc::new(SecondHand::new(destination.nest.clone())),
+            Arc::new(SecondHand::new(destination.tasks.nest.clone())),
             Unserved(Vec::new()),
         );
         for (blank, _) in members {
             let (id, uffd, journal) = (
-                destination.pager.next_id(),
+                destination.tasks.pager.next_id(),
                 blank.userfaultfd().map_err(io::Error::other)?,
                 Journal::empty(client)?,
             );

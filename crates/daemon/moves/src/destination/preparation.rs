@@ -94,7 +94,7 @@ impl Site {
         fork_groups: usize,
         relatives: &mut KnownRelatives,
     ) -> Result<Vec<PreparedProcess>, ArrivalError> {
-        let ahead = clocks_ahead(&self.destination.peers, self.id.source)?;
+        let ahead = clocks_ahead(&self.destination.tasks.peers, self.id.source)?;
         // First find or make all tasks, parents before children, while each is still a plain surrogate. Then prepare
         // what is in them.
         let mut lineages: Vec<Lineage> = (0..count).map(|_| state.read()).collect::<Result<_, _>>()?;
@@ -164,30 +164,45 @@ impl Site {
         relatives: &mut KnownRelatives,
     ) -> Result<(Target, Option<OwnedFd>, Vec<Pid>), ArrivalError> {
         let (destination, pid) = (&self.destination, lineage.pid);
-        let (is_replaced, last_end) = (destination.surrogates.is_unfit(lineage)?, destination.exits.latest());
+        let (is_replaced, last_end) = (
+            destination.tasks.surrogates.is_unfit(lineage)?,
+            destination.tasks.exits.latest(),
+        );
         // What a surrogate has not reported is lost when it is replaced.
         if is_replaced {
             destination.relatives.pass_on_pending(vec![pid], PASSED_ON_WITHIN)?;
         }
         if lineage.inner.is_init(pid) || is_replaced && lineage.needs_new_task {
             let members = destination
+                .tasks
                 .surrogates
                 .tasks_below(pid)
                 .map_err(|error| family_not_made(pid, "replacing its entry", error))?;
             destination
                 .relatives
                 .pass_on_pending(members.iter().map(|it| it.0).collect(), PASSED_ON_WITHIN)?;
-            destination.surrogates.evict(&members)?;
+            destination.tasks.surrogates.evict(&members)?;
             for (member, _) in members {
-                if let Some(ended) = destination.exits.ended(member).filter(|ended| ended.number > last_end) {
-                    destination.surrogates.end(member, ended.status)?;
+                if let Some(ended) = destination
+                    .tasks
+                    .exits
+                    .ended(member)
+                    .filter(|ended| ended.number > last_end)
+                {
+                    destination.tasks.surrogates.end(member, ended.status)?;
                 }
             }
         }
-        let task = destination.surrogates.task_for_arrival(lineage, relatives);
+        let task = destination.tasks.surrogates.task_for_arrival(lineage, relatives);
         // An end that came between the old surrogate and the new one has found neither.
-        if is_replaced && let Some(ended) = destination.exits.ended(pid).filter(|ended| ended.number > last_end) {
-            destination.surrogates.end(pid, ended.status)?;
+        if is_replaced
+            && let Some(ended) = destination
+                .tasks
+                .exits
+                .ended(pid)
+                .filter(|ended| ended.number > last_end)
+        {
+            destination.tasks.surrogates.end(pid, ended.status)?;
             return Err(RestoreError::Died(pid).into());
         }
         if task
@@ -201,17 +216,18 @@ impl Site {
         }
         let task = task.map_err(|error| family_not_made(pid, "making its entry", error))?;
         destination
+            .tasks
             .nest
             .entangle(task.host)
             .map_err(during("putting it behind the fence"))?;
-        let pidfd = destination.nest.pidfd(pid).ok().flatten();
+        let pidfd = destination.tasks.nest.pidfd(pid).ok().flatten();
         let comm = dunlin_sys::surrogate::title::of(&ProcDir::process(task.host)).unwrap_or_default();
         let target = Target { pid, task, comm };
         self.inner_inits.extend(lineage.inner.is_init(pid).then_some(task.host));
         self.targets.push(target.clone());
-        destination.hidden.set_arriving(pid, &self.arriving);
+        destination.tasks.hidden.set_arriving(pid, &self.arriving);
         let mut relatives: Vec<Pid> = [lineage.ppid, lineage.pgid, lineage.sid].into();
-        relatives.retain(|pid| destination.hidden.kind(*pid) == Some(HiddenKind::Relative));
+        relatives.retain(|pid| destination.tasks.hidden.kind(*pid) == Some(HiddenKind::Relative));
         relatives.dedup();
         Ok((target, pidfd, relatives))
     }
@@ -231,8 +247,9 @@ impl Site {
             [init] => init,
             _ => return Err(io::Error::other("the move has several PID namespaces")),
         };
-        let init = ProcDir::process(destination.nest.init_pid());
+        let init = ProcDir::process(destination.tasks.nest.init_pid());
         let contexts = destination
+            .tasks
             .surrogates
             .with_stopped(viewer, |thread| open_file_systems(thread, plan, &self.common, &init))?;
         let owner = table.owner.and_then(|id| self.common.namespace(id));
@@ -250,10 +267,14 @@ impl Site {
         ahead: &[(i64, i64); 2],
     ) -> Result<(), ArrivalError> {
         let waiting = forks.empty_tasks(self);
-        let joined = self.destination.quotas.join(task.host, process.grouping, &waiting);
+        let joined = self
+            .destination
+            .tasks
+            .quotas
+            .join(task.host, process.grouping, &waiting);
         joined.map_err(during("putting it into its control groups"))?;
         if let Some((table, quota)) = process.plan.mounts.as_mut().zip(process.grouping.quota) {
-            Arc::make_mut(table).show_groups(&self.destination.nest.limited_group(quota)?.directories());
+            Arc::make_mut(table).show_groups(&self.destination.tasks.nest.limited_group(quota)?.directories());
         }
         make_namespaces(&process.plan, &mut self.common)?;
         self.open_files(task.host, &process.plan)
@@ -264,7 +285,10 @@ impl Site {
             kept.map_err(during("its record could not be kept"))?;
         }
         self.common.tag = tag;
-        destination.nest.set_reaper(pid, process.plan.image.traits.subreaper)?;
+        destination
+            .tasks
+            .nest
+            .set_reaper(pid, process.plan.image.traits.subreaper)?;
         let offsets = [0, 1].map(|i| {
             let (least, most) = ahead[i];
             let own = process.clock_offsets_ns[i];

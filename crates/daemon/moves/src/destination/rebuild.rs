@@ -136,7 +136,7 @@ impl Site {
         steps::mark("descriptors");
         // Hold back news of its children until it has arrived.
         for blank in &self.blanks {
-            destination.job_control.hold(blank.tracee.pid);
+            destination.tasks.job_control.hold(blank.tracee.pid);
         }
         let sharing = all.iter().filter(|(_, frozen)| !frozen.shared.is_empty());
         let sharing: Vec<_> = sharing.map(|(process, _)| process.target.pid).collect();
@@ -150,7 +150,7 @@ impl Site {
             // Pages that have to be fetched again, and have not come yet, are here in an older version.
             let awaited = came.iter().flat_map(|came| came.map.runs_away());
             stale.extend(awaited.map(|(_, start, pages)| (start, pages)));
-            let known = destination.hidden.job(pid).is_some_and(|job| lock(&job).stopped);
+            let known = destination.tasks.hidden.job(pid).is_some_and(|job| lock(&job).stopped);
             blank.settle_stop(&frozen.essence, known)?;
             let remade = with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
                 blank.load(&frozen.essence, &stale, kit)
@@ -197,7 +197,11 @@ impl Site {
         ) in self.blanks.iter().zip(&mut *processes)
         {
             if let Some(settings) = frozen.pid_settings {
-                let set = self.destination.nest.set_pid_settings(blank.tracee.host, settings);
+                let set = self
+                    .destination
+                    .tasks
+                    .nest
+                    .set_pid_settings(blank.tracee.host, settings);
                 set.map_err(during("its PID namespace"))?;
             }
             let rebuilt = Rebuilt {
@@ -229,18 +233,25 @@ fn make_children(
 ) -> Result<(), ArrivalError> {
     let (pid, host) = (blank.tracee.pid, blank.tracee.host);
     if frozen.essence.traits.subreaper != process.plan.image.traits.subreaper {
-        destination.nest.set_reaper(pid, frozen.essence.traits.subreaper)?;
+        destination
+            .tasks
+            .nest
+            .set_reaper(pid, frozen.essence.traits.subreaper)?;
     }
     let mut children = frozen.essence.lineage.children.clone();
     children.retain(|child| !child.along);
     if !children.is_empty() {
         let made =
             destination
+                .tasks
                 .surrogates
                 .make_children(host, blank.scratch(), &children, &frozen.essence.lineage.inner);
         made.map_err(|error| family_not_made(pid, "making surrogates of its children", error))?;
     }
-    let reaped = destination.surrogates.compare_family(host, &frozen.essence.lineage)?;
+    let reaped = destination
+        .tasks
+        .surrogates
+        .compare_family(host, &frozen.essence.lineage)?;
     if children.is_empty() && !reaped {
         return Ok(());
     }
@@ -248,7 +259,7 @@ fn make_children(
     let unheard = blank.unhear_children(&frozen.essence, process.target.task.was_surrogate, reaped);
     unheard.map_err(during("waiting for its children"))?;
     let made = children.iter().map(|child| child.pid);
-    let made = made.filter(|pid| destination.hidden.kind(*pid) == Some(HiddenKind::Relative));
+    let made = made.filter(|pid| destination.tasks.hidden.kind(*pid) == Some(HiddenKind::Relative));
     process.relatives.extend(made);
     Ok(())
 }

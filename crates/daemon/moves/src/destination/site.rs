@@ -83,17 +83,17 @@ impl Site {
         // After a failure, one task is half restored. Those after it are still as they were found or made.
         let touched = std::mem::take(&mut self.blanks).len() + 1;
         for (index, Target { pid, task, comm }) in std::mem::take(&mut self.targets).into_iter().enumerate() {
-            self.destination.job_control.remove(pid);
+            self.destination.tasks.job_control.remove(pid);
             if let Some(space) = self.destination.ahead.remove(self.id, pid) {
                 // The result does not matter: no page is installed after this.
                 drop(space.withdraw());
             }
             if !task.was_surrogate {
                 // The surrogate of its parent will report its end, which must not be passed on.
-                self.destination.hidden.insert(pid, HiddenKind::Leaving);
+                self.destination.tasks.hidden.insert(pid, HiddenKind::Leaving);
                 // Its children are surrogates that were made for this move. They would keep its PID in use.
                 for (child, _) in children_of(task.host) {
-                    self.destination.surrogates.discard(child);
+                    self.destination.tasks.surrogates.discard(child);
                 }
                 if let Some(host) = rustix::process::Pid::from_raw(task.host) {
                     let _ = rustix::process::kill_process(host, rustix::process::Signal::KILL);
@@ -101,6 +101,7 @@ impl Site {
             } else if index < touched {
                 let restored = self
                     .destination
+                    .tasks
                     .surrogates
                     .become_surrogate_again(pid, task.host, &comm);
                 log("making a surrogate stand again", restored);
@@ -116,12 +117,12 @@ impl Destination {
     /// Stores what a move is about to make for other programs to find.
     pub(crate) fn remember_unfinished(&self, id: MoveId, made: &Findable) -> io::Result<()> {
         let made = made.clone();
-        self.nest.shelf().keep(id, &Unfinished { id, made }, &[])
+        self.tasks.nest.shelf().keep(id, &Unfinished { id, made }, &[])
     }
 
     /// Removes what a move has made, if it was aborted, and the record of it.
     pub fn finish(&self, id: MoveId, was_aborted: bool) {
-        let shelf = self.nest.shelf::<Unfinished>();
+        let shelf = self.tasks.nest.shelf::<Unfinished>();
         let Ok(Some(entry)) = shelf.get(id) else { return };
         if was_aborted {
             // The record does not tell the file root. Its hidden names exist nowhere else.
@@ -129,7 +130,8 @@ impl Destination {
             let views = views.iter().filter(|_| !made.files.is_empty());
             for root in [None].into_iter().chain(views.map(Some)) {
                 let files = self.files.in_root(root);
-                let removed = namespace(&self.nest, "ipc").and_then(|namespace| made.remove(&files, namespace.as_fd()));
+                let removed =
+                    namespace(&self.tasks.nest, "ipc").and_then(|namespace| made.remove(&files, namespace.as_fd()));
                 log("removing what an aborted move has made", removed);
             }
         }
@@ -145,7 +147,7 @@ pub(super) fn with_kit<T>(
     work: impl FnOnce(&mut Kit<'_>) -> T,
 ) -> T {
     let steer = |pid: Pid, inner| -> io::Result<SteeringEnd<'_>> {
-        let guard = destination.nest.steer_both(pid, inner)?;
+        let guard = destination.tasks.nest.steer_both(pid, inner)?;
         Ok(Box::new(move || {
             if guard.finish()? {
                 Ok(())
@@ -156,14 +158,14 @@ pub(super) fn with_kit<T>(
     };
     let open_stream = |run: RunId, stream: u8| -> io::Result<OwnedFd> { destination.streams.open(run, stream) };
     let mut kit = Kit {
-        installer: &destination.installer,
+        installer: &destination.tasks.installer,
         files: destination.files.in_root(file_root),
-        surrogate: destination.nest.surrogate_program(),
+        surrogate: destination.tasks.nest.surrogate_program(),
         nest_filters: NEST_FILTERS,
         steer: &steer,
         open_stream: &open_stream,
         relays: &*destination.relays,
-        host_of: &|pid| destination.nest.host_pid(pid).ok().flatten(),
+        host_of: &|pid| destination.tasks.nest.host_pid(pid).ok().flatten(),
         options: Options {
             follow: true,
             suspend_seccomp: true,

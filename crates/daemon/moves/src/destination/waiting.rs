@@ -26,7 +26,7 @@ impl WaitingArrival {
             // If the earlier daemon was about to resume the process, it is known already, and its pages are served.
             let is_known = destination.arrivals.get(pid).is_some();
             destination.arrivals.remember(&process.arrival);
-            destination.hidden.remove(pid);
+            destination.tasks.hidden.remove(pid);
             let arrived = match is_known {
                 true => Ok(None),
                 false => destination.arrivals.restore_one(process.arrival),
@@ -37,11 +37,14 @@ impl WaitingArrival {
         destination.arrivals.serve_spaces_again(spaces);
         site.parts.iter_mut().for_each(|part| part.commit(&[]));
         for (pid, host, arrived) in waiting {
-            log("unregistering a surrogate", destination.nest.unregister_surrogate(pid));
+            log(
+                "unregistering a surrogate",
+                destination.tasks.nest.unregister_surrogate(pid),
+            );
             let_run_on(pid, host, PATIENCE);
             match arrived {
                 Ok(None) => {}
-                Ok(Some(ended)) => destination.exits.vanished(ended),
+                Ok(Some(ended)) => destination.tasks.exits.vanished(ended),
                 Err(error) => tracing::error!(%pid, %error, "an arrived process cannot be watched"),
             }
         }

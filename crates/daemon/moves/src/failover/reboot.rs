@@ -70,11 +70,16 @@ impl Failover {
     pub(super) fn serve_introductions(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |failover, from, Introduce { nest, number }| {
             failover.is_up_to_date(number)?;
-            let met = failover.nest.shelf::<MetNest>().get(from.0).map_err(nest_failure)?;
+            let met = failover
+                .tasks
+                .nest
+                .shelf::<MetNest>()
+                .get(from.0)
+                .map_err(nest_failure)?;
             failover.meet(from, nest).map_err(nest_failure)?;
             if met.is_some_and(|met| met.record.number != nest) {
                 // The caller has forgotten this nest, and would not notice its end.
-                failover.introductions.retain(|node| *node != from);
+                failover.tasks.introductions.retain(|node| *node != from);
                 log("introducing the nest again", failover.follow_members());
             }
             Ok(failover.remembered(from))
@@ -84,8 +89,8 @@ impl Failover {
     /// Gives the nest its number. After a reboot, the nodes that can be reached have told which PIDs are in use when this
     /// returns. [`Failover::follow_members`] introduces the nest to the others.
     pub fn introduce(&self) -> io::Result<()> {
-        self.introductions.begin();
-        let shelf = self.nest.shelf::<OwnNest>();
+        self.tasks.introductions.begin();
+        let shelf = self.tasks.nest.shelf::<OwnNest>();
         let known = shelf.get(KEY)?.map(|entry| entry.record);
         let own = match known {
             Some(own) => own,
@@ -99,26 +104,28 @@ impl Failover {
             }
         };
         if !own.is_complete {
-            self.home.begin_anew();
+            self.tasks.home.begin_anew();
         }
         if self.had_another_nest(own.number)? {
-            self.events.record(&What::Rebooted);
-            self.introduce_to(&self.introductions.strangers(&self.peers), own.number);
+            self.tasks.events.record(&What::Rebooted);
+            self.introduce_to(&self.tasks.introductions.strangers(&self.tasks.peers), own.number);
         }
         Ok(())
     }
 
     /// Introduces the nest to all nodes that do not know it, until each has answered. What was on nodes that have left it is lost.
     pub fn follow_members(self: &Arc<Self>) -> io::Result<()> {
-        let members = self.peers.others();
-        let own = self.peers.members.node(self.here);
+        let members = self.tasks.peers.others();
+        let own = self.tasks.peers.members.node(self.here);
         // Whoever called this node dead has forgotten its nest.
         let is_away = own.is_some_and(|own| own.is_away);
-        self.introductions.retain(|node| !is_away && members.contains(node));
+        self.tasks
+            .introductions
+            .retain(|node| !is_away && members.contains(node));
         if is_away {
             return Ok(());
         }
-        let met = self.nest.shelf::<MetNest>();
+        let met = self.tasks.nest.shelf::<MetNest>();
         for node in met.keys()?.iter().filter_map(|key| key.parse().ok()).map(Slot) {
             if !members.contains(&node) {
                 let _turn = lock(&self.turn);
@@ -126,7 +133,7 @@ impl Failover {
                 met.forget(node.0)?;
             }
         }
-        let own = self.nest.shelf::<OwnNest>().get(KEY)?.map(|entry| entry.record);
+        let own = self.tasks.nest.shelf::<OwnNest>().get(KEY)?.map(|entry| entry.record);
         match own {
             Some(own) => self.go_on_introducing(own),
             None => Ok(()),
@@ -137,7 +144,7 @@ impl Failover {
     fn go_on_introducing(self: &Arc<Self>, own: OwnNest) -> io::Result<()> {
         let mut pauses = timers::backoff(FIRST_PAUSE, LONGEST_PAUSE);
         timers::repeat("introduce", self, Duration::ZERO, move |failover| {
-            let strangers = failover.introductions.strangers(&failover.peers);
+            let strangers = failover.tasks.introductions.strangers(&failover.tasks.peers);
             if strangers.is_empty() {
                 log("recording that all nodes know this one", failover.know_all(&own));
                 return None;
@@ -150,7 +157,7 @@ impl Failover {
     /// Whether this node had another nest before, by a file on its disk. Otherwise nobody can have its processes, and nobody
     /// needs to be waited for.
     fn had_another_nest(&self, number: u64) -> io::Result<bool> {
-        let path = self.config.disk_dir.join("nest");
+        let path = self.tasks.config.disk_dir.join("nest");
         let own = format!("{number:016x}\n");
         let before = match std::fs::read_to_string(&path) {
             Ok(before) => Some(before),
@@ -176,17 +183,17 @@ impl Failover {
     }
 
     fn introduce_to(&self, nodes: &[Slot], nest: u64) {
-        let number = self.peers.members.table().number;
+        let number = self.tasks.peers.members.table().number;
         for (node, processes) in self.collect(nodes, &Introduce { nest, number }) {
             if processes > 0 {
-                tracing::info!(node = %self.peers.name(node), processes, "processes of this node run elsewhere");
+                tracing::info!(node = %self.tasks.peers.name(node), processes, "processes of this node run elsewhere");
             }
-            self.introductions.add(node);
+            self.tasks.introductions.add(node);
         }
     }
 
     fn know_all(&self, own: &OwnNest) -> io::Result<()> {
-        self.home.complete();
+        self.tasks.home.complete();
         if own.is_complete {
             return Ok(());
         }
@@ -194,20 +201,20 @@ impl Failover {
             is_complete: true,
             ..own.clone()
         };
-        self.nest.shelf::<OwnNest>().keep(KEY, &own, &[])
+        self.tasks.nest.shelf::<OwnNest>().keep(KEY, &own, &[])
     }
 
     /// Notes which nest a node has. If it had another one, everything is lost that was there.
     fn meet(&self, node: Slot, nest: u64) -> io::Result<()> {
         let _turn = lock(&self.turn);
-        let shelf = self.nest.shelf::<MetNest>();
+        let shelf = self.tasks.nest.shelf::<MetNest>();
         let known = shelf.get(node.0)?.map(|entry| entry.record.number);
         if known == Some(nest) {
             return Ok(());
         }
         if known.is_some() {
-            self.events.record(&What::Reborn(self.peers.name(node)));
-            self.introductions.note_reboot(node);
+            self.tasks.events.record(&What::Reborn(self.tasks.peers.name(node)));
+            self.tasks.introductions.note_reboot(node);
             self.lose(node);
         }
         shelf.keep(node.0, &MetNest { number: nest }, &[])
@@ -216,24 +223,24 @@ impl Failover {
     /// Ends what depended on the old nest of a node.
     fn lose(&self, node: Slot) {
         self.router.forget_link(node);
-        self.peers.forget_connections(node);
+        self.tasks.peers.forget_connections(node);
         self.router.decide(HomeEvent::NodeLost(node));
-        for (pid, resident) in self.residents.all() {
+        for (pid, resident) in self.tasks.residents.all() {
             self.arrivals.end_if_incomplete(pid, &resident, |other| other == node);
         }
         self.relatives.sweep_soon();
-        self.introductions.note_loss(node);
+        self.tasks.introductions.note_loss(node);
     }
 
     /// The other nodes have called this one dead, and it returns. They have decided without it.
     pub fn forget_decisions(&self) -> io::Result<()> {
-        self.home.begin_anew();
-        for node in self.peers.others() {
+        self.tasks.home.begin_anew();
+        for node in self.tasks.peers.others() {
             // They have ignored what came from here.
             self.router.lost_touch(node);
         }
         self.router.decide(HomeEvent::Outvoted);
-        let shelf = self.nest.shelf::<OwnNest>();
+        let shelf = self.tasks.nest.shelf::<OwnNest>();
         match shelf.get(KEY)?.map(|entry| entry.record) {
             Some(own) if own.is_complete => {
                 let own = OwnNest {
@@ -249,12 +256,12 @@ impl Failover {
     /// What this node knows of the processes whose entries `node` keeps.
     pub(super) fn remembered(&self, node: Slot) -> Recollection {
         let mut remembered = Recollection {
-            entries: self.home.entries_for(node),
-            waiting: self.hidden.arriving(),
+            entries: self.tasks.home.entries_for(node),
+            waiting: self.tasks.hidden.arriving(),
             committed: self.commits.committed(),
         };
         for (pid, arrival) in self.arrivals.all() {
-            let entry = self.home.table(|table| {
+            let entry = self.tasks.home.table(|table| {
                 let mut ids = arrival.ids.iter().chain([&pid]);
                 let is_kept = ids.any(|id| table.keeper(*id) == Some(node));
                 let entry = table.entry(pid).cloned();

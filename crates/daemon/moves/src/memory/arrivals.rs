@@ -8,18 +8,16 @@ mod withdrawn;
 
 pub(super) use claims::{GetNeeded, IMAGES_AT_ONCE};
 
-use dunlin_nest::{Nest, Record};
-use dunlin_pager::spaces::{Connect, Connections, Pager, SpaceHandle};
-use dunlin_peers::events::Events;
+use dunlin_nest::Record;
+use dunlin_pager::spaces::{Connect, Connections, SpaceHandle};
 use dunlin_peers::failure::log;
-use dunlin_peers::{Peers, RequestHandlers, request};
+use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::Step;
 use dunlin_proto::ids::{ImageId, Incarnation, MoveId, Pid, Slot};
 use dunlin_proto::peer::{Drain, Purpose};
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::processes::exits::Exits;
-use dunlin_tasks::surrogates::registry::{HiddenTasks, Resident, Residents};
+use dunlin_tasks::surrogates::registry::Resident;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -77,13 +75,7 @@ request!(GetDrain, "drain", Option<Drain>);
 
 /// The processes that came by a move, and the pages that they still lack.
 pub struct Arrivals {
-    nest: Nest,
-    peers: Arc<Peers>,
-    events: Arc<Events>,
-    exits: Arc<Exits>,
-    hidden: Arc<HiddenTasks>,
-    residents: Arc<Residents>,
-    pager: Pager,
+    tasks: Arc<Tasks>,
     all: Mutex<BTreeMap<Pid, Arrival>>,
     /// Processes that are ended because a part of their memory is lost.
     ending: Mutex<BTreeSet<Pid>>,
@@ -93,15 +85,9 @@ pub struct Arrivals {
 
 impl Arrivals {
     /// Knows no process yet.
-    pub fn new(tasks: &Tasks) -> Arc<Arrivals> {
+    pub fn new(tasks: &Arc<Tasks>) -> Arc<Arrivals> {
         Arc::new(Arrivals {
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            events: tasks.events.clone(),
-            exits: tasks.exits.clone(),
-            hidden: tasks.hidden.clone(),
-            residents: tasks.residents.clone(),
-            pager: tasks.pager.clone(),
+            tasks: tasks.clone(),
             all: Mutex::default(),
             ending: Mutex::default(),
             has_unread_journals: AtomicBool::default(),
@@ -118,7 +104,7 @@ impl Arrivals {
 
     /// Stores the record of a process that has arrived.
     pub(crate) fn remember(&self, record: &ArrivalRecord) {
-        let kept = self.nest.shelf().keep_soon(record.pid, record, &[]);
+        let kept = self.tasks.nest.shelf().keep_soon(record.pid, record, &[]);
         log("keeping an arrival", kept);
     }
 
@@ -136,9 +122,12 @@ impl Arrivals {
 
     /// Removes a process that has left or ended, and its record. Returns what was known of it.
     pub(crate) fn remove(&self, pid: Pid) -> Option<(Resident, Arrival)> {
-        let resident = self.residents.remove(pid);
+        let resident = self.tasks.residents.remove(pid);
         let arrival = lock(&self.all).remove(&pid)?;
-        log("dropping an arrival", self.nest.shelf::<ArrivalRecord>().forget(pid));
+        log(
+            "dropping an arrival",
+            self.tasks.nest.shelf::<ArrivalRecord>().forget(pid),
+        );
         Some((resident?, arrival))
     }
 
@@ -180,7 +169,7 @@ impl Arrivals {
 
     /// Returns the function by which the pager connects to the holders of images.
     pub(crate) fn connect(&self) -> Arc<Connect> {
-        let peers = self.peers.clone();
+        let peers = self.tasks.peers.clone();
         Arc::new(move |image: ImageId| {
             let open = || {
                 let purpose = Purpose::Pages(image);

@@ -9,9 +9,7 @@
 
 use crate::memory::arrivals::{Arrivals, GetNeeded, IMAGES_AT_ONCE};
 use crate::memory::shared::SharedPlace;
-use dunlin_nest::{Nest, Record};
-use dunlin_pager::server::ImageStore;
-use dunlin_peers::Peers;
+use dunlin_nest::Record;
 use dunlin_peers::failure::log;
 use dunlin_process::error::CaptureError;
 use dunlin_process::tracee::pause::Pause;
@@ -23,7 +21,7 @@ use dunlin_sys::pidfd;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{BRIEF_TRACER, as_tracer};
 use dunlin_tasks::Tasks;
-use dunlin_tasks::surrogates::registry::{HiddenKind, HiddenTasks};
+use dunlin_tasks::surrogates::registry::HiddenKind;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
@@ -77,10 +75,7 @@ pub(crate) struct Spent {
 
 /// The keepers of this node, and the records of their images.
 pub struct Keepers {
-    nest: Nest,
-    peers: Arc<Peers>,
-    hidden: Arc<HiddenTasks>,
-    images: ImageStore,
+    tasks: Arc<Tasks>,
     arrivals: Arc<Arrivals>,
     /// Keepers that still have to be ended.
     spent: Mutex<Vec<Spent>>,
@@ -88,12 +83,9 @@ pub struct Keepers {
 
 impl Keepers {
     /// Knows no keeper yet. `arrivals` tells which images this node needs itself.
-    pub fn new(tasks: &Tasks, arrivals: Arc<Arrivals>) -> Keepers {
+    pub fn new(tasks: &Arc<Tasks>, arrivals: Arc<Arrivals>) -> Keepers {
         Keepers {
-            nest: tasks.nest.clone(),
-            peers: tasks.peers.clone(),
-            hidden: tasks.hidden.clone(),
-            images: tasks.images.clone(),
+            tasks: tasks.clone(),
             arrivals,
             spent: Mutex::default(),
         }
@@ -102,11 +94,11 @@ impl Keepers {
     /// Hides the keepers of an earlier daemon, and returns their images by move.
     pub(crate) fn restore(&self) -> io::Result<BTreeMap<MoveId, Vec<Kept>>> {
         let mut images: BTreeMap<MoveId, Vec<Kept>> = BTreeMap::new();
-        for entry in self.nest.shelf::<ImageRecord>().all()? {
+        for entry in self.tasks.nest.shelf::<ImageRecord>().all()? {
             let record = entry.record;
-            match self.nest.host_pid(record.keeper)? {
+            match self.tasks.nest.host_pid(record.keeper)? {
                 Some(host) => {
-                    self.hidden.insert(record.keeper, HiddenKind::Keeper);
+                    self.tasks.hidden.insert(record.keeper, HiddenKind::Keeper);
                     images.entry(record.by).or_default().push((record, host));
                 }
                 None => self.drop_image_record(record.by, record.pid),
@@ -117,7 +109,7 @@ impl Keepers {
 
     /// Those of the `known` keys whose images are not needed any more. The notes of other images are removed.
     pub(crate) fn unused_among(&self, known: &BTreeSet<String>) -> io::Result<BTreeSet<String>> {
-        let shelf = self.nest.shelf::<Unused>();
+        let shelf = self.tasks.nest.shelf::<Unused>();
         let kept = shelf.keys()?.into_iter();
         let (unused, stale): (BTreeSet<String>, BTreeSet<String>) = kept.partition(|key| known.contains(key));
         for key in stale {
@@ -129,47 +121,51 @@ impl Keepers {
     /// Stores the record of an image that is served here.
     pub(crate) fn remember_image(&self, record: &ImageRecord) {
         tracing::debug!(by = %record.by, pid = %record.pid, keeper = %record.keeper, id = ?record.id, "an image is kept");
-        let kept = self.nest.shelf().keep(image_key(record.by, record.pid), record, &[]);
+        let kept = self
+            .tasks
+            .nest
+            .shelf()
+            .keep(image_key(record.by, record.pid), record, &[]);
         log("keeping an image's record", kept);
     }
 
     /// Notes that all nodes have released an image. They get the answer only after this is stored, and do not ask
     /// again.
     pub(crate) fn image_is_unused(&self, by: MoveId, pid: Pid) {
-        let kept = self.nest.shelf().keep(image_key(by, pid), &Unused, &[]);
+        let kept = self.tasks.nest.shelf().keep(image_key(by, pid), &Unused, &[]);
         log("noting that an image is not needed", kept);
     }
 
     /// Ends the serving of images whose processes run on here.
     pub(crate) fn withdraw_images(&self, by: MoveId, images: &BTreeMap<Pid, ImageId>) {
         for (pid, image) in images {
-            self.images.remove(*image);
+            self.tasks.images.remove(*image);
             self.forget_unused(by, *pid);
         }
     }
 
     /// Removes the record of an image that no node needs any more.
     fn drop_image_record(&self, by: MoveId, pid: Pid) {
-        let dropped = self.nest.shelf::<ImageRecord>().forget(image_key(by, pid));
+        let dropped = self.tasks.nest.shelf::<ImageRecord>().forget(image_key(by, pid));
         log("dropping an image's record", dropped);
         self.forget_unused(by, pid);
     }
 
     /// Removes the note about an image that does not exist any more.
     pub(crate) fn forget_unused(&self, by: MoveId, pid: Pid) {
-        let dropped = self.nest.shelf::<Unused>().forget_soon(image_key(by, pid));
+        let dropped = self.tasks.nest.shelf::<Unused>().forget_soon(image_key(by, pid));
         log("dropping what was noted of an image", dropped);
     }
 
     /// Drops the images here that no node needs, although a claim is left or the claims are not known.
     pub(crate) fn drop_unneeded_images(&self) {
-        let mut doubtful = self.images.doubtful(IDLE);
+        let mut doubtful = self.tasks.images.doubtful(IDLE);
         doubtful.truncate(IMAGES_AT_ONCE);
         if doubtful.is_empty() {
             return;
         }
         let images: Vec<ImageId> = doubtful.iter().map(|image| image.id).collect();
-        let (mut needed, silent) = self.peers.survey(&GetNeeded { images: images.clone() });
+        let (mut needed, silent) = self.tasks.peers.survey(&GetNeeded { images: images.clone() });
         if !silent.is_empty() {
             tracing::debug!(
                 ?images,
@@ -181,7 +177,9 @@ impl Keepers {
         needed.push(self.arrivals.needed_here(&images));
         let is_needed = |id: ImageId| needed.iter().flatten().any(|needed| needed.image == id);
         doubtful.retain(|image| !is_needed(image.id));
-        doubtful.into_iter().for_each(|image| self.images.drop_unneeded(image));
+        doubtful
+            .into_iter()
+            .for_each(|image| self.tasks.images.drop_unneeded(image));
     }
 
     /// Leaves the keepers of these images to [`Keepers::end_spent_keepers`].
@@ -218,7 +216,7 @@ impl Keepers {
 
         if status.inner_ids().is_some() {
             // No surrogate reports its end.
-            self.hidden.insert(Pid(status.nest_pid()), HiddenKind::Leaving);
+            self.tasks.hidden.insert(Pid(status.nest_pid()), HiddenKind::Leaving);
         }
         let process = rustix::process::Pid::from_raw(keeper).ok_or(io::ErrorKind::InvalidInput)?;
         let pidfd = rustix::process::pidfd_open(process, PidfdFlags::empty())?;
@@ -227,7 +225,7 @@ impl Keepers {
         rustix::event::poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&patience))?;
         let parent = ProcDir::process(status.ppid).status().map_err(io::Error::other)?;
         let pid = Pid(parent.nest_pid());
-        match self.hidden.acts_as(pid) {
+        match self.tasks.hidden.acts_as(pid) {
             // PID 1 reaps all its children.
             _ if pid.0 <= 1 => Ok(()),
             // A process is just coming back in this task. It would take the signal for one of its own.

@@ -52,17 +52,17 @@ fn find(
     let mut staying = children.filter(|child| process_set.iter().all(|it| it.1 != *child) && !has_ended(*child));
     staying.find_map(|host| {
         let child = nest_pid(host);
-        if preflight.hidden.kind(child).is_some() {
+        if preflight.tasks.hidden.kind(child).is_some() {
             return None;
         }
-        let is_moving = lock(&preflight.busy).contains_key(&child);
+        let is_moving = lock(&preflight.tasks.busy).contains_key(&child);
         let ask = || {
             let answer = (!is_moving).then(|| death_signal::of(host))?;
             answer
                 .inspect_err(|error| tracing::debug!(%child, %error, "it does not tell its death signal"))
                 .ok()
         };
-        let signal = match preflight.nest.death_signal(child).ok().flatten() {
+        let signal = match preflight.tasks.nest.death_signal(child).ok().flatten() {
             Some((thread, noted)) if thread == child => ask().unwrap_or(noted),
             Some((_, noted)) => noted,
             None => asks_all.then(ask)??,

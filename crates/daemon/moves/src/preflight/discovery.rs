@@ -59,7 +59,7 @@ impl Preflight {
 
     /// Whether a process moves with its tree in any case, because it is PID 1 of a namespace, or has only such a child.
     pub fn needs_tree(&self, pid: Pid) -> bool {
-        self.find(pid).is_ok_and(|(_, host)| is_inner_init(host) || matches!(children_of(host)[..], [(child, host)] if is_inner_init(host) && self.hidden.kind(child).is_none()))
+        self.find(pid).is_ok_and(|(_, host)| is_inner_init(host) || matches!(children_of(host)[..], [(child, host)] if is_inner_init(host) && self.tasks.hidden.kind(child).is_none()))
     }
 
     /// A program of this node, with its PID on the machine.
@@ -71,10 +71,10 @@ impl Preflight {
                 Some("it has just moved or ended; `dunlin ps` tells"),
             )
         };
-        if self.hidden.kind(pid).is_some() {
+        if self.tasks.hidden.kind(pid).is_some() {
             return Err(nobody());
         }
-        let host = self.nest.host_pid(pid).ok().flatten().ok_or_else(nobody)?;
+        let host = self.tasks.nest.host_pid(pid).ok().flatten().ok_or_else(nobody)?;
         Ok((pid, host))
     }
 
@@ -109,7 +109,8 @@ impl Preflight {
         purpose: Purpose,
     ) -> Result<Vec<Source>, MoveOutcome> {
         if !matches!(purpose, Purpose::Examine { .. }) {
-            self.nest
+            self.tasks
+                .nest
                 .set_leaving(process_set[from..].iter().map(|(pid, _)| *pid).collect())
                 .map_err(nest_failure)?;
         }
@@ -154,7 +155,7 @@ impl Preflight {
         let knows_all_sockets = obstacles.is_empty();
         obstacles.extend(self.torn_sessions(process_set));
         obstacles.extend(super::reapers::parted(self, process_set));
-        obstacles.extend(fence::left_container(&self.nest, &self.hidden, process_set));
+        obstacles.extend(fence::left_container(&self.tasks.nest, &self.tasks.hidden, process_set));
         obstacles.extend(
             sources
                 .iter()
@@ -203,8 +204,8 @@ impl Preflight {
     ) -> Surroundings<'a> {
         let moving: BTreeSet<i32> = process_set.iter().map(|(_, host)| *host).collect();
         let (mut staying, mut others) = (Vec::new(), Vec::new());
-        for (host, pid) in census::all(&self.nest) {
-            if !moving.contains(&host) && pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none() {
+        for (host, pid) in census::all(&self.tasks.nest) {
+            if !moving.contains(&host) && pid.0 > LAST_OWN_PID && self.tasks.hidden.kind(pid).is_none() {
                 staying.push((host, pid));
             } else {
                 others.push(host);
@@ -223,7 +224,7 @@ impl Preflight {
         let files = self.files.in_root(file_root);
         let (Purpose::Examine(asker) | Purpose::Move(asker) | Purpose::MoveAhead(asker)) = purpose;
         let view = View {
-            nest: self.nest.clone(),
+            nest: self.tasks.nest.clone(),
             segments: self.segments.clone(),
             planned,
             open_files: self.open_files.clone(),
@@ -244,7 +245,7 @@ impl Preflight {
             .status()
             .map(|s| Pid(s.nest_pid()))
             .unwrap_or(Pid(1));
-        let resident = self.residents.get(pid);
+        let resident = self.tasks.residents.get(pid);
         let command = match &resident {
             Some(resident) => resident.command.clone(),
             None => {
@@ -260,7 +261,7 @@ impl Preflight {
         let mut reapers = if relatives.is_empty() {
             Vec::new()
         } else {
-            self.nest.reapers()?
+            self.tasks.nest.reapers()?
         };
         reapers.retain(|reaper| relatives.iter().any(|it| it.pid == *reaper && !it.ended));
         Ok(Lineage {
@@ -280,7 +281,7 @@ impl Preflight {
             pids_owner: Vec::new(),
             own_terminal: None,
             inner: Default::default(),
-            founder: self.nest.founder_of(sid)?,
+            founder: self.tasks.nest.founder_of(sid)?,
         })
     }
 
@@ -298,7 +299,7 @@ impl Preflight {
             if pid.0 <= 1 || !named.insert(pid) {
                 continue;
             }
-            let task = self.nest.host_pid(pid)?.and_then(task);
+            let task = self.tasks.nest.host_pid(pid)?.and_then(task);
             let relative = match task.filter(|task| !task.ended) {
                 Some(task) => Relative {
                     pid,
@@ -324,7 +325,7 @@ impl Preflight {
     /// Reserves processes for a move. Waits up to 5 s for an examination or an arrival to end. Fails if another move
     /// has one of them.
     pub(crate) fn reserve_party(&self, process_set: &[(Pid, i32)], id: MoveId) -> Result<(), MoveOutcome> {
-        let mut busy = lock(&self.busy);
+        let mut busy = lock(&self.tasks.busy);
         // An examination takes milliseconds. So does an arrival, which ends when the home knows where the process is.
         let deadline = Instant::now() + Duration::from_secs(5);
         let is_short = |by: &MoveId| by.source != self.here || by.nonce == EXAMINATION || id.nonce == EXAMINATION;
@@ -333,7 +334,7 @@ impl Preflight {
         while in_use(&busy) && Instant::now() < deadline {
             drop(busy);
             std::thread::sleep(Duration::from_millis(1));
-            busy = lock(&self.busy);
+            busy = lock(&self.tasks.busy);
         }
         for (pid, _) in process_set {
             if let Some(other) = busy.get(pid) {

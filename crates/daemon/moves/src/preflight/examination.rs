@@ -87,7 +87,7 @@ impl Preflight {
         self.reserve_party(&process_set, id)?;
         let reserved = process_set.clone();
         let examined = self.examine_party(&mut process_set, to, asker, notes);
-        lock(&self.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
+        lock(&self.tasks.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
         examined
     }
 
@@ -172,12 +172,16 @@ impl Preflight {
         to: Slot,
         notes: &mut Notes,
     ) -> Result<Vec<Obstacle>, Failure> {
-        let machine = self.peers.ask(to, &GetMachine).map_err(|error| unreachable(&error))?;
-        let hidden = hidden_features(&self.config);
+        let machine = self
+            .tasks
+            .peers
+            .ask(to, &GetMachine)
+            .map_err(|error| unreachable(&error))?;
+        let hidden = hidden_features(&self.tasks.config);
         let process_set = sources.iter().map(|source| (source.pid, source.host));
-        let mut all = quotas::obstacles(&self.nest, &self.peers, process_set, to)?;
+        let mut all = quotas::obstacles(&self.tasks.nest, &self.tasks.peers, process_set, to)?;
         for source in sources.iter_mut() {
-            let aimed = source.aim(&machine, (&hidden, self.nest.init_pid()), notes);
+            let aimed = source.aim(&machine, (&hidden, self.tasks.nest.init_pid()), notes);
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
             all.extend(source.sleeps_in_handler());
         }
@@ -215,7 +219,7 @@ impl Preflight {
             if plans.is_empty() {
                 return Ok(all);
             }
-            let examined = self.peers.ask_within(to, &Examine { plans }, WITHIN);
+            let examined = self.tasks.peers.ask_within(to, &Examine { plans }, WITHIN);
             all.extend(examined.map_err(|error| unreachable(&error))?);
         }
     }

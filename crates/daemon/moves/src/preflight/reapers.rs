@@ -14,10 +14,10 @@ use dunlin_sys::procfs::ProcDir;
 /// The first such subreaper that the move would part from a descendant.
 pub(super) fn parted(preflight: &Preflight, process_set: &[(Pid, i32)]) -> Option<Obstacle> {
     let moves = |pid: Pid| process_set.iter().any(|it| it.0 == pid);
-    let is_program = |pid: &Pid| preflight.hidden.kind(*pid).is_none();
-    let mut reapers = preflight.nest.reapers().ok()?.into_iter().filter(is_program);
+    let is_program = |pid: &Pid| preflight.tasks.hidden.kind(*pid).is_none();
+    let mut reapers = preflight.tasks.nest.reapers().ok()?.into_iter().filter(is_program);
     reapers.find_map(|reaper| {
-        let host = preflight.nest.host_pid(reaper).ok()??;
+        let host = preflight.tasks.nest.host_pid(reaper).ok()??;
         let status = ProcDir::process(host).status().ok()?;
         // The members of a PID namespace move together.
         if status.inner_ids().is_some() || status.seccomp_filters? as usize <= NEST_FILTERS {

@@ -18,8 +18,12 @@ impl Preflight {
     /// The obstacles in the sessions of these processes and of their children.
     pub(super) fn torn_sessions(&self, members: &[(Pid, i32)]) -> Vec<Obstacle> {
         let children = members.iter().flat_map(|(_, host)| children_of(*host));
-        let children = children
-            .filter(|(pid, _)| !matches!(self.hidden.kind(*pid), Some(HiddenKind::Keeper | HiddenKind::Leaving)));
+        let children = children.filter(|(pid, _)| {
+            !matches!(
+                self.tasks.hidden.kind(*pid),
+                Some(HiddenKind::Keeper | HiddenKind::Leaving)
+            )
+        });
         let family: BTreeMap<Pid, i32> = members.iter().copied().chain(children).collect();
         let tasks = family.into_iter().filter_map(|(pid, host)| Some((pid, task(host)?)));
         let found = tasks.filter_map(|(pid, task)| match task.session == pid {
@@ -32,7 +36,8 @@ impl Preflight {
     /// Reports a child whose parent has called setsid(2) after the fork.
     fn left_behind(&self, pid: Pid, child: &Task) -> Option<Obstacle> {
         let of = |pid: Pid| {
-            self.nest
+            self.tasks
+                .nest
                 .host_pid(pid)
                 .ok()
                 .flatten()
@@ -65,7 +70,7 @@ impl Preflight {
             return None;
         }
         let is_member = |(host, _): &(i32, Pid)| task(*host).is_some_and(|task| task.session == pid && !task.ended);
-        let (_, member) = neighbours(&self.nest).into_iter().find(is_member)?;
+        let (_, member) = neighbours(&self.tasks.nest).into_iter().find(is_member)?;
         Some(passing(obstacle(
             leader.parent,
             "family",

@@ -79,7 +79,8 @@ impl Preflight {
     fn round_trip_us(&self, to: Slot) -> Option<u128> {
         let ask = |_| {
             let asked_at = Instant::now();
-            self.peers
+            self.tasks
+                .peers
                 .ask(to, &GetClocks)
                 .ok()
                 .map(|_| asked_at.elapsed().as_micros())

@@ -46,7 +46,7 @@ impl Mover {
     /// Measures the link and the processes, as far as the choice depends on them. `None` if the processes or the destination
     /// cannot be found; the move itself then tells why.
     pub(super) fn choose_mode(&self, request: &MoveRequest, asker: Asker) -> Option<Choice> {
-        let to = self.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
+        let to = self.tasks.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
         let members = self.preflight.process_set(request.pid, request.tree, asker).ok()?;
         if !members
             .iter()
@@ -61,13 +61,13 @@ impl Mover {
         }
         // While its memory is sent ahead, a program would go on growing here.
         let is_short = |memory: Memory| memory.available < memory.total / 1000 * u64::from(1000 - FULL);
-        if Memory::of(&self.config).is_ok_and(is_short) {
-            return Some(demand(format!("{} is short of memory", self.config.name)));
+        if Memory::of(&self.tasks.config).is_ok_and(is_short) {
+            return Some(demand(format!("{} is short of memory", self.tasks.config.name)));
         }
         // At its home, a process takes the place of its surrogate, which no fork has made.
         let elsewhere = members
             .iter()
-            .filter(|(pid, _)| Modulus(self.config.modulus).home(*pid) != Some(to));
+            .filter(|(pid, _)| Modulus(self.tasks.config.modulus).home(*pid) != Some(to));
         if let Some(saved) = forked::saved_bytes(&Vec::from_iter(elsewhere.map(|(_, host)| ProcDir::process(*host)))) {
             return Some(Choice {
                 mode: MoveMode::Hybrid,
@@ -78,7 +78,7 @@ impl Mover {
                 is_for_forks: true,
             });
         }
-        let speed = self.speeds.to(&self.peers, to)?;
+        let speed = self.speeds.to(&self.tasks.peers, to)?;
         Some(choose(bytes, speed, || working_set::pages_used(&processes)))
     }
 }

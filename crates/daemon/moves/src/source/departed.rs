@@ -94,7 +94,7 @@ impl DepartedMove {
         let mut emptied = stopped.into_iter().zip(parked).map(|(mut process, parked)| {
             let pid = process.source.pid;
             watches.push(process.source.take_watch());
-            mover.exits.left(pid);
+            mover.tasks.exits.left(pid);
             tracing::debug!(%pid, stopped = process.is_stopped(), pending = ?process.pending(), "leaving");
             let task = (pid, process.source.host, process.is_stopped());
             (task, process.into_image(parked.is_keeperless), parked)
@@ -117,7 +117,7 @@ impl DepartedMove {
                 Ok(Keeping::Keeper(keeper)) => {
                     this.keepers.insert(pid, keeper);
                     if let Some(image) = this.held.images.get(&pid).filter(|_| mover.may_pin(keeper)) {
-                        mover.images.set_keeper(*image, keeper);
+                        mover.tasks.images.set_keeper(*image, keeper);
                     }
                 }
                 Err(error) => {
@@ -127,7 +127,7 @@ impl DepartedMove {
             }
             tracing::info!(%pid, %to, "a process has left");
             mover.arrivals.remove(pid);
-            mover.job_control.remove(pid);
+            mover.tasks.job_control.remove(pid);
         }
         this.watches = watches;
         mover.upkeep.sweep();
@@ -137,7 +137,7 @@ impl DepartedMove {
     /// Drops the image of a process, and ends its keeper.
     pub(crate) fn forget_image(&mut self, pid: Pid) {
         if let Some(image) = self.held.images.get(&pid) {
-            self.held.mover.images.remove(*image);
+            self.held.mover.tasks.images.remove(*image);
         }
         if let Some((mut left, stopped)) = self.unkept.remove(&pid) {
             left.lacks_keeper = false;
@@ -182,11 +182,11 @@ impl Mover {
     ) -> io::Result<Keeping> {
         let title = dunlin_sys::surrogate::title::of(&ProcDir::process(host))?;
         let left = into_image().map_err(io::Error::other)?;
-        let is_home = Modulus(self.config.modulus).home(pid) == Some(self.here);
+        let is_home = Modulus(self.tasks.config.modulus).home(pid) == Some(self.here);
         if left.lacks_keeper {
             tracing::info!(%pid, "no keeper could be made: the old copy stays until its pages have left");
             // No sweep ends either kind.
-            self.hidden.insert(
+            self.tasks.hidden.insert(
                 pid,
                 if is_home {
                     HiddenKind::Departed
@@ -198,8 +198,8 @@ impl Mover {
         }
         let mut keeper = Keeping::Nobody;
         if let Some(number) = left.keeper {
-            self.hidden.insert(number, HiddenKind::Keeper);
-            keeper = Keeping::Keeper(self.nest.host_pid(number)?.ok_or(io::ErrorKind::NotFound)?);
+            self.tasks.hidden.insert(number, HiddenKind::Keeper);
+            keeper = Keeping::Keeper(self.tasks.nest.host_pid(number)?.ok_or(io::ErrorKind::NotFound)?);
             // A later daemon finds the keeper through the first thread while that exists. From here on it needs the record.
             remember(number);
         }
@@ -212,12 +212,14 @@ impl Mover {
             // reports it.
             HiddenKind::Leaving
         };
-        self.hidden.insert(pid, kind);
-        self.hidden.set_stopped(pid, stopped);
+        self.tasks.hidden.insert(pid, kind);
+        self.tasks.hidden.set_stopped(pid, stopped);
         match kind {
             HiddenKind::Leaving => left.exit().map_err(io::Error::other)?,
             _ => {
-                self.surrogates.replace_departed(left.into_parts(), pid, host, &title)?;
+                self.tasks
+                    .surrogates
+                    .replace_departed(left.into_parts(), pid, host, &title)?;
                 self.look_for_ended_children(host);
             }
         }
@@ -230,7 +232,7 @@ impl Mover {
     pub(super) fn look_for_ended_children(&self, surrogate: i32) {
         let ended = children_of(surrogate)
             .into_iter()
-            .any(|(child, host)| self.hidden.kind(child).is_none() && has_ended(host));
+            .any(|(child, host)| self.tasks.hidden.kind(child).is_none() && has_ended(host));
         if ended && let Some(surrogate) = rustix::process::Pid::from_raw(surrogate) {
             let told = rustix::process::kill_process(surrogate, rustix::process::Signal::CHILD);
             log(
@@ -250,7 +252,7 @@ impl Mover {
             }
         }
         for id in &left.segments {
-            let removed = namespace(&self.nest, "ipc").and_then(|namespace| sysv::remove(namespace.as_fd(), *id));
+            let removed = namespace(&self.tasks.nest, "ipc").and_then(|namespace| sysv::remove(namespace.as_fd(), *id));
             // Another process of the move had it, too.
             let removed = removed.or_else(|error| match error.kind() {
                 io::ErrorKind::InvalidInput => Ok(()),

@@ -198,9 +198,9 @@ impl<'a> Driver<'a> {
             Some(SourceStage::Parked(members)) => &members[..],
             _ => &[],
         };
-        let is_undecided = !self.mover.home.table(|table| table.was_aborted(parked));
+        let is_undecided = !self.mover.tasks.home.table(|table| table.was_aborted(parked));
         let is_sent = !parked.is_empty() && is_undecided && work.is_received();
-        let is_lost = (was_committed || is_sent) && self.mover.peers.is_dead(self.plan.destination);
+        let is_lost = (was_committed || is_sent) && self.mover.tasks.peers.is_dead(self.plan.destination);
         if is_lost {
             tracing::warn!(id = %self.plan.move_id, "a process is lost: its home and its destination died while it moved");
             for member in parked {
@@ -212,7 +212,7 @@ impl<'a> Driver<'a> {
                 member
                     .homes
                     .iter()
-                    .for_each(|home| self.mover.home.post(*home, notice, &*self.mover.router));
+                    .for_each(|home| self.mover.tasks.home.post(*home, notice, &*self.mover.router));
             }
         }
         SourceEvent::HomeDied {
@@ -284,7 +284,12 @@ impl<'a> Driver<'a> {
             }
             SourceAction::Forget if work.is_cleared() => {
                 self.record = None;
-                let dropped = self.mover.nest.shelf::<OutgoingRecord>().forget_soon(self.plan.move_id);
+                let dropped = self
+                    .mover
+                    .tasks
+                    .nest
+                    .shelf::<OutgoingRecord>()
+                    .forget_soon(self.plan.move_id);
                 log("dropping a record", dropped);
             }
             // Some processes could not be cleared away. They must not continue, so the next daemon needs the record.
@@ -323,7 +328,7 @@ impl<'a> Driver<'a> {
                 self.mover.commits.add(self.plan.move_id);
                 // From now on only the images are needed here. The processes themselves may come back.
                 let by = self.plan.move_id;
-                lock(&self.mover.busy).retain(|_, other| *other != by);
+                lock(&self.mover.tasks.busy).retain(|_, other| *other != by);
             }
             SourceReport::Resumed => {
                 self.has_resumed = true;
@@ -338,7 +343,7 @@ impl<'a> Driver<'a> {
 
     /// Stores the record of the move with init.
     fn keep(&self, record: &SourceRecord, left: Vec<Left>) -> Result<(), MoveOutcome> {
-        let (shelf, id) = (self.mover.nest.shelf(), self.plan.move_id);
+        let (shelf, id) = (self.mover.tasks.nest.shelf(), self.plan.move_id);
         let kept = OutgoingRecord {
             record: record.clone(),
             left,

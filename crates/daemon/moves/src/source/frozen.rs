@@ -191,7 +191,7 @@ impl FrozenMove {
         essence
             .lineage
             .children
-            .retain(|child| mover.hidden.kind(child.pid) != Some(HiddenKind::Keeper));
+            .retain(|child| mover.tasks.hidden.kind(child.pid) != Some(HiddenKind::Keeper));
         let arrival = mover.arrivals.get(pid);
         let mut map = None;
         let mut images = Vec::new();
@@ -212,7 +212,7 @@ impl FrozenMove {
                     all_first: context.request.mode == MoveMode::Precopy,
                 });
             }
-            mover.images.set_regions(image, regions);
+            mover.tasks.images.set_regions(image, regions);
         }
         let mut ids = frozen.tids();
         ids.retain(|tid| *tid != pid);
@@ -227,14 +227,14 @@ impl FrozenMove {
         ids.sort_unstable();
         ids.dedup();
         let left_by = images.iter().map(|(_, by)| *by).collect();
-        let member = mover.home.table(|table| table.member(pid, ids, left_by));
+        let member = mover.tasks.home.table(|table| table.member(pid, ids, left_by));
         let digest = match context.request.verify {
             true => Some(frozen.digest(&essence)?),
             false => None,
         };
         let inner_init = essence.lineage.inner.is_init(pid).then_some(frozen.source.host);
         let process = FrozenProcess {
-            pid_settings: inner_init.map(|host| mover.nest.pid_settings(host)).transpose()?,
+            pid_settings: inner_init.map(|host| mover.tasks.nest.pid_settings(host)).transpose()?,
             essence,
             map,
             digest,

@@ -68,6 +68,8 @@ impl Held {
     /// The processes run at their destination, which gets the held packets and knows the images that it needs.
     pub(crate) fn resumed(&mut self) {
         self.parts.iter_mut().for_each(|part| part.resumed());
-        self.images.values().for_each(|image| self.mover.images.settle(*image));
+        self.images
+            .values()
+            .for_each(|image| self.mover.tasks.images.settle(*image));
     }
 }

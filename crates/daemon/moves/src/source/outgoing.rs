@@ -60,10 +60,12 @@ impl<'a> Outgoing<'a> {
         dunlin_sys::inspect::be_prompt();
         let failed = |kind, message: String| MoveOutcome::Failed(failure(kind, message, None));
         let to = mover
+            .tasks
             .peers
             .slot_of(&request.to)
             .ok_or_else(|| failed(FailureKind::NoNode, format!("there is no node {}", request.to)))?;
         let home = mover
+            .tasks
             .home
             .table(|table| table.keeper(pid))
             .ok_or_else(|| failed(FailureKind::Invalid, format!("process {pid} belongs to its node")))?;
@@ -72,7 +74,7 @@ impl<'a> Outgoing<'a> {
             return Err(failed(FailureKind::Invalid, message));
         }
         if dunlin_sys::critical::is_ending() {
-            let message = format!("the daemon of {} is ending", mover.config.name);
+            let message = format!("the daemon of {} is ending", mover.tasks.config.name);
             return Err(failure(FailureKind::Unreachable, message, Some("ask again when it is back")).into());
         }
         let members = mover.preflight.process_set(pid, request.tree, asker)?;
@@ -164,7 +166,7 @@ impl<'a> Outgoing<'a> {
             return Err(outcome);
         }
         self.members = process_set.members.iter().map(|(pid, _)| *pid).collect();
-        let claims: Vec<Claim> = mover.home.table(|table| {
+        let claims: Vec<Claim> = mover.tasks.home.table(|table| {
             let claim = |pid: &Pid| Claim {
                 pid: *pid,
                 incarnation: table.incarnation(*pid),
@@ -315,7 +317,7 @@ impl Work for Outgoing<'_> {
     fn send_state(&mut self, state: State) -> Result<(), CaptureError> {
         match (state, &mut self.stage) {
             (State::Plans, Stage::Prepared(prepared)) => {
-                prepared.send_plans(&self.context.mover.nest, self.context.request.mode)
+                prepared.send_plans(&self.context.mover.tasks.nest, self.context.request.mode)
             }
             (State::Essences, Stage::Frozen(frozen)) => {
                 self.progress.essence_bytes += frozen.send_captured()?;

@@ -35,7 +35,7 @@ impl Context {
     /// Serves the memory of a process. The process may still run. Only `regions` can be read.
     fn serve(&self, source: &Source, id: ImageId, regions: Vec<(u64, u64)>) -> Result<(), CaptureError> {
         let memory = source.memory()?;
-        self.mover.images.register(NewImage {
+        self.mover.tasks.images.register(NewImage {
             id,
             mem: memory.memory,
             pagemap: memory.pagemap,
@@ -79,7 +79,7 @@ impl PreparedMove {
     /// plans.
     pub(crate) fn open(&mut self, context: &Context) -> Result<Vec<u8>, CaptureError> {
         let (mover, plan) = (&context.mover, &context.plan);
-        let writer = StateWriter::open(&mover.peers, plan.destination, plan.move_id);
+        let writer = StateWriter::open(&mover.tasks.peers, plan.destination, plan.move_id);
         self.state = Some(writer.map_err(unsent)?);
         let new_image = || ImageId {
             holder: mover.here,
@@ -102,7 +102,7 @@ impl PreparedMove {
         // The surrogates of a container are replaced. An earlier attempt may have left them.
         let is_replaced = |source: &Source| {
             !source.plan.image.lineage.inner.is_empty()
-                && Modulus(mover.config.modulus).home(source.pid) != Some(plan.destination)
+                && Modulus(mover.tasks.config.modulus).home(source.pid) != Some(plan.destination)
         };
         let is_new = |source: &&Source| {
             self.process_set.stopped.is_empty()
@@ -175,7 +175,7 @@ impl PreparedMove {
     /// Sends memory ahead of the freeze.
     pub(crate) fn send_ahead(&mut self, context: &Context, reporter: &Reporter) -> Result<(), CaptureError> {
         let rounds = Rounds {
-            peers: &context.mover.peers,
+            peers: &context.mover.tasks.peers,
             by: context.plan.move_id,
             to: context.plan.destination,
             mode: context.request.mode,

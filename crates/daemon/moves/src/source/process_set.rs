@@ -137,7 +137,7 @@ impl ProcessSet {
     }
 
     fn fence_relatives(&self) -> Result<(), MoveOutcome> {
-        let fenced = fence::fence_relatives(&self.mover.nest, &self.members);
+        let fenced = fence::fence_relatives(&self.mover.tasks.nest, &self.members);
         fenced.map_err(|error| MoveOutcome::Failed(nest_failure(error)))
     }
 
@@ -153,7 +153,7 @@ impl ProcessSet {
                 return Ok(());
             }
             self.asker.permit(&more).map_err(MoveOutcome::Refused)?;
-            lock(&self.mover.busy).extend(more.iter().map(|(pid, _)| (*pid, self.by)));
+            lock(&self.mover.tasks.busy).extend(more.iter().map(|(pid, _)| (*pid, self.by)));
             let known = self.members.len();
             self.members.extend(more);
             self.running = self.mover.preflight.prepare_sources(
@@ -202,7 +202,7 @@ impl ProcessSet {
                 Err((source, CaptureError::Gone))
                     if self.is_stopped_first && source.pid != self.root && has_ended(source.host) =>
                 {
-                    self.mover.job_control.release(source.pid);
+                    self.mover.tasks.job_control.release(source.pid);
                     self.last_applied.remove(&source.pid);
                     self.members.retain(|(pid, _)| *pid != source.pid);
                 }
@@ -220,7 +220,7 @@ impl ProcessSet {
     pub(crate) fn hold(&mut self, parts: &mut SourceParts) -> Result<(), CaptureError> {
         for source in &self.running {
             self.last_applied
-                .insert(source.pid, self.mover.job_control.hold(source.pid));
+                .insert(source.pid, self.mover.tasks.job_control.hold(source.pid));
         }
         parts.iter_mut().try_for_each(|part| part.hold(&self.running))
     }
@@ -276,7 +276,7 @@ impl ProcessSet {
         let limit = *self.most_tasks.get_or_init(|| {
             let inits = self.members.iter().filter(|(_, host)| is_inner_init(*host));
             inits
-                .filter_map(|(_, host)| self.mover.nest.grouping_for_move(*host).ok()?.quota?.limits.tasks)
+                .filter_map(|(_, host)| self.mover.tasks.nest.grouping_for_move(*host).ok()?.quota?.limits.tasks)
                 .min()
         });
         // A child that has ended counts too.
@@ -304,7 +304,7 @@ impl ProcessSet {
     /// Lets the job signals go to the processes that [`hold`](ProcessSet::hold) has held back.
     pub(crate) fn release_signals(&self) {
         for (pid, _) in &self.members {
-            self.mover.job_control.release(*pid);
+            self.mover.tasks.job_control.release(*pid);
         }
     }
 

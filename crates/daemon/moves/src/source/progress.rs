@@ -99,7 +99,7 @@ impl<'a> Progress<'a> {
         }
         self.progress_at = Instant::now();
         let (pid, to) = (context.request.pid, context.plan.destination);
-        match context.mover.peers.ask(to, &GetDrain { pid }) {
+        match context.mover.tasks.peers.ask(to, &GetDrain { pid }) {
             Ok(drain) => {
                 self.answered_at = Instant::now();
                 let Some(drain) = drain.filter(|_| has_resumed) else {
@@ -115,7 +115,7 @@ impl<'a> Progress<'a> {
             }
             Err(error) if self.answered_at.elapsed() >= LONGEST_SILENCE => {
                 self.is_reported = true;
-                let to = context.mover.peers.name(to);
+                let to = context.mover.tasks.peers.name(to);
                 let message = format!("process {pid} belongs to {to} now, but {to} does not answer: {error}");
                 let hint =
                     format!("the process continues when the daemon of {to} runs again; `dunlin ps` shows it then");
@@ -137,6 +137,7 @@ impl<'a> Progress<'a> {
                 );
                 context
                     .mover
+                    .tasks
                     .events
                     .record(&What::Moved(program, first.to.clone(), others.len(), freeze));
             }
@@ -147,7 +148,7 @@ impl<'a> Progress<'a> {
     /// Makes the report of one process that has moved, with the destination's figures if it answers.
     fn report(&self, context: &Context, pid: Pid) -> MoveReport {
         let (mover, to) = (&context.mover, context.plan.destination);
-        let drain = mover.peers.ask(to, &GetDrain { pid }).ok().flatten();
+        let drain = mover.tasks.peers.ask(to, &GetDrain { pid }).ok().flatten();
         let drain = drain.as_ref();
         let millis = |from: Option<Instant>, to: Option<Instant>| match (from, to) {
             (Some(from), Some(to)) => to.saturating_duration_since(from).as_nanos() as f64 / 1e6,
@@ -160,8 +161,8 @@ impl<'a> Progress<'a> {
         steps.extend(drain.into_iter().flat_map(|d| d.steps.iter().cloned()));
         MoveReport {
             pid,
-            from: mover.config.name.clone(),
-            to: mover.peers.name(to),
+            from: mover.tasks.config.name.clone(),
+            to: mover.tasks.peers.name(to),
             mode: context.request.mode,
             mode_reason: self.history.mode_reason.clone(),
             freeze_ms: (millis(self.frozen, self.resumed) - told_after_ms).max(0.0),
@@ -198,12 +199,12 @@ impl<'a> Progress<'a> {
 pub(super) fn failed(context: &Context, why: WhyNot) -> MoveOutcome {
     let message = format!(
         "process {} was not moved: {why}; it runs on {}",
-        context.request.pid, context.mover.config.name
+        context.request.pid, context.mover.tasks.config.name
     );
     let is_passing = match &why {
         // Only a connection may have broken, or one of the nodes was cut off and is back.
         WhyNot::HomeSilent(node) | WhyNot::DestinationLost(node) => {
-            let peers = &context.mover.peers;
+            let peers = &context.mover.tasks.peers;
             peers.ask_within(*node, &GetClocks, LOOK_WITHIN).is_ok()
         }
         _ => false,

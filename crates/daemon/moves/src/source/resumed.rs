@@ -100,7 +100,7 @@ impl ResumedMove {
         left.retain(|one| {
             let is_cleared = self.clear_away(one, &needed);
             if let Some(image) = one.image.filter(|_| is_cleared) {
-                mover.images.will_not_come(image);
+                mover.tasks.images.will_not_come(image);
             }
             !is_cleared
         });
@@ -115,7 +115,7 @@ impl ResumedMove {
     /// The old copy of a process, and the keeper that the earlier daemon has already made for it.
     fn find_parked(&self, left: &Left) -> Option<(Abandoned, Option<Pid>)> {
         let abandoned = Abandoned::find(left.pid, left.host).ok()??;
-        let (arena, nest) = (abandoned.arena().ok()?, &self.departed.held.mover.nest);
+        let (arena, nest) = (abandoned.arena().ok()?, &self.departed.held.mover.tasks.nest);
         if left.arena.is_some_and(|its| its != arena) || nest.host_pid(left.pid).ok()?? != left.host {
             return None;
         }
@@ -128,7 +128,7 @@ impl ResumedMove {
     /// Clears away a process that runs on another node now. Returns `false` if it stays parked.
     fn clear_away(&mut self, left: &Left, needed: &BTreeSet<Pid>) -> bool {
         let (mover, pid) = (self.departed.held.mover.clone(), left.pid);
-        mover.exits.left(pid);
+        mover.tasks.exits.left(pid);
         mover.remove_carried(left);
         if let Some((abandoned, keeper)) = self.find_parked(left) {
             self.departed
@@ -231,12 +231,12 @@ impl Mover {
         let record = &source.record;
         let (id, destination) = (record.plan.move_id, record.plan.destination);
         let _in_span = span_of(id).entered();
-        lock(&self.busy).extend(parked(record).into_iter().map(|pid| (pid, id)));
+        lock(&self.tasks.busy).extend(parked(record).into_iter().map(|pid| (pid, id)));
         if let SourceStage::Image { members, .. } = &record.stage {
             for pid in members.iter().map(|member| member.pid) {
                 // Its keeper still keeps the PID in use, as the number of a group.
-                if self.hidden.kind(pid).is_none() && self.nest.pidfd(pid)?.is_none() {
-                    self.hidden.insert(pid, HiddenKind::Leaving);
+                if self.tasks.hidden.kind(pid).is_none() && self.tasks.nest.pidfd(pid)?.is_none() {
+                    self.tasks.hidden.insert(pid, HiddenKind::Leaving);
                 }
             }
         }
@@ -246,7 +246,10 @@ impl Mover {
             self.commits.add(id);
         }
         // Other nodes may ask for these images before they are made.
-        images.coming.iter().for_each(|image| self.images.will_come(*image));
+        images
+            .coming
+            .iter()
+            .for_each(|image| self.tasks.images.will_come(*image));
         for pid in &images.released {
             self.router.to_source(id, SourceEvent::Drained(destination, *pid));
         }

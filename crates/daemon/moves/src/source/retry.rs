@@ -48,7 +48,7 @@ impl Mover {
         let (sender, receiver) = channel();
         let (mover, pid) = (self.clone(), request.pid);
         dunlin_sys::threads::spawn(&format!("moves-{pid}"), move || {
-            let (host, reporter) = (mover.nest.host_pid(pid).ok().flatten(), sender.clone());
+            let (host, reporter) = (mover.tasks.nest.host_pid(pid).ok().flatten(), sender.clone());
             let attempts = move || mover.make_attempts(request, asker, is_trial, &reporter);
             if let Err(error) = MOVE.run(host.map_or(Subject::Object(0), Subject::Process), attempts) {
                 let message = format!("the move of process {pid} is stalled: {error}");
@@ -61,10 +61,10 @@ impl Mover {
 
     fn make_attempts(self: &Arc<Self>, mut request: MoveRequest, asker: Asker, is_trial: bool, sender: &Reporter) {
         request.tree |= self.preflight.needs_tree(request.pid);
-        if let Some(to) = self.peers.slot_of(&request.to).filter(|_| !is_trial) {
+        if let Some(to) = self.tasks.peers.slot_of(&request.to).filter(|_| !is_trial) {
             self.preflight.send_image(request.pid, to, asker);
         }
-        let mut history = MoveHistory::new(program(&self.nest, request.pid), is_trial);
+        let mut history = MoveHistory::new(program(&self.tasks.nest, request.pid), is_trial);
         if let Some(choice) = request.is_auto.then(|| self.choose_mode(&request, asker)).flatten() {
             (request.mode, history.mode_reason) = (choice.mode, Some(choice.reason));
             history.is_for_forks = choice.is_for_forks;

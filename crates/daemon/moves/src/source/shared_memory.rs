@@ -95,7 +95,7 @@ impl FrozenMove {
             }
             if let Some(image) = self.held.images.get(&pid) {
                 let served = open_served(frozen.source.host, &process.shared)?;
-                context.mover.images.set_shared(*image, served);
+                context.mover.tasks.images.set_shared(*image, served);
             }
             self.held.shared.insert(pid, process.shared.clone());
         }

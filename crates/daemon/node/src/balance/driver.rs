@@ -68,7 +68,7 @@ impl Balance {
                     .locator
                     .nodes_of_group(&group)
                     .map_err(nest_failure)?
-                    .contains(&balance.config.name)
+                    .contains(&balance.tasks.config.name)
             {
                 return Ok(None);
             }
@@ -95,7 +95,7 @@ impl Balance {
     fn step(&self) -> io::Result<()> {
         // Only those that have come are known by it, and may be on their way.
         lock(&self.histories)
-            .retain(|pid, history| history.known_at.elapsed() < KNOWN_FOR || self.residents.get(*pid).is_some());
+            .retain(|pid, history| history.known_at.elapsed() < KNOWN_FOR || self.tasks.residents.get(*pid).is_some());
         let (load, has_waited) = self.sample()?;
         let is_full = load.fullness() > FULL;
         let programs = match is_full || has_waited && load.pressure() > SHORT {
@@ -131,13 +131,13 @@ impl Balance {
     }
 
     fn ask(&self, to: Slot, offer: Offer) {
-        let past = |program| past_of(program, Slot(self.config.slot));
+        let past = |program| past_of(program, Slot(self.tasks.config.slot));
         let past = lock(&self.machine).leaving(offer.pid).map_or_else(Past::default, past);
         let apart = self.group_of(offer.pid);
         let question = MayCome { offer, past, apart };
-        let answer = self.peers.ask_within(to, &question, ANSWER_WITHIN);
+        let answer = self.tasks.peers.ask_within(to, &question, ANSWER_WITHIN);
         let answer = answer.ok().flatten();
-        let name = self.peers.name(to);
+        let name = self.tasks.peers.name(to);
         let (what, why) = match answer {
             Some(OfferReply::Granted { pressure }) => (
                 format!("{name} takes it"),
@@ -161,11 +161,11 @@ impl Balance {
     fn settle(&self, to: Slot, pid: Pid, has_come: bool) {
         // If this is lost, the other node's promise ends by itself.
         let settled = Settled { pid, has_come };
-        let _ = self.peers.ask_within(to, &settled, ANSWER_WITHIN);
+        let _ = self.tasks.peers.ask_within(to, &settled, ANSWER_WITHIN);
     }
 
     fn send(&self, to: Slot, pid: Pid) {
-        let name = self.peers.name(to);
+        let name = self.tasks.peers.name(to);
         let mut has_gone = false;
         if self.mode() == Balancing::Advise {
             self.verdicts

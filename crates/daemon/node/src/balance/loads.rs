@@ -24,24 +24,24 @@ impl Balance {
     /// The load of this node.
     pub fn row(&self) -> io::Result<NodeRow> {
         let (cpu, processes) = self.cpu()?;
-        let memory = Memory::of(&self.config)?;
+        let memory = Memory::of(&self.tasks.config)?;
         Ok(NodeRow {
-            name: self.config.name.clone(),
-            cpus: capacity::cpus(&self.config),
+            name: self.tasks.config.name.clone(),
+            cpus: capacity::cpus(&self.tasks.config),
             cpu,
             memory_bytes: memory.total,
             available_bytes: memory.available,
             processes,
             is_drained: self.tasks.intake.is_closed(),
-            counts: self.events.counts(),
+            counts: self.tasks.events.counts(),
         })
     }
 
     /// The load of the CPUs for the programs of this node, and the number of these programs.
     pub(super) fn cpu(&self) -> io::Result<(CpuLoad, u32)> {
-        let programs = programs(&self.proc, &self.hidden)?;
-        let loads = self.meter.measure(&self.proc, &programs)?;
-        let load = match self.config.limits.cpu_percent {
+        let programs = programs(&self.proc, &self.tasks.hidden)?;
+        let loads = self.tasks.meter.measure(&self.proc, &programs)?;
+        let load = match self.tasks.config.limits.cpu_percent {
             Some(_) => loads.nest(),
             None => loads.machine,
         };
@@ -50,13 +50,13 @@ impl Balance {
 
     /// The loads of the other living nodes, and the names of those that did not answer.
     pub fn other_rows(&self) -> (Vec<NodeRow>, Vec<String>) {
-        self.peers.survey(&GetLoad)
+        self.tasks.peers.survey(&GetLoad)
     }
 
     /// The loads of all nodes, ordered by name, and the names of the nodes that did not answer.
     pub fn rows(&self) -> io::Result<(Vec<NodeRow>, Vec<String>)> {
         let (mut rows, mut silent) = self.other_rows();
-        silent.extend(self.peers.away());
+        silent.extend(self.tasks.peers.away());
         rows.push(self.row()?);
         rows.sort_by(|a, b| a.name.cmp(&b.name));
         Ok((rows, silent))

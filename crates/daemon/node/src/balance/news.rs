@@ -66,7 +66,7 @@ impl Balance {
 
     /// Tells one other node what this one knows.
     pub(super) fn spread_news(&self, own: NodeLoad) {
-        let others = self.peers.others();
+        let others = self.tasks.peers.others();
         let now = self.now();
         let Some(to) = others.get(now.as_nanos() as usize % others.len().max(1)) else {
             return;
@@ -82,7 +82,7 @@ impl Balance {
             setting: *self.setting.lock(),
         };
         // A node that does not answer hears of it from another one.
-        if let Ok(setting) = self.peers.ask_within(*to, &told, TELL_WITHIN)
+        if let Ok(setting) = self.tasks.peers.ask_within(*to, &told, TELL_WITHIN)
             && let Err(failure) = self.adopt(setting)
         {
             tracing::warn!("the setting for balancing is not kept: {}", failure.message);
@@ -99,9 +99,9 @@ impl Balance {
         };
         self.adopt(setting)?;
         let told = TellNews { news: vec![], setting };
-        let answers = self.peers.ask_others(&told, TELL_WITHIN);
+        let answers = self.tasks.peers.ask_others(&told, TELL_WITHIN);
         let silent = answers.into_iter().filter(|(_, answer)| answer.is_err());
-        Ok(silent.map(|(slot, _)| self.peers.name(slot)).collect())
+        Ok(silent.map(|(slot, _)| self.tasks.peers.name(slot)).collect())
     }
 
     /// Takes a setting if it is later than that of this node. Returns the one that counts. A setting of the future is not
@@ -109,7 +109,7 @@ impl Balance {
     fn adopt(&self, setting: Setting) -> Result<Setting, Failure> {
         let mut own = self.setting.lock();
         if setting.at_ms > own.at_ms && setting.at_ms <= unix_ms() + CLOCKS_DIFFER_MS {
-            let shelf = self.nest.shelf::<Setting>();
+            let shelf = self.tasks.nest.shelf::<Setting>();
             shelf.keep(KEY, &setting, &[]).map_err(nest_failure)?;
             *own = setting;
             tracing::info!(mode = ?setting.mode, "balancing is set");

@@ -17,7 +17,7 @@ impl Balance {
     ///
     /// If none of the nodes that the user has named can take it.
     pub fn place(&self, spec: &RunSpec) -> Result<Slot, Failure> {
-        let here = Slot(self.config.slot);
+        let here = Slot(self.tasks.config.slot);
         let named: &[String] = match &spec.placement {
             Placement::Here => return Ok(here),
             Placement::Automatic if self.mode() != Balancing::On => return Ok(here),
@@ -27,7 +27,7 @@ impl Balance {
             Placement::Best(nodes) => nodes,
         };
         for name in named {
-            named_node(&self.peers, name)?;
+            named_node(&self.tasks.peers, name)?;
         }
         let (mut rows, silent) = self.rows().map_err(nest_failure)?;
         rows.retain(|row| !row.is_drained && (named.is_empty() || named.contains(&row.name)));
@@ -39,9 +39,12 @@ impl Balance {
             let load = decisive(row);
             // Among nodes where nobody waits, the one with the most free CPUs. Another program wants one of them.
             let after = load.with(1000, 0);
-            (after.pressure().max(load.fullness()), row.name != self.config.name)
+            (
+                after.pressure().max(load.fullness()),
+                row.name != self.tasks.config.name,
+            )
         });
-        best.and_then(|row| self.peers.slot_of(&row.name)).ok_or_else(|| {
+        best.and_then(|row| self.tasks.peers.slot_of(&row.name)).ok_or_else(|| {
             let silent = match &silent[..] {
                 [] => String::new(),
                 silent => format!("; no answer from {}", silent.join(", ")),

@@ -43,7 +43,7 @@ impl Balance {
     /// The load of this node since the last call, and whether a program has waited for a CPU. The memory is what will be
     /// in use in a few seconds, if it goes on to grow.
     pub(super) fn sample(&self) -> io::Result<(NodeLoad, bool)> {
-        let memory = Memory::of(&self.config)?;
+        let memory = Memory::of(&self.tasks.config)?;
         let now = self.counters(memory)?;
         let before = lock(&self.sampler).before.replace(now);
         let elapsed = before.map_or(0, |before| now.at.duration_since(before.at).as_micros() as u64);
@@ -52,7 +52,7 @@ impl Balance {
         let grown = before.map_or(0, |before| now.memory_used.saturating_sub(before.memory_used));
         let used = before.map_or(0, |before| now.used_us.saturating_sub(before.used_us));
         let load = NodeLoad {
-            capacity: capacity::cpus(&self.config),
+            capacity: capacity::cpus(&self.tasks.config),
             wanted: match has_waited {
                 true => self.cpu()?.0.wanted,
                 false => (used * 1000 / elapsed) as u32,
@@ -68,7 +68,7 @@ impl Balance {
         let group = known.map_or_else(|| self.group(), Ok)?;
         lock(&self.sampler).group.get_or_insert_with(|| group.clone());
         let waited_us = std::fs::read_to_string(group.join("cpu.pressure")).ok();
-        let used_us = match self.config.limits.cpu_percent {
+        let used_us = match self.tasks.config.limits.cpu_percent {
             // What runs beside the nest does not share its limit.
             Some(_) => number_after(&std::fs::read_to_string(group.join("cpu.stat"))?, "usage_usec "),
             None => busy_time(&std::fs::read_to_string("/proc/stat")?).map(|ns| ns / 1000),
@@ -84,7 +84,7 @@ impl Balance {
     /// Finds the control group.
     fn group(&self) -> io::Result<PathBuf> {
         let mountinfo = std::fs::read_to_string("/proc/self/mountinfo")?;
-        cgroup::path(&mountinfo, &self.config.cluster, &self.config.name).map_err(io::Error::other)
+        cgroup::path(&mountinfo, &self.tasks.config.cluster, &self.tasks.config.name).map_err(io::Error::other)
     }
 }
 

@@ -193,9 +193,9 @@ impl Balance {
         lock(&self.units)
             .refused
             .retain(|_, (since, _)| since.elapsed() < KNOWN_FOR);
-        let pids = programs(&self.proc, &self.hidden)?;
+        let pids = programs(&self.proc, &self.tasks.hidden)?;
         self.note_wishes(&pids)?;
-        let loads = self.meter.measure(&self.proc, &pids)?;
+        let loads = self.tasks.meter.measure(&self.proc, &pids)?;
         let mut lives = BTreeMap::new();
         for pid in pids {
             lives.extend(self.proc.life(pid)?.map(|life| (pid, life)));

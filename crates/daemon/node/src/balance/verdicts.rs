@@ -89,7 +89,7 @@ impl Balance {
 
     /// The verdicts of all nodes about a process, oldest first.
     pub fn verdicts_about(&self, pid: Pid) -> Vec<Verdict> {
-        let (others, _) = self.peers.survey(&GetVerdicts { pid });
+        let (others, _) = self.tasks.peers.survey(&GetVerdicts { pid });
         let mut all: Vec<Verdict> = others.into_iter().flatten().chain(self.verdicts.about(pid)).collect();
         all.sort_by_key(|verdict| verdict.at_ms);
         all

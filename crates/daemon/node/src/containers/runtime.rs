@@ -35,7 +35,7 @@ impl Containers {
     pub fn start(&self, (bundle, first): &Entrance, spec: SpawnSpec) -> Result<Pid, SpawnError> {
         let (desk, nests) = (
             detached_mount("tmpfs")?,
-            File::open(ProcDir::process(self.nest.init_pid()).path("ns/mnt"))?,
+            File::open(ProcDir::process(self.tasks.nest.init_pid()).path("ns/mnt"))?,
         );
         let (mounts, ()) = in_copy_of_mounts(nests.as_fd(), || {
             if Path::new(HYBRID[0]).exists() {
@@ -54,7 +54,7 @@ impl Containers {
         fs::write(
             desk.join("config.json"),
             bundle.configuration(*first, profile.as_deref(), &filter, |env| {
-                hidden_features(&self.config).add_to(env)
+                hidden_features(&self.tasks.config).add_to(env)
             })?,
         )?;
         let crun = |words| self.crun(words, &spec, &mounts, &desk);
@@ -79,7 +79,7 @@ impl Containers {
                 root.keep_mount_points(&table)?;
             }
             spec.controlling_tty
-                .then(|| self.surrogates.control_by_input(host))
+                .then(|| self.tasks.surrogates.control_by_input(host))
                 .transpose()?;
             crun("start")
         };
@@ -87,7 +87,11 @@ impl Containers {
     }
 
     fn host_of(&self, pid: Pid) -> Result<i32, SpawnError> {
-        Ok(self.nest.host_pid(pid)?.ok_or(io::Error::from(ErrorKind::NotFound))?)
+        Ok(self
+            .tasks
+            .nest
+            .host_pid(pid)?
+            .ok_or(io::Error::from(ErrorKind::NotFound))?)
     }
 
     /// Waits until nobody moves or examines the container with this first process. Fails unless it is here then.
@@ -95,7 +99,7 @@ impl Containers {
         let Some(first) = first else { return Ok(()) };
         let look = || {
             (
-                lock(&self.busy).contains_key(&first),
+                lock(&self.tasks.busy).contains_key(&first),
                 self.catalog.bound(first).is_some(),
             )
         };
@@ -109,8 +113,9 @@ impl Containers {
         let line = format!(
             "crun --cgroup-manager=disabled --root {DESK}/state --log {DESK}/log --log-format json {words} container"
         );
-        let ([input, output, errors], before) = (spec.stdio.each_ref().map(OwnedFd::try_clone), self.exits.latest());
-        let started = self.nest.spawn(SpawnSpec {
+        let ([input, output, errors], before) =
+            (spec.stdio.each_ref().map(OwnedFd::try_clone), self.tasks.exits.latest());
+        let started = self.tasks.nest.spawn(SpawnSpec {
             argv: line.split(' ').map(Vec::from).collect(),
             env: Vec::new(),
             cwd: DESK.into(),
@@ -131,7 +136,7 @@ impl Containers {
         match timers::retry(
             DONE_WITHIN,
             LOOK_EVERY,
-            || self.exits.reaped_after(started, before),
+            || self.tasks.exits.reaped_after(started, before),
             Option::is_none,
         ) {
             Some(ExitStatus::Code(0)) => Ok(()),
@@ -144,7 +149,7 @@ impl Containers {
     }
 
     fn kill(&self, pid: Pid) {
-        if let Ok(Some(process)) = self.nest.pidfd(pid) {
+        if let Ok(Some(process)) = self.tasks.nest.pidfd(pid) {
             // It may just have ended.
             let _ = pidfd_send_signal(process, Signal::KILL);
         }

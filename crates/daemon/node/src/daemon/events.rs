@@ -121,7 +121,7 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = N
                 if let Some((child, status)) = reports::ended_child(siginfo)
                     && node.tasks.hidden.kind(child).is_none()
                 {
-                    node.runs.signals.child_ends.keep(parent, siginfo);
+                    node.tasks.child_ends.keep(parent, siginfo);
                     node.tasks
                         .residents
                         .change(child, |resident| resident.reaped = Some(status));
@@ -199,7 +199,7 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
         ProcessEvent::Event(NestEvent::SurrogateChild { siginfo, .. }) => reports::ended_child(siginfo)?,
         ProcessEvent::Event(_) => return None,
     };
-    let is_news = node.tasks.residents.get(ended).is_some() || node.runs.signals.child_ends.has(ended);
+    let is_news = node.tasks.residents.get(ended).is_some() || node.tasks.child_ends.has(ended);
     let output = is_news.then(|| {
         node.relays.terminals.drain();
         node.relays.relays.flush_output()

@@ -44,7 +44,11 @@ impl Supervisor {
         let mut fates = Vec::new();
         for some in instances.chunks(MOST_IN_REQUEST) {
             let mut answers: Vec<Vec<Option<Testimony>>> = Vec::new();
-            for (node, answer) in self.peers.ask_each(&living, &TestifyAll(some.to_vec()), LOOK_WITHIN) {
+            for (node, answer) in self
+                .tasks
+                .peers
+                .ask_each(&living, &TestifyAll(some.to_vec()), LOOK_WITHIN)
+            {
                 let answer = match answer {
                     Err(PeerError::NotUnderstood { .. }) => some.iter().map(|it| self.ask_singly(node, *it)).collect(),
                     answer => answer,
@@ -60,7 +64,7 @@ impl Supervisor {
     }
 
     fn ask_singly(&self, node: Slot, instance: Instance) -> Result<Option<Testimony>, PeerError> {
-        match self.peers.ask_within(node, &Testify(instance), LOOK_WITHIN) {
+        match self.tasks.peers.ask_within(node, &Testify(instance), LOOK_WITHIN) {
             Err(PeerError::Failed(_)) => Ok(None),
             answer => answer.map(Some),
         }
@@ -68,7 +72,7 @@ impl Supervisor {
 
     fn testify(&self, instance: Instance) -> Option<Testimony> {
         // In this order: a start ends after it has made its row.
-        let table = self.peers.members.table().number;
+        let table = self.tasks.peers.members.table().number;
         if lock(&self.starting).iter().any(|it| it.service == instance.service) {
             return None;
         }

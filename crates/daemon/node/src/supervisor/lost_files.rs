@@ -18,7 +18,7 @@ use std::sync::Arc;
 impl Supervisor {
     /// Kills the first process of each such service that is here, or is arriving or leaving. Its warden does the rest.
     pub fn end_without_files(self: &Arc<Self>, lost: Slot) {
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         let has_lost_files = |run: &RunRow| {
             let mut volumes = table.register.volumes.values();
             volumes.any(|it| it.owner == lost && run.volumes.contains(&it.id))
@@ -46,8 +46,9 @@ impl Supervisor {
         let signal = Sent::bare(Signal::KILL.as_raw(), Caller::SYSTEM);
         match signals::send(&self.signals, run.pid, signal) {
             Ok(()) => self
+                .tasks
                 .events
-                .record(&What::FilesLost(program_of(run), self.peers.name(lost))),
+                .record(&What::FilesLost(program_of(run), self.tasks.peers.name(lost))),
             Err(why) => tracing::warn!(why = why.message, "a service that has lost its files is not killed"),
         }
     }

@@ -56,6 +56,7 @@ impl Supervisor {
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
         let (mut seen, mut tidied_for) = (BTreeMap::new(), None);
         let services = self
+            .tasks
             .peers
             .members
             .when_changed_or(|it| !it.register.services.is_empty());
@@ -71,19 +72,19 @@ impl Supervisor {
 
     /// Ends what earlier instances have left on this node, once for each table.
     fn tidy(&self, tidied_for: &mut Option<u64>) {
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         if tidied_for.replace(table.number) != Some(table.number) {
             let present = Vec::from_iter(table.register.services.values().map(|it| it.instance));
             dunlin_peers::failure::log(
                 "ending what a service has left",
-                self.nest.tidy_service_groups(&present),
+                self.tasks.nest.tidy_service_groups(&present),
             );
         }
     }
 
     fn follow_all_files(&self) -> Result<(), Failure> {
-        let table = self.peers.members.table();
-        let is_living = table.is_living(self.peers.own());
+        let table = self.tasks.peers.members.table();
+        let is_living = table.is_living(self.tasks.peers.own());
         let mut all = table.register.services.values().filter(|_| is_living);
         all.try_for_each(|service| self.follow_files(service))
     }
@@ -93,11 +94,12 @@ impl Supervisor {
         let Some((run, true)) = self.catalog.instance(service.instance) else {
             return Ok(());
         };
-        let files = self.roots.node_of(run.pid).unwrap_or(self.peers.own());
+        let files = self.roots.node_of(run.pid).unwrap_or(self.tasks.peers.own());
         // A process that has just ended or left shows no file root.
-        let is_here = || self.roots.has_own_files(run.pid) == (files == self.peers.own()) && self.runs_here(run.pid);
+        let is_here =
+            || self.roots.has_own_files(run.pid) == (files == self.tasks.peers.own()) && self.runs_here(run.pid);
         match files != service.files && !self.roots.shares_all() && is_here() {
-            true => self.consensus.amend(Amendment::Files(service.instance, files)),
+            true => self.tasks.consensus.amend(Amendment::Files(service.instance, files)),
             false => Ok(()),
         }
     }
@@ -108,7 +110,7 @@ impl Supervisor {
 
     /// Decides about all services of this warden, with one inquiry and one vote. Says when the next look is due.
     fn look(&self, seen: &mut BTreeMap<Instance, Seen>) -> Result<Next, Failure> {
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         let mut missed = self.missed(&table, seen);
         let instances = Vec::from_iter(missed.iter().map(|it| it.service.instance));
         let fates = self
@@ -129,7 +131,7 @@ impl Supervisor {
         // The vote comes first, because any other vote would void it.
         let (has_successors, has_starts) = (!successors.is_empty(), !due.is_empty());
         self.replace(table.number, successors).and(self.start_some(due))?;
-        let has_news = has_starts || has_successors && self.peers.members.table().number != table.number;
+        let has_news = has_starts || has_successors && self.tasks.peers.members.table().number != table.number;
         Ok(if has_news {
             Next::After(Duration::ZERO)
         } else {
@@ -139,7 +141,7 @@ impl Supervisor {
 
     /// The services about which the nodes must be asked. Brings `seen` in step with the register.
     fn missed<'a>(&self, table: &'a Members, seen: &'a mut BTreeMap<Instance, Seen>) -> Vec<Missed<'a>> {
-        let own = self.peers.own();
+        let own = self.tasks.peers.own();
         let mut all = BTreeMap::new();
         for (name, service) in &table.register.services {
             if table.is_living(own) && warden(service, table) == own {
@@ -183,11 +185,17 @@ impl Supervisor {
         let Some((old, new)) = successors.first().cloned() else {
             return Ok(());
         };
-        if successors.len() > 1 && self.consensus.amend(Amendment::ReplaceAll(table, successors)).is_ok() {
+        if successors.len() > 1
+            && self
+                .tasks
+                .consensus
+                .amend(Amendment::ReplaceAll(table, successors))
+                .is_ok()
+        {
             return Ok(());
         }
         // Voters of release 0.2.0 replace one at a time.
-        self.consensus.amend(Amendment::Replace(old, table, new))
+        self.tasks.consensus.amend(Amendment::Replace(old, table, new))
     }
 
     fn start_some(&self, mut due: Vec<Missed<'_>>) -> Result<(), Failure> {
@@ -198,10 +206,10 @@ impl Supervisor {
             self.launcher.check_open()?;
             let (name, uid) = (name.to_owned(), service.uid);
             match self.start(service, &self.announce(service.instance)) {
-                Ok(pid) => self.events.record(&What::Restarted(Program { pid, uid, name })),
+                Ok(pid) => self.tasks.events.record(&What::Restarted(Program { pid, uid, name })),
                 Err(failure) => {
                     seen.has_failed = true;
-                    self.events.record(&What::Unstarted(name, uid, failure.message));
+                    self.tasks.events.record(&What::Unstarted(name, uid, failure.message));
                 }
             }
             if began.elapsed() > STARTS_FOR {

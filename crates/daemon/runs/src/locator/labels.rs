@@ -32,7 +32,7 @@ impl Locator {
             .iter()
             .filter_map(|pid| Some((*pid, self.runs.of(*pid)?)));
         for (pid, run) in runs.filter(|(_, run)| self.catalog.get(run.id()).is_none()) {
-            let name = self.proc.program(pid)?.map(|program| program.name.into_bytes());
+            let name = self.tasks.proc.program(pid)?.map(|program| program.name.into_bytes());
             self.catalog.add(
                 &self.catalog.new_row(&run, pid, name.as_slice(), Labels::default()),
                 true,
@@ -47,7 +47,7 @@ impl Locator {
     }
 
     fn survey_labels(&self) -> (BTreeMap<Pid, Labels>, Vec<String>) {
-        let (others, silent) = self.peers.survey(&GetLabels);
+        let (others, silent) = self.tasks.peers.survey(&GetLabels);
         (
             others.into_iter().flatten().chain(self.catalog.labels()).collect(),
             silent,
@@ -56,7 +56,7 @@ impl Locator {
 
     /// The names of programs and services.
     pub fn names(&self) -> BTreeSet<String> {
-        let register = &self.peers.members.table().register;
+        let register = &self.tasks.peers.members.table().register;
         self.labels()
             .into_values()
             .filter_map(|labels| labels.name)
@@ -80,7 +80,7 @@ impl Locator {
         let Some(name) = &wanted.name else {
             return Ok(Vec::new());
         };
-        if self.peers.members.table().register.services.contains_key(name) {
+        if self.tasks.peers.members.table().register.services.contains_key(name) {
             let hint = format!("choose another name, or give `dunlin stop {name}` first");
             return Err(failure(
                 FailureKind::Invalid,

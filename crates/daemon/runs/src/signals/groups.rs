@@ -50,10 +50,11 @@ impl ListedChildren {
     pub(super) fn newcomers(&self, signals: &Signals, member: Pid) -> Vec<Pid> {
         let is_new = |&(pid, host): &(Pid, i32)| {
             !self.children.contains(&pid)
-                && signals.hidden.kind(pid).is_none()
+                && signals.tasks.hidden.kind(pid).is_none()
                 && task(host).is_some_and(|it| it.group == self.group)
         };
         let children = signals
+            .tasks
             .nest
             .host_pid(member)
             .ok()
@@ -79,7 +80,7 @@ pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Resp
     let (sender, signal) = (call.sender().ok()?, call.number(1) as i32);
     let group = match target.0 {
         _ if !(0..=LAST_SIGNAL).contains(&signal) => return None,
-        0 => Some(task(signals.nest.host_pid(sender.process).ok()??)?.group),
+        0 => Some(task(signals.tasks.nest.host_pid(sender.process).ok()??)?.group),
         -1 => None,
         other => Some(Pid(other.checked_neg()?)),
     };
@@ -157,13 +158,14 @@ pub(super) fn receivers_of_terminal(
     surrogate: Pid,
     signal: i32,
 ) -> Option<Vec<(Pid, ListedChildren)>> {
-    let group = task(signals.nest.host_pid(surrogate).ok()??)?.group;
+    let group = task(signals.tasks.nest.host_pid(surrogate).ok()??)?.group;
     let (listing, is_first) = signals.key_reports.add((group, signal), surrogate);
     let (mut receivers, here) = (vec![surrogate], is_first.then(|| tasks(signals, Some(group))));
     let members = listing.get_or_init(|| members_elsewhere(signals, Some(group)));
     if let Some(here) = here {
         // A surrogate passes a hang-up on only at the home of its process.
-        let passes_on = |pid: Pid| signal != number::HUP || signals.modulus.home(pid) == Some(signals.peers.own());
+        let passes_on =
+            |pid: Pid| signal != number::HUP || signals.modulus.home(pid) == Some(signals.tasks.peers.own());
         receivers.extend(
             parents_first(members)
                 .into_iter()
@@ -173,7 +175,7 @@ pub(super) fn receivers_of_terminal(
     let listed = |pid: Pid| {
         let mut listed = ListedChildren::of(pid, group, members);
         // The process may arrive here meanwhile. The terminal has reached its children here.
-        let host = signals.nest.host_pid(pid).ok().flatten();
+        let host = signals.tasks.nest.host_pid(pid).ok().flatten();
         listed
             .children
             .extend(host.into_iter().flat_map(children_of).map(|it| it.0));
@@ -184,7 +186,7 @@ pub(super) fn receivers_of_terminal(
 
 /// This node's tasks in a group, surrogates included.
 fn tasks(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Task> {
-    let all = census::all(&signals.nest)
+    let all = census::all(&signals.tasks.nest)
         .into_iter()
         .filter(|(_, pid)| pid.0 > LAST_OWN_PID);
     let all = all.filter_map(|(host, pid)| Some((pid, task(host)?)));
@@ -195,18 +197,18 @@ fn tasks(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Task> {
 /// A blank counts, so that some node names a process at each step of its move.
 fn members_here(signals: &Signals, group: Option<Pid>) -> Vec<(Pid, Pid)> {
     let all = tasks(signals, group).into_iter().map(|(pid, task)| (pid, task.parent));
-    all.filter(|(pid, _)| matches!(signals.hidden.acts_as(*pid), None | Some(HiddenKind::Blank)))
+    all.filter(|(pid, _)| matches!(signals.tasks.hidden.acts_as(*pid), None | Some(HiddenKind::Blank)))
         .collect()
 }
 
 /// Only the surrogates here tell of the members on a node that does not answer.
 fn members_elsewhere(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Pid> {
-    let replies = signals.peers.ask_others(&ListGroup { group }, ANSWER_WITHIN);
+    let replies = signals.tasks.peers.ask_others(&ListGroup { group }, ANSWER_WITHIN);
     let mut known = BTreeMap::new();
     if replies.iter().any(|(_, reply)| reply.is_err()) {
         let surrogates = tasks(signals, group)
             .into_iter()
-            .filter(|(pid, _)| signals.hidden.is_surrogate(*pid));
+            .filter(|(pid, _)| signals.tasks.hidden.is_surrogate(*pid));
         known.extend(surrogates.map(|(pid, task)| (pid, task.parent)));
     }
     known.extend(replies.into_iter().flat_map(|(_, reply)| reply.unwrap_or_default()));

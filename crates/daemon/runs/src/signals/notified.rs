@@ -75,8 +75,9 @@ fn take(signals: &Arc<Signals>, call: Call) {
         return call.answer_by(Response::Continue, answer);
     }
     let wanted = wanted(call.nr, target, |index| call.number(index));
-    if signals.nest.host_pid(target).is_ok_and(|found| found.is_some()) {
-        let is_to_surrogate = signals.hidden.kind(call.tid()).is_none() && signals.hidden.is_surrogate(target);
+    if signals.tasks.nest.host_pid(target).is_ok_and(|found| found.is_some()) {
+        let is_to_surrogate =
+            signals.tasks.hidden.kind(call.tid()).is_none() && signals.tasks.hidden.is_surrogate(target);
         if is_to_surrogate && matches!(wanted, Wanted::Signal { signal: SIGKILL, .. }) {
             let signals = signals.clone();
             let kill = move |call: &Call| {
@@ -106,9 +107,9 @@ fn take(signals: &Arc<Signals>, call: Call) {
 /// end, must not find the process alive elsewhere. If a surrogate is registered but has no task, it was just killed or
 /// is about to be made; this waits until it is known which.
 fn was_killed_here(signals: &Signals, pid: Pid) -> bool {
-    let is_open = || signals.hidden.is_surrogate(pid) && matches!(signals.nest.host_pid(pid), Ok(None));
+    let is_open = || signals.tasks.hidden.is_surrogate(pid) && matches!(signals.tasks.nest.host_pid(pid), Ok(None));
     timers::wait_until(LOOKED_AT_WITHIN, Duration::from_millis(1), || !is_open());
-    signals.hidden.was_killed(pid)
+    signals.tasks.hidden.was_killed(pid)
 }
 
 fn wanted(nr: i64, pid: Pid, number: impl Fn(usize) -> u64) -> Wanted {

@@ -39,11 +39,14 @@ request!(ReaperChanged, "reaper changed", ());
 
 pub(super) fn serve(signals: &Arc<Signals>, handlers: &mut RequestHandlers) {
     handlers.add(signals, |signals, _, ReaperChanged { reaper, reaps }| {
-        let changed = ptrace::as_tracer(ptrace::BRIEF_TRACER, || signals.surrogates.let_adopt(reaper, reaps));
+        let changed = ptrace::as_tracer(ptrace::BRIEF_TRACER, || {
+            signals.tasks.surrogates.let_adopt(reaper, reaps)
+        });
         changed.and_then(|it| it).map_err(nest_failure)
     });
     handlers.add(signals, |signals, _, request: Adopt| {
         let adopted = signals
+            .tasks
             .job_control
             .while_not_captured(request.reaper, Duration::ZERO, |_| adopt(signals, &request));
         adopted.unwrap_or(Ok(Reached::NotYet)).map_err(nest_failure)
@@ -55,10 +58,10 @@ pub(super) fn answer(signals: &Signals, call: &Call) -> Response {
     if let Some(sender) = call
         .sender()
         .ok()
-        .filter(|it| signals.hidden.kind(it.process).is_none())
+        .filter(|it| signals.tasks.hidden.kind(it.process).is_none())
     {
         let (reaper, reaps) = (sender.process, call.number(1) != 0);
-        let (_, silent) = signals.peers.survey(&ReaperChanged { reaper, reaps });
+        let (_, silent) = signals.tasks.peers.survey(&ReaperChanged { reaper, reaps });
         if !silent.is_empty() {
             tracing::warn!(%reaper, ?silent, "a subreaper may miss the orphans of these nodes");
         }
@@ -68,17 +71,19 @@ pub(super) fn answer(signals: &Signals, call: &Call) -> Response {
 
 /// The subreapers that have surrogates here.
 pub fn absent_reapers(signals: &Signals) -> Vec<Pid> {
-    let all = signals.nest.reapers().unwrap_or_default();
+    let all = signals.tasks.nest.reapers().unwrap_or_default();
     all.into_iter()
-        .filter(|pid| signals.hidden.is_surrogate(*pid))
+        .filter(|pid| signals.tasks.hidden.is_surrogate(*pid))
         .collect()
 }
 
 /// Tells one of those.
 pub fn announce(signals: &Signals, reaper: Pid) {
-    let is_process =
-        |pid: &Pid| pid.0 > LAST_OWN_PID && (signals.hidden.kind(*pid).is_none() || signals.hidden.is_surrogate(*pid));
+    let is_process = |pid: &Pid| {
+        pid.0 > LAST_OWN_PID && (signals.tasks.hidden.kind(*pid).is_none() || signals.tasks.hidden.is_surrogate(*pid))
+    };
     let children = signals
+        .tasks
         .nest
         .host_pid(reaper)
         .ok()
@@ -88,17 +93,17 @@ pub fn announce(signals: &Signals, reaper: Pid) {
     let listed = children.filter(|(pid, _)| is_process(pid)).map(|(pid, host)| Orphan {
         pid,
         place: task(host).map(|it| (it.group, it.session)),
-        is_surrogate: signals.hidden.is_surrogate(pid),
+        is_surrogate: signals.tasks.hidden.is_surrogate(pid),
     });
     let mut orphans = Vec::from_iter(listed);
-    orphans.extend(signals.child_ends.of(reaper).into_iter().map(|pid| Orphan {
+    orphans.extend(signals.tasks.child_ends.of(reaper).into_iter().map(|pid| Orphan {
         pid,
         place: None,
         is_surrogate: false,
     }));
     let request = Adopt { reaper, orphans };
     let tell = || match signals.locator.locate(reaper) {
-        Ok(Place::At(node)) => matches!(signals.peers.ask(node, &request), Ok(Reached::Done)),
+        Ok(Place::At(node)) => matches!(signals.tasks.peers.ask(node, &request), Ok(Reached::Done)),
         place => place.is_ok(),
     };
     if !request.orphans.is_empty() && !timers::retry(WAITS_AT_MOST, ATTEMPT_AFTER, tell, |is_told| !is_told) {
@@ -109,19 +114,19 @@ pub fn announce(signals: &Signals, reaper: Pid) {
 fn adopt(signals: &Signals, request: &Adopt) -> io::Result<Reached> {
     let (Some(_), Some(host)) = (
         signals.locator.here(request.reaper)?,
-        signals.nest.host_pid(request.reaper)?,
+        signals.tasks.nest.host_pid(request.reaper)?,
     ) else {
         return Ok(Reached::NotHere);
     };
     for &orphan in &request.orphans {
         let pid = orphan.pid;
         // The subreaper may have waited for it already.
-        let lives = || matches!(signals.locator.find(pid), Ok(Place::At(node)) if node != signals.peers.own());
-        let is_new = || signals.exits.ended(pid).is_none() && !orphan.is_surrogate || lives();
-        if signals.hidden.kind(pid).is_none() && signals.nest.host_pid(pid)?.is_none() && is_new() {
+        let lives = || matches!(signals.locator.find(pid), Ok(Place::At(node)) if node != signals.tasks.peers.own());
+        let is_new = || signals.tasks.exits.ended(pid).is_none() && !orphan.is_surrogate || lives();
+        if signals.tasks.hidden.kind(pid).is_none() && signals.tasks.nest.host_pid(pid)?.is_none() && is_new() {
             log(
                 "giving a subreaper an orphan",
-                ptrace::as_tracer("adopt", || signals.surrogates.adopt(host, orphan))?,
+                ptrace::as_tracer("adopt", || signals.tasks.surrogates.adopt(host, orphan))?,
             );
         }
     }

@@ -48,7 +48,7 @@ pub(super) fn answer(signals: &Signals, call: &Call) -> Option<Response> {
 
 /// `None` if the call will fail, or will change nothing.
 fn change_by(signals: &Signals, call: &Call, pid: Pid) -> Option<GroupChanged> {
-    let now = task(call.host().ok()?).filter(|it| it.session != pid && signals.hidden.kind(pid).is_none())?;
+    let now = task(call.host().ok()?).filter(|it| it.session != pid && signals.tasks.hidden.kind(pid).is_none())?;
     let group = match call.number(1) as i32 {
         _ if call.nr == nr::SETSID => None,
         0 => Some(pid),
@@ -64,9 +64,10 @@ fn change_by(signals: &Signals, call: &Call, pid: Pid) -> Option<GroupChanged> {
 
 /// Just after a move, the old copy is no surrogate yet. The wait for that ends if the caller must stop for its next move.
 fn announce(signals: &Signals, call: &Call, change: &GroupChanged) {
-    let mut nodes = signals.peers.others();
+    let mut nodes = signals.tasks.peers.others();
     timers::wait_until(WAITS_AT_MOST, ATTEMPT_AFTER, || {
         for (node, reply) in signals
+            .tasks
             .peers
             .ask_each(&std::mem::take(&mut nodes), change, WAITS_AT_MOST)
         {
@@ -85,13 +86,18 @@ fn follow(signals: &Signals, change: &GroupChanged) -> io::Result<Reached> {
     if is_moving(signals, pid) {
         return Ok(Reached::NotYet);
     }
-    let Some(host) = signals.nest.host_pid(pid)?.filter(|_| signals.hidden.is_surrogate(pid)) else {
+    let Some(host) = signals
+        .tasks
+        .nest
+        .host_pid(pid)?
+        .filter(|_| signals.tasks.hidden.is_surrogate(pid))
+    else {
         return Ok(Reached::NotHere);
     };
     let leaders = &change.leaders[..change.leaders.len().min(MAX_RELATIVES)];
     match change.group {
-        Some(group) => signals.surrogates.regroup((pid, host), group, leaders)?,
-        None => signals.surrogates.begin_session((pid, host))?,
+        Some(group) => signals.tasks.surrogates.regroup((pid, host), group, leaders)?,
+        None => signals.tasks.surrogates.begin_session((pid, host))?,
     }
     Ok(Reached::Done)
 }

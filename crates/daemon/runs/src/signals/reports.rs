@@ -45,7 +45,7 @@ pub fn act(signals: &Arc<Signals>, event: &NestEvent) -> Acted {
                 return Acted::NotYet;
             }
             if let Some((child, _)) = ended_child(siginfo) {
-                signals.child_ends.forget(child);
+                signals.tasks.child_ends.forget(child);
             }
         }
         NestEvent::Reaped { .. }
@@ -73,9 +73,9 @@ pub fn give_up(signals: &Signals, info: &SigInfo, why: impl std::fmt::Display) {
         "the parent of process {} is not told of it now: {why}",
         siginfo::pid(info)
     );
-    if let Some((child, status)) = ended_child(info).filter(|(child, _)| signals.child_ends.has(*child)) {
-        signals.exits.record(child, status, siginfo::uid(info));
-        signals.child_ends.forget(child);
+    if let Some((child, status)) = ended_child(info).filter(|(child, _)| signals.tasks.child_ends.has(*child)) {
+        signals.tasks.exits.record(child, status, siginfo::uid(info));
+        signals.tasks.child_ends.forget(child);
     }
 }
 
@@ -97,7 +97,7 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
     }
     // Away from its home, a process has a terminal only while it is there. That the terminal is closed afterwards is no
     // news.
-    if of_terminal && signals.modulus.home(pid) != Some(signals.peers.own()) {
+    if of_terminal && signals.modulus.home(pid) != Some(signals.tasks.peers.own()) {
         return;
     }
     if signal != number::CONT {
@@ -116,10 +116,10 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
         }
         return;
     }
-    if info[..32] == job_control::own_sigcont(signals.peers.boot())[..32] {
+    if info[..32] == job_control::own_sigcont(signals.tasks.peers.boot())[..32] {
         return;
     }
-    let sequence = match signals.hidden.job(pid) {
+    let sequence = match signals.tasks.hidden.job(pid) {
         Some(job) => {
             let mut job = lock(&job);
             job.stopped = false;
@@ -135,15 +135,15 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
 /// Whether the terminal of its session is not the one that it has here: the leader is on another node, or the process
 /// is the first one of a run with a terminal.
 fn is_led_elsewhere(signals: &Signals, pid: Pid) -> bool {
-    let host = signals.nest.host_pid(pid).ok().flatten();
+    let host = signals.tasks.nest.host_pid(pid).ok().flatten();
     let session = host.and_then(task).map(|task| task.session);
     let is_run = || signals.runs.of(pid).is_some_and(|run| run.has_terminal());
-    session.is_some_and(|leader| signals.hidden.kind(leader).is_some()) || is_run()
+    session.is_some_and(|leader| signals.tasks.hidden.kind(leader).is_some()) || is_run()
 }
 
 /// Passes on that a surrogate was seen stopped. If it was continued since, there will be a report of that.
 fn stopped(signals: &Arc<Signals>, pid: Pid) {
-    let (Some(job), Ok(Some(host))) = (signals.hidden.job(pid), signals.nest.host_pid(pid)) else {
+    let (Some(job), Ok(Some(host))) = (signals.tasks.hidden.job(pid), signals.tasks.nest.host_pid(pid)) else {
         return;
     };
     let sequence = {
@@ -182,9 +182,9 @@ fn send_or_log(signals: &Signals, pid: Pid, sent: Sent<'_>) {
 /// Kills the process of a surrogate that was killed by SIGKILL. A surrogate cannot catch that signal and report it.
 fn gone(signals: &Arc<Signals>, pid: Pid) {
     // If a later task has this PID by now and lives, the entry describes that one.
-    if signals.hidden.is_surrogate(pid) && !lives(signals, pid) {
+    if signals.tasks.hidden.is_surrogate(pid) && !lives(signals, pid) {
         // Programs here must find it dead from now on, although its process is still dying elsewhere (see `notified`).
-        signals.hidden.set_killed(pid);
+        signals.tasks.hidden.set_killed(pid);
         pass_on(signals, pid, number::KILL, None, None);
     }
 }
@@ -195,18 +195,18 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
         tracing::warn!("process {child}: its parent is told {code}, which is not known here");
         return Acted::Done;
     };
-    if let Some(kind) = signals.hidden.kind(child) {
+    if let Some(kind) = signals.tasks.hidden.kind(child) {
         // The child is a surrogate that follows its process: the process's node tells the parent. Or the task is left
         // over from a move, or prepared for one. If a task with this PID lives, the entry may describe that later task.
         match (change, kind) {
             (Change::Ended(_), HiddenKind::Leaving | HiddenKind::Keeper) => {
-                signals.hidden.remove_ended(child);
+                signals.tasks.hidden.remove_ended(child);
                 return Acted::Done;
             }
             // The parent has arrived before this report, and got a new surrogate of the child.
             (Change::Ended(_), HiddenKind::Relative) if lives(signals, child) => match signals.locator.find(child) {
                 // What has ended was only left over from the child's move.
-                Ok(Place::At(slot)) if slot != signals.peers.own() => return Acted::Done,
+                Ok(Place::At(slot)) if slot != signals.tasks.peers.own() => return Acted::Done,
                 // The child itself has ended here.
                 Ok(_) => {}
                 Err(_) => return Acted::NotYet,
@@ -243,7 +243,7 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
         last_applied,
     };
     tracing::debug!(?request, ?slot, "telling of a child");
-    match signals.peers.ask(slot, &request) {
+    match signals.tasks.peers.ask(slot, &request) {
         // If the parent is being moved, it is told after its arrival.
         Ok(Reached::NotYet | Reached::NotHere) => return Acted::NotYet,
         Ok(Reached::Done) => {}
@@ -256,7 +256,7 @@ fn child(signals: &Arc<Signals>, parent: Pid, info: &SigInfo) -> Acted {
 /// blank that has died with an earlier daemon.
 fn has_outlived(signals: &Signals, pid: Pid) -> bool {
     match signals.locator.find(pid) {
-        Ok(Place::At(slot)) => slot != signals.peers.own(),
+        Ok(Place::At(slot)) => slot != signals.tasks.peers.own(),
         Ok(Place::Here(_)) => signals.locator.has_arrived(pid) && lives(signals, pid),
         Ok(Place::Ended { .. } | Place::Nowhere) | Err(_) => false,
     }
@@ -264,16 +264,16 @@ fn has_outlived(signals: &Signals, pid: Pid) -> bool {
 
 /// Whether a task with this PID exists and has not ended.
 fn lives(signals: &Signals, pid: Pid) -> bool {
-    let host = signals.nest.host_pid(pid).ok().flatten();
+    let host = signals.tasks.nest.host_pid(pid).ok().flatten();
     host.is_some_and(job_control::lives)
 }
 
 /// Ends the surrogate of a child that had already ended here when the surrogate was made. The kernel then tells the
 /// parent.
 fn end_late(signals: &Arc<Signals>, child: Pid, status: ExitStatus) {
-    let is_surrogate = matches!(signals.hidden.kind(child), Some(HiddenKind::Relative));
+    let is_surrogate = matches!(signals.tasks.hidden.kind(child), Some(HiddenKind::Relative));
     if is_surrogate
-        && signals.nest.host_pid(child).is_ok_and(|host| host.is_some())
+        && signals.tasks.nest.host_pid(child).is_ok_and(|host| host.is_some())
         && let Err(e) = crate::signals::end(signals, child, status)
     {
         tracing::warn!("what stands for process {child} does not end: {e}");
@@ -294,8 +294,8 @@ enum State {
 
 /// Reads the state of a child while nobody can signal it.
 fn current_state(signals: &Arc<Signals>, child: Pid, change: Change, slot: Slot) -> State {
-    let host = signals.nest.host_pid(child).ok().flatten();
-    signals.job_control.inspect(child, |last_applied| {
+    let host = signals.tasks.nest.host_pid(child).ok().flatten();
+    signals.tasks.job_control.inspect(child, |last_applied| {
         let last_applied = last_applied.get(&slot).copied().unwrap_or(0);
         let stops = match change {
             Change::Ended(_) => return State::Unchanged { last_applied },

@@ -90,8 +90,8 @@ fn attempt(signals: &Signals, call: &Call) -> io::Result<Option<Regrouped>> {
     let Some((child, host)) = children_of(caller).into_iter().find(is_named).filter(|_| group.0 >= 0) else {
         return Ok(None);
     };
-    let is_surrogate = signals.hidden.is_surrogate(child);
-    if !is_surrogate && (is_fresh_fork(host) && !signals.job_control.is_held(child) || has_ended(host)) {
+    let is_surrogate = signals.tasks.hidden.is_surrogate(child);
+    if !is_surrogate && (is_fresh_fork(host) && !signals.tasks.job_control.is_held(child) || has_ended(host)) {
         return Ok(None);
     }
     if is_moving(signals, child) {
@@ -104,7 +104,7 @@ fn attempt(signals: &Signals, call: &Call) -> io::Result<Option<Regrouped>> {
     );
     if is_inner {
         return match refusal(host, session, program)? {
-            None => match signals.surrogates.enter_group(host, group) {
+            None => match signals.tasks.surrogates.enter_group(host, group) {
                 Err(error) if Errno::from_io_error(&error) == Some(Errno::PERM) => Ok(Some(Regrouped::OtherSession)),
                 entered => entered.map(|()| Some(Regrouped::Done)),
             },
@@ -127,11 +127,14 @@ fn attempt(signals: &Signals, call: &Call) -> io::Result<Option<Regrouped>> {
         .map_err(|it| io::Error::other(it.message))?
     {
         Place::Here(_) => return apply(signals, &request).map(Some),
-        Place::At(node) => signals.peers.ask(node, &request).map_err(io::Error::other)?,
+        Place::At(node) => signals.tasks.peers.ask(node, &request).map_err(io::Error::other)?,
         Place::Ended { .. } | Place::Nowhere => return Ok(None),
     };
     if reply == Regrouped::Done {
-        signals.surrogates.regroup((child, host), group, &request.leaders)?;
+        signals
+            .tasks
+            .surrogates
+            .regroup((child, host), group, &request.leaders)?;
     }
     Ok(Some(reply))
 }
@@ -141,7 +144,7 @@ fn apply(signals: &Signals, request: &SetGroup) -> io::Result<Regrouped> {
     if is_moving(signals, child) {
         return Ok(Regrouped::NotYet);
     }
-    let (Some(_), Some(host)) = (signals.locator.here(child)?, signals.nest.host_pid(child)?) else {
+    let (Some(_), Some(host)) = (signals.locator.here(child)?, signals.tasks.nest.host_pid(child)?) else {
         return Err(io::Error::other(format!("process {child} has left or ended")));
     };
     if let Some(refused) = refusal(host, request.session, request.program)? {
@@ -153,7 +156,10 @@ fn apply(signals: &Signals, request: &SetGroup) -> io::Result<Regrouped> {
         )));
     }
     let leaders = &request.leaders[..request.leaders.len().min(MAX_RELATIVES)];
-    signals.surrogates.regroup((child, host), request.group, leaders)?;
+    signals
+        .tasks
+        .surrogates
+        .regroup((child, host), request.group, leaders)?;
     Ok(Regrouped::Done)
 }
 
@@ -166,15 +172,15 @@ fn refusal(child: i32, session: Pid, program: [u64; 3]) -> io::Result<Option<Reg
 }
 
 pub(super) fn is_moving(signals: &Signals, pid: Pid) -> bool {
-    signals.job_control.is_held(pid)
-        || signals.hidden.acts_as(pid) == Some(HiddenKind::Blank)
-        || lock(&signals.busy).contains_key(&pid)
+    signals.tasks.job_control.is_held(pid)
+        || signals.tasks.hidden.acts_as(pid) == Some(HiddenKind::Blank)
+        || lock(&signals.tasks.busy).contains_key(&pid)
 }
 
 /// Whether a session has a member of this group here.
 pub(super) fn has_group(signals: &Signals, group: Pid, session: Pid) -> bool {
     let is_member = |(host, _): (i32, Pid)| task(host).is_some_and(|it| (it.group, it.session) == (group, session));
-    census::all(&signals.nest).into_iter().any(is_member)
+    census::all(&signals.tasks.nest).into_iter().any(is_member)
 }
 
 /// Whether the kernel knows that a task has executed nothing.
@@ -197,7 +203,7 @@ pub(super) fn relatives_of(signals: &Signals, pid: Pid) -> Vec<Relative> {
     while let Some(pid) = queue.pop().filter(|_| found.len() < MAX_RELATIVES) {
         if pid.0 > LAST_OWN_PID
             && found.iter().all(|it| it.pid != pid)
-            && let Some(it) = signals.nest.host_pid(pid).ok().flatten().and_then(task)
+            && let Some(it) = signals.tasks.nest.host_pid(pid).ok().flatten().and_then(task)
         {
             queue.extend([it.parent, it.group, it.session]);
             found.push(Relative {

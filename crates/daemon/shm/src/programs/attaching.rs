@@ -37,7 +37,7 @@ const MAX_ROUNDS: usize = 100;
 impl Programs {
     /// Serves the address spaces that an earlier daemon has served. The engine must have their segments.
     pub fn restore(&self) -> io::Result<()> {
-        for dunlin_nest::Entry { key, record, fds, .. } in self.nest.shelf::<SpaceRecord>().all()? {
+        for dunlin_nest::Entry { key, record, fds, .. } in self.tasks.nest.shelf::<SpaceRecord>().all()? {
             let fd = fds.into_iter().next().ok_or(io::ErrorKind::InvalidData.into());
             let uffd = fd.and_then(|fd| Uffd::from_fd(fd).map_err(io::Error::other));
             if let Err(error) = uffd.and_then(|uffd| self.engine.attach(record.segment, uffd, record.windows, key)) {
@@ -63,7 +63,7 @@ impl Programs {
                     && self.places(host).contains(place)
             };
             if self.places(host).iter().any(is_lost)
-                && let Ok(Some(process)) = self.nest.pidfd(pid)
+                && let Ok(Some(process)) = self.tasks.nest.pidfd(pid)
             {
                 tracing::error!(%pid, "forked when the daemon was killed, it has lost its shared memory: it is killed");
                 let _ = rustix::process::pidfd_send_signal(process, rustix::process::Signal::KILL);
@@ -170,7 +170,7 @@ impl Programs {
             lock(&self.injected).insert(status.tgid, None);
             done
         };
-        let run = || Injection::run(Pause::begin_with(host, release)?, tid, &self.installer, work);
+        let run = || Injection::run(Pause::begin_with(host, release)?, tid, &self.tasks.installer, work);
         let done = dunlin_sys::ptrace::as_tracer(dunlin_sys::ptrace::BRIEF_TRACER, run)
             .unwrap_or_else(|error| Err(refused(error)));
         lock(&self.injected).remove(&status.tgid);
@@ -234,7 +234,7 @@ impl Programs {
         if windows.is_empty() {
             return Ok(());
         }
-        let (label, kept, shelf) = (new_label(), SpaceRecord { segment, windows }, self.nest.shelf());
+        let (label, kept, shelf) = (new_label(), SpaceRecord { segment, windows }, self.tasks.nest.shelf());
         shelf.keep(&label, &kept, &[uffd.as_fd()])?;
         let attached = self.engine.attach(segment, uffd, kept.windows, label.clone());
         self.alarm.processes_changed();

@@ -139,7 +139,7 @@ impl Programs {
         let asked_at = Instant::now();
         let mut state = self.owner_here(segment, tid);
         if state == OwnerState::Absent {
-            for (_, reply) in ask_all(&self.peers, &FindOwner { segment, tid }) {
+            for (_, reply) in ask_all(&self.tasks.peers, &FindOwner { segment, tid }) {
                 state = state.max(reply.unwrap_or(OwnerState::Unknown));
             }
         }
@@ -150,7 +150,7 @@ impl Programs {
     }
 
     fn owner_here(&self, segment: SegmentId, tid: Pid) -> OwnerState {
-        let Ok(host) = self.nest.host_pid(tid) else {
+        let Ok(host) = self.tasks.nest.host_pid(tid) else {
             return OwnerState::Unknown;
         };
         let uses_it = |host: i32| self.segments_in(host).iter().any(|(used, _)| *used == segment);

@@ -82,15 +82,15 @@ impl Volumes {
     }
 
     fn resolve(&self, path: &str, user: &Starter) -> Result<String, Failure> {
-        if self.peers.members.table().register.volumes.contains_key(path) {
+        if self.tasks.peers.members.table().register.volumes.contains_key(path) {
             return Ok(path.into());
         }
-        paths::resolve(&self.nest, path, user.uid, &groups_of(user)).map_err(|error| unfit(path, &error))
+        paths::resolve(&self.tasks.nest, path, user.uid, &groups_of(user)).map_err(|error| unfit(path, &error))
     }
 
     /// The volume at a resolved path, if this user may move it.
     pub(super) fn permitted(&self, path: &str, uid: u32) -> Result<Volume, Failure> {
-        match self.peers.members.table().register.volumes.get(path) {
+        match self.tasks.peers.members.table().register.volumes.get(path) {
             Some(volume) if uid == 0 || uid == volume.uid => Ok(volume.clone()),
             Some(_) => Err(failure(
                 FailureKind::Forbidden,
@@ -103,7 +103,7 @@ impl Volumes {
 
     fn vote(&self, uid: u32, amendment: Amendment) -> Result<(), Failure> {
         let _turn = (uid != 0).then(|| (lock(&self.voting), std::thread::sleep(USERS_PAUSE)));
-        self.consensus.amend(amendment)
+        self.tasks.consensus.amend(amendment)
     }
 
     /// Makes directories of this node volumes, unless they are. Returns their resolved paths.
@@ -117,7 +117,7 @@ impl Volumes {
             .iter()
             .map(|path| self.resolve(path, user))
             .collect::<Result<Vec<_>, _>>()?;
-        let (table, mut new) = (self.peers.members.table(), BTreeMap::new());
+        let (table, mut new) = (self.tasks.peers.members.table(), BTreeMap::new());
         for path in &resolved {
             let others = table
                 .register
@@ -135,7 +135,7 @@ impl Volumes {
                 self.permitted(path, user.uid)?;
                 continue;
             }
-            let (id, owner) = (VolumeId(dunlin_sys::random() >> 1), self.peers.own());
+            let (id, owner) = (VolumeId(dunlin_sys::random() >> 1), self.tasks.peers.own());
             new.insert(
                 path,
                 Volume {
@@ -150,11 +150,11 @@ impl Volumes {
         for (path, volume) in &new {
             if !is_running && table.register.drained.contains(&volume.owner) {
                 return invalid(
-                    format!("{} is drained, and gets no new volume", self.config.name),
+                    format!("{} is drained, and gets no new volume", self.tasks.config.name),
                     "give the command on another node",
                 );
             }
-            paths::open(&self.nest, &self.config, path, volume).map_err(|error| unfit(path, &error))?;
+            paths::open(&self.tasks.nest, &self.tasks.config, path, volume).map_err(|error| unfit(path, &error))?;
         }
         new.into_iter()
             .try_for_each(|(path, volume)| self.register(path, volume))?;
@@ -164,7 +164,7 @@ impl Volumes {
     fn register(&self, path: &str, volume: Volume) -> Result<(), Failure> {
         let (id, uid) = (volume.id, volume.uid);
         self.vote(uid, Amendment::AddVolume(path.into(), volume))?;
-        let members = &self.peers.members;
+        let members = &self.tasks.peers.members;
         members.wait_until(ANSWER_WITHIN, |table| {
             table.register.volumes.values().any(|it| it.id == id)
         });
@@ -181,6 +181,7 @@ impl Volumes {
     /// Has a directory follow a program that runs on this node.
     pub fn add(&self, (node, pid): (Slot, Pid), path: &str, user: &Starter) -> Result<(), Failure> {
         let added = self
+            .tasks
             .peers
             .ask_within(node, &AddVolume(pid, path.into(), user.clone()), WORK_WITHIN);
         added.map_err(|error| unreachable(&error))
@@ -200,7 +201,7 @@ impl Volumes {
                 Some("ask root"),
             ));
         }
-        if let Some(files) = self.roots.node_of(pid).map(|node| self.peers.name(node)) {
+        if let Some(files) = self.roots.node_of(pid).map(|node| self.tasks.peers.name(node)) {
             return invalid(
                 format!("process {pid} uses the files of {files} from another node"),
                 &format!("first: dunlin move {pid} {files} --tree"),
@@ -214,7 +215,7 @@ impl Volumes {
     fn report(&self) -> Vec<(VolumeId, VolumeReport)> {
         self.mount_all();
         self.roots.show_volumes();
-        let table = self.peers.members.table();
+        let table = self.tasks.peers.members.table();
         let each = table.register.volumes.values().map(|&Volume { id, .. }| {
             let unmounted = lock(&self.unmounted).get(&id).cloned();
             let report = VolumeReport {
@@ -230,9 +231,9 @@ impl Volumes {
     /// What the living nodes know of each volume, and the names of those that do not answer.
     pub(super) fn reports(&self) -> (BTreeMap<VolumeId, Reports>, Vec<String>) {
         let (mut all, mut silent) = (BTreeMap::<_, Reports>::new(), Vec::new());
-        let others = self.peers.ask_others(&ReportVolumes, ANSWER_WITHIN);
-        for (node, answer) in others.into_iter().chain([(self.peers.own(), Ok(self.report()))]) {
-            silent.extend(answer.is_err().then(|| self.peers.name(node)));
+        let others = self.tasks.peers.ask_others(&ReportVolumes, ANSWER_WITHIN);
+        for (node, answer) in others.into_iter().chain([(self.tasks.peers.own(), Ok(self.report()))]) {
+            silent.extend(answer.is_err().then(|| self.tasks.peers.name(node)));
             for (id, report) in answer.unwrap_or_default() {
                 all.entry(id).or_default().push((node, report));
             }
@@ -243,10 +244,10 @@ impl Volumes {
 
     /// The volumes of a user, or all for root, and the names of the nodes that do not answer.
     pub fn list(&self, uid: u32) -> (Vec<VolumeRow>, Vec<String>) {
-        if self.peers.members.table().register.volumes.is_empty() {
+        if self.tasks.peers.members.table().register.volumes.is_empty() {
             return Default::default();
         }
-        let ((mut reports, silent), table) = (self.reports(), self.peers.members.table());
+        let ((mut reports, silent), table) = (self.reports(), self.tasks.peers.members.table());
         let own = table
             .register
             .volumes
@@ -260,7 +261,7 @@ impl Volumes {
     }
 
     fn row(&self, path: &str, volume: &Volume, reports: &Reports) -> VolumeRow {
-        let name = |node| self.peers.name(node);
+        let name = |node| self.tasks.peers.name(node);
         let mut row = VolumeRow {
             path: path.into(),
             user: user_name(volume.uid),
@@ -303,9 +304,15 @@ impl Volumes {
     }
 
     fn remove_copies(&self, row: &VolumeRow, id: VolumeId) -> Result<(), Failure> {
-        let nodes = Vec::from_iter(row.old_copies.iter().filter_map(|name| self.peers.slot_of(name)));
-        for (node, answer) in self.peers.ask_each(&nodes, &PruneVolume(id), WORK_WITHIN) {
-            let message = |why| format!("{} still has a copy of {}: {why}", self.peers.name(node), row.path);
+        let nodes = Vec::from_iter(row.old_copies.iter().filter_map(|name| self.tasks.peers.slot_of(name)));
+        for (node, answer) in self.tasks.peers.ask_each(&nodes, &PruneVolume(id), WORK_WITHIN) {
+            let message = |why| {
+                format!(
+                    "{} still has a copy of {}: {why}",
+                    self.tasks.peers.name(node),
+                    row.path
+                )
+            };
             answer.map_err(|error| {
                 failure(
                     FailureKind::Other,

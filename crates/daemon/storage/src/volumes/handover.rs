@@ -50,14 +50,18 @@ impl Volumes {
 
     /// Asks for the volumes of the programs here.
     pub(super) fn follow_programs(&self) {
-        let (table, own) = (self.peers.members.table(), self.peers.own());
+        let (table, own) = (self.tasks.peers.members.table(), self.tasks.peers.own());
         let elsewhere = table
             .register
             .volumes
             .values()
             .filter(|it| it.owner != own && table.is_living(it.owner));
         for volume in elsewhere.filter(|it| is_open(&table, own) && !self.catalog.users_of(it.id).is_empty()) {
-            if let Err(error) = self.peers.ask_within(volume.owner, &WantVolume(volume.id), LOOK_WITHIN) {
+            if let Err(error) = self
+                .tasks
+                .peers
+                .ask_within(volume.owner, &WantVolume(volume.id), LOOK_WITHIN)
+            {
                 tracing::debug!(%error, "a volume does not come yet");
             }
         }
@@ -86,8 +90,9 @@ impl Volumes {
             };
             // The first attempts may meet what a move has left behind.
             if let (3, Some((_, why)), Ok((path, volume))) = (count, status.failure, self.find(id)) {
-                self.events
-                    .record(&What::VolumeStays(path, volume.uid, self.peers.name(to), why));
+                self.tasks
+                    .events
+                    .record(&What::VolumeStays(path, volume.uid, self.tasks.peers.name(to), why));
             }
             self.roots.connect(to, Traffic::Copy(id))?;
         }
@@ -105,7 +110,7 @@ impl Volumes {
             // A call on a volume that is not served would wait.
             self.status(volume.id)
                 .is_ok_and(|it| it.standing.role == VolumeRole::Serving)
-                && paths::open(&self.nest, &self.config, path, volume)
+                && paths::open(&self.tasks.nest, &self.tasks.config, path, volume)
                     .is_ok_and(|top| disk_fault(&proc_fd(&top)).is_some())
         };
         // Those that stay are tried again after their programs.
@@ -113,7 +118,7 @@ impl Volumes {
     }
 
     fn give_away(&self, is_due: impl Fn(&str, &Volume) -> bool, tell: &mut dyn FnMut(String)) -> Vec<Obstacle> {
-        let (table, own, mut obstacles) = (self.peers.members.table(), self.peers.own(), Vec::new());
+        let (table, own, mut obstacles) = (self.tasks.peers.members.table(), self.tasks.peers.own(), Vec::new());
         let owned = table.register.volumes.iter().filter(|(_, it)| it.owner == own);
         for (path, volume) in owned.filter(|(path, it)| is_due(path, it)) {
             let mut others = self.reports().0.remove(&volume.id).unwrap_or_default();
@@ -130,7 +135,7 @@ impl Volumes {
                     (None, Some(why)) => Err(io::Error::other(why.clone())),
                     _ => self.send(path, volume.id, *to, tell),
                 };
-                sent.map_err(|why| whys.push(format!("it cannot go to {}: {why}", self.peers.name(*to))))
+                sent.map_err(|why| whys.push(format!("it cannot go to {}: {why}", self.tasks.peers.name(*to))))
                     .is_ok()
             });
             if !has_left {
@@ -159,12 +164,12 @@ impl Volumes {
                     note = Some(format!(
                         "volume {path}: {} MiB left for {}",
                         left.div_ceil(1 << 20),
-                        self.peers.name(to)
+                        self.tasks.peers.name(to)
                     ));
                 }
-                (None, VolumeRole::Idle) if owner != self.peers.own() => {
+                (None, VolumeRole::Idle) if owner != self.tasks.peers.own() => {
                     drop(turn);
-                    tell(format!("volume {path} is on {} now", self.peers.name(owner)));
+                    tell(format!("volume {path} is on {} now", self.tasks.peers.name(owner)));
                     return Ok(());
                 }
                 (None, VolumeRole::Serving) if begun == DRAIN_ATTEMPTS => {

@@ -64,7 +64,7 @@ impl Volumes {
 
     /// The container whose first process this is, and its volume.
     pub fn container_of(&self, first: Pid) -> Option<(ContainerId, VolumeId)> {
-        let (table, row) = (self.peers.members.table(), self.catalog.bound(first)?);
+        let (table, row) = (self.tasks.peers.members.table(), self.catalog.bound(first)?);
         table
             .register
             .volumes
@@ -79,13 +79,13 @@ impl Volumes {
             return;
         };
         let request = ExpectContainer(container, id);
-        if let Err(error) = self.peers.ask_within(to, &request, FETCHED_WITHIN) {
+        if let Err(error) = self.tasks.peers.ask_within(to, &request, FETCHED_WITHIN) {
             tracing::warn!(pid = %first, %error, "the image of a container does not follow it");
         }
     }
 
     fn store(&self) -> io::Result<Store> {
-        Store::open(self.config.disk_dir.join(STORE))
+        Store::open(self.tasks.config.disk_dir.join(STORE))
     }
 
     fn expect(&self, from: Slot, container: ContainerId, id: VolumeId) -> io::Result<()> {
@@ -96,17 +96,18 @@ impl Volumes {
         // cp(1) uses this path, and does not have the descriptor.
         let private =
             ProcDir::process(std::process::id() as i32).path(&format!("fd/{}/{VOLUME_DIRECTORY}", below.as_raw_fd()));
-        if self.owner(id) == Some(self.peers.own()) || private.join(VOLUME_COPY).exists() {
+        if self.owner(id) == Some(self.tasks.peers.own()) || private.join(VOLUME_COPY).exists() {
             return Ok(());
         }
         let (store, name) = (
             self.store()?,
-            Bundle::open(&ProcDir::process(self.nest.init_pid()).path("root"), container)?.image,
+            Bundle::open(&ProcDir::process(self.tasks.nest.init_pid()).path("root"), container)?.image,
         );
         let image = match store.find(&name)? {
             Some(image) => image,
             None => {
                 let Some(packed) = self
+                    .tasks
                     .peers
                     .ask(from, &DescribeImage(name.clone()))
                     .map_err(io::Error::other)?
@@ -118,6 +119,7 @@ impl Volumes {
                         .checked_sub(began.elapsed())
                         .ok_or(io::ErrorKind::TimedOut)?;
                     Ok(self
+                        .tasks
                         .peers
                         .ask(
                             from,

@@ -43,6 +43,7 @@ impl Arrivals {
         let needed = |image: &ImageId| {
             // Without its journal, a process cannot be served. A later daemon may be able to read it.
             let needed = self
+                .tasks
                 .pager
                 .needs(*image)
                 .or(self.has_unread_journals.load(Ordering::Relaxed).then_some(true));
@@ -88,8 +89,8 @@ impl Arrivals {
                 images: images.to_vec(),
             };
             let answers = match to {
-                Some(to) => vec![(to, self.peers.ask_within(to, &request, LOOK_WITHIN))],
-                None => self.peers.ask_others(&request, LOOK_WITHIN),
+                Some(to) => vec![(to, self.tasks.peers.ask_within(to, &request, LOOK_WITHIN))],
+                None => self.tasks.peers.ask_others(&request, LOOK_WITHIN),
             };
             answers.into_iter().all(|(_, answer)| match answer {
                 Ok(needed) => needed.iter().all(|needed| needed.is_claimed),

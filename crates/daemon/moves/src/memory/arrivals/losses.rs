@@ -26,9 +26,9 @@ impl Arrivals {
         }
         let gone: BTreeSet<Slot> = elsewhere.keys().copied().collect();
         let pages: u64 = elsewhere.values().sum();
-        let nodes: Vec<String> = gone.iter().map(|node| self.peers.name(*node)).collect();
-        let what = What::Incomplete(program(&self.nest, pid), pages, nodes.join(", "));
-        self.events.record(&what);
+        let nodes: Vec<String> = gone.iter().map(|node| self.tasks.peers.name(*node)).collect();
+        let what = What::Incomplete(program(&self.tasks.nest, pid), pages, nodes.join(", "));
+        self.tasks.events.record(&what);
         let arrivals = self.clone();
         // Whatever happens to this thread, the processes that it traces do not run on.
         let end = move || {
@@ -43,7 +43,7 @@ impl Arrivals {
 
     fn end_incomplete(&self, pid: Pid, gone: &BTreeSet<Slot>) {
         // Without a PID on this machine, it has ended.
-        let Some(host) = self.nest.host_pid(pid).ok().flatten() else {
+        let Some(host) = self.tasks.nest.host_pid(pid).ok().flatten() else {
             return;
         };
         if let Err(error) = end_by_bus_error(host, || self.missing(host, gone)) {
@@ -53,7 +53,7 @@ impl Arrivals {
 
     fn kill_incomplete(&self, pid: Pid, error: &io::Error) {
         tracing::warn!(%pid, %error, "it is killed without a core dump");
-        let host = self.nest.host_pid(pid).ok().flatten();
+        let host = self.tasks.nest.host_pid(pid).ok().flatten();
         if let Some(host) = host.and_then(rustix::process::Pid::from_raw) {
             // This fails only if it has ended.
             let _ = rustix::process::kill_process(host, rustix::process::Signal::KILL);
@@ -62,7 +62,7 @@ impl Arrivals {
 
     /// What a process lacks, named by node. From now on, it does not wait for that any more.
     fn missing(&self, host: i32, gone: &BTreeSet<Slot>) -> Vec<Missing> {
-        let space = self.pager.space_of(host, SEARCH_WITHIN);
+        let space = self.tasks.pager.space_of(host, SEARCH_WITHIN);
         let mut by_node: BTreeMap<Slot, Vec<(u64, u64)>> = BTreeMap::new();
         for (image, start, pages) in space.map_or(Vec::new(), |space| space.give_up()) {
             let ranges = by_node.entry(image.holder).or_default();
@@ -70,8 +70,8 @@ impl Arrivals {
         }
         let named = |(node, ranges)| Missing {
             name: match gone.contains(&node) {
-                true => format!("memory lost with node {}", self.peers.name(node)),
-                false => format!("memory not yet fetched from node {}", self.peers.name(node)),
+                true => format!("memory lost with node {}", self.tasks.peers.name(node)),
+                false => format!("memory not yet fetched from node {}", self.tasks.peers.name(node)),
             },
             ranges,
         };

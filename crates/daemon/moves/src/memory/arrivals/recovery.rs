@@ -21,7 +21,7 @@ impl Arrivals {
     /// Restores what is known of the processes that came by a move. Returns those that have ended since.
     pub fn restore(&self) -> io::Result<Vec<Pid>> {
         let mut ended = Vec::new();
-        for entry in self.nest.shelf::<ArrivalRecord>().all()? {
+        for entry in self.tasks.nest.shelf::<ArrivalRecord>().all()? {
             ended.extend(self.restore_one(entry.record)?);
         }
         Ok(ended)
@@ -30,7 +30,7 @@ impl Arrivals {
     /// Restores what is known of a process that came by a move. Returns its PID if it has ended since.
     pub(crate) fn restore_one(&self, record: ArrivalRecord) -> io::Result<Option<Pid>> {
         let pid = record.pid;
-        self.residents.insert(
+        self.tasks.residents.insert(
             pid,
             Resident {
                 moves: record.moves,
@@ -54,9 +54,9 @@ impl Arrivals {
                 told_after_us: 0.0,
             },
         );
-        match self.nest.pidfd(pid)? {
-            Some(pidfd) if self.hidden.kind(pid).is_none() => {
-                self.exits.watch(pid, pidfd, record.uid)?;
+        match self.tasks.nest.pidfd(pid)? {
+            Some(pidfd) if self.tasks.hidden.kind(pid).is_none() => {
+                self.tasks.exits.watch(pid, pidfd, record.uid)?;
                 Ok(None)
             }
             _ => Ok(Some(pid)),
@@ -67,14 +67,14 @@ impl Arrivals {
     /// and returned.
     pub(crate) fn take_up_spaces(&self, undecided: &BTreeSet<Pid>) -> io::Result<BTreeMap<Pid, Withdrawn>> {
         let mut withdrawn = BTreeMap::new();
-        for family in userfaultfds::kept(&self.nest)? {
+        for family in userfaultfds::kept(&self.tasks.nest)? {
             let (mut survivors, mut names, mut processes) = (Vec::new(), Vec::new(), Vec::new());
             for kept in family {
                 let label = kept.label;
                 let (journal, told) = match Journal::take_up(kept.journal) {
                     Ok(told) => told,
                     Err(JournalError::Empty) => {
-                        userfaultfds::discard(&self.nest, &label)?;
+                        userfaultfds::discard(&self.tasks.nest, &label)?;
                         continue;
                     }
                     Err(error) => {
@@ -87,7 +87,7 @@ impl Arrivals {
                 if told.lost_children > 0 {
                     self.end_lost_children(kept.process, told.lost_children);
                 }
-                let id = self.pager.next_id();
+                let id = self.tasks.pager.next_id();
                 survivors.push(Survivor {
                     id,
                     pid: kept.process.map(|(_, host)| host),
@@ -98,8 +98,8 @@ impl Arrivals {
                 names.push((id, label));
                 processes.push(kept.process);
             }
-            let observer = Arc::new(SecondHand::again(self.nest.clone(), names));
-            let handles = self.pager.take_up(survivors, self.connect(), observer)?;
+            let observer = Arc::new(SecondHand::again(self.tasks.nest.clone(), names));
+            let handles = self.tasks.pager.take_up(survivors, self.connect(), observer)?;
             for (handle, (pid, host)) in handles.into_iter().zip(processes).filter_map(|(h, p)| Some((h, p?))) {
                 if !self.give_space(pid, host, &handle)? || undecided.contains(&pid) {
                     withdrawn.extend(handle.withdraw().ok().map(|space| (pid, space)));
@@ -111,13 +111,13 @@ impl Arrivals {
 
     /// Connects a process with its address space. Returns `false` if the process is not here.
     fn give_space(&self, pid: Pid, host: i32, space: &SpaceHandle) -> io::Result<bool> {
-        let is_here = self.hidden.kind(pid).is_none() && self.nest.host_pid(pid)? == Some(host);
+        let is_here = self.tasks.hidden.kind(pid).is_none() && self.tasks.nest.host_pid(pid)? == Some(host);
         let Some(arrival) = self.get(pid).filter(|_| is_here) else {
             return Ok(false);
         };
-        if let Some(resident) = self.residents.get(pid) {
+        if let Some(resident) = self.tasks.residents.get(pid) {
             let elsewhere = elsewhere(space.clone());
-            self.residents.insert(pid, Resident { elsewhere, ..resident });
+            self.tasks.residents.insert(pid, Resident { elsewhere, ..resident });
         }
         let space = Some(space.clone());
         self.insert(pid, Arrival { space, ..arrival });
@@ -139,10 +139,13 @@ impl Arrivals {
             return;
         };
         let parents = layout(host);
-        let mut children: Vec<(i32, Pid)> = neighbours(&self.nest)
+        let mut children: Vec<(i32, Pid)> = neighbours(&self.tasks.nest)
             .into_iter()
             .filter(|(other, child)| {
-                *other != host && self.hidden.kind(*child).is_none() && layout(*other) == parents && !is_watched(*other)
+                *other != host
+                    && self.tasks.hidden.kind(*child).is_none()
+                    && layout(*other) == parents
+                    && !is_watched(*other)
             })
             .collect();
         children.sort_by_key(|(other, _)| std::cmp::Reverse(started(*other)));

@@ -23,7 +23,7 @@ impl Arrivals {
             let client = ClientId(random());
             let pids: Vec<Pid> = family.iter().map(|(pid, _)| *pid).collect();
             let spaces = family.into_iter().map(|(pid, space)| self.renew(pid, space, client));
-            match self.pager.adopt_all(spaces.collect()) {
+            match self.tasks.pager.adopt_all(spaces.collect()) {
                 Ok(handles) => {
                     for (pid, handle) in pids.into_iter().zip(handles) {
                         if let Some(mut arrival) = self.get(pid) {
@@ -43,7 +43,7 @@ impl Arrivals {
 
     /// Gives an address space a new id, and a journal in which `client` claims its images.
     fn renew(&self, pid: Pid, withdrawn: Withdrawn, client: ClientId) -> NewSpace {
-        let id = self.pager.next_id();
+        let id = self.tasks.pager.next_id();
         let journal = Journal::begin(client, &withdrawn.map);
         match &journal {
             Ok(journal) => {
