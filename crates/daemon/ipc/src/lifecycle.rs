@@ -27,6 +27,7 @@ use dunlin_tasks::lifecycle::{
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Lets programs use the semaphore sets and message queues of all nodes.
 pub struct IpcSubsystem {
@@ -134,7 +135,7 @@ impl Subsystem for IpcSubsystem {
         }
     }
 
-    fn rules_out(&self, dependency: Dependency) -> io::Result<bool> {
+    fn rules_out(&self, dependency: Dependency, _: Duration) -> io::Result<bool> {
         Ok(dependency == Dependency::SystemV && self.handover.makers()?.is_empty())
     }
 

@@ -3,15 +3,14 @@
 //! The report that a user has gone could be lost with a daemon or a node. So each export has a thread that asks its
 //! users, and releases it when none needs it.
 
-use crate::timers;
+use crate::timers::{self, Guard, Watched};
 use crate::{LOOK_WITHIN, Peers, Request};
 use dunlin_nest::Nest;
 use dunlin_proto::ids::Slot;
-use dunlin_sys::mutex::lock;
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// How many exports of one kind a user may have on a node, and how many objects in place of other nodes' exports.
@@ -33,7 +32,7 @@ pub trait Export: Send + Sync + 'static {
 pub struct Exports {
     /// The nodes that can use exports.
     pub peers: Arc<Peers>,
-    table: Mutex<Table>,
+    table: Watched<Table>,
 }
 
 /// The exports by kind and id.
@@ -57,14 +56,19 @@ impl Exports {
     pub fn new(nest: Nest, peers: Arc<Peers>) -> Arc<Exports> {
         Arc::new_cyclic(|me| {
             let (rows, exports) = (BTreeMap::new(), me.clone());
-            let table = Mutex::new(Table { rows, nest, exports });
+            let table = Watched::new(Table { rows, nest, exports });
             Exports { peers, table }
         })
     }
 
     /// Locks the table of all exports.
-    pub fn lock(&self) -> MutexGuard<'_, Table> {
-        lock(&self.table)
+    pub fn lock(&self) -> Guard<'_, Table> {
+        self.table.lock()
+    }
+
+    /// Blocks until `holds` is true, at most for `within`. Returns whether it is.
+    pub fn wait_until(&self, within: Duration, holds: impl Fn(&Table) -> bool) -> bool {
+        self.table.wait_until(within, holds)
     }
 
     /// Asks these users. A node needs nothing if it is dead, or has left the cluster.

@@ -255,13 +255,12 @@ impl Relays {
         })
     }
 
-    /// Whether other nodes have proxies of pipes or sockets here, apart from the streams of runs and what belongs to its
-    /// file root.
-    pub fn is_origin(&self) -> bool {
+    /// Waits until other nodes have no proxies of pipes or sockets here, apart from the streams of runs and what belongs
+    /// to its file root. Returns whether that is so.
+    pub(crate) fn await_no_exports(&self, within: Duration) -> bool {
+        let is_exempt = |export: &RelayExport| export.is_stream() || export.kind.is_of_file_root();
         self.exports
-            .lock()
-            .all::<RelayExport>()
-            .any(|export| !export.is_stream() && !export.kind.is_of_file_root())
+            .wait_until(within, |table| table.all::<RelayExport>().all(is_exempt))
     }
 
     /// The inode number of each proxy, what it stands for, and whether that is a stream of a run.

@@ -14,6 +14,7 @@ use dunlin_tasks::calls::Handler;
 use dunlin_tasks::lifecycle::{Dependency, Evacuation, Inquiry, OpenObject, Phase, RemoteObjects, Subsystem};
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Carries the bytes of pipes, unix sockets and terminals between nodes.
 pub struct RelaysSubsystem {
@@ -81,8 +82,8 @@ impl Subsystem for RelaysSubsystem {
         }
     }
 
-    fn rules_out(&self, dependency: Dependency) -> io::Result<bool> {
-        Ok(matches!(dependency, Dependency::Pipes | Dependency::Sockets) && !self.relays.is_origin())
+    fn rules_out(&self, dependency: Dependency, within: Duration) -> io::Result<bool> {
+        Ok(matches!(dependency, Dependency::Pipes | Dependency::Sockets) && self.relays.await_no_exports(within))
     }
 
     fn evacuate(&self, phase: Phase, drain: &mut dyn Evacuation) -> Result<(), Failure> {

@@ -13,6 +13,7 @@ use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Members;
 use dunlin_proto::problem::Problem;
 use std::io;
+use std::time::Duration;
 
 /// A crate of the daemon. The daemon calls a method on all subsystems in the order of its list, and each method does
 /// nothing by default. The first four make up the start, in this order.
@@ -52,8 +53,9 @@ pub trait Subsystem: Send + Sync {
     /// Adds the objects here that stand for something on another node. A process depends on those that it has open.
     fn remote_objects(&self, _: Inquiry, _: &mut RemoteObjects) {}
 
-    /// Whether it knows that this node has no object for such a dependency, without asking the others.
-    fn rules_out(&self, _: Dependency) -> io::Result<bool> {
+    /// Whether it knows that this node has no object for such a dependency, without asking the others. It waits so long
+    /// for objects that end by themselves.
+    fn rules_out(&self, _: Dependency, _within: Duration) -> io::Result<bool> {
         Ok(false)
     }
 

@@ -4,20 +4,20 @@ use super::messages::{FillLevel, LevelReading, ListStandIns, QueueChanges, Watch
 use super::{LIMITED, reopen};
 use dunlin_nest::{Nest, Record, Shelf};
 use dunlin_peers::exports::{Answers, Export, Exports, Table, check_limit};
-use dunlin_peers::timers::Timer;
+use dunlin_peers::timers::{Timer, Watched};
 use dunlin_process::relaying::QueueRef;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::ipc::mqueue;
 use dunlin_sys::ipc::operation::MAX_TEXT_BYTES;
-use dunlin_sys::mutex::{IgnorePoison, lock};
+use dunlin_sys::mutex::lock;
 use rustix::event::epoll;
 use rustix::fs::{OFlags, Stat, fstat};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How long an export waits for its first stand-in. A move may take so long to make it, or may never happen.
@@ -46,8 +46,8 @@ pub(crate) struct ExportedQueues {
     shelf: Shelf<QueueRecord>,
     /// An epoll set with a datapath-triggered watch of each queue.
     changes: OwnedFd,
-    /// Its mutex is that of the table of exports.
-    has_changed: Condvar,
+    /// How often changes were collected.
+    collections: Watched<u64>,
     census: Arc<Census>,
 }
 
@@ -125,7 +125,7 @@ impl ExportedQueues {
             exports,
             shelf: nest.shelf(),
             changes: epoll::create(epoll::CreateFlags::CLOEXEC)?,
-            has_changed: Condvar::new(),
+            collections: Watched::default(),
             census: Arc::default(),
         });
         for mut entry in this.shelf.all()? {
@@ -219,10 +219,11 @@ impl ExportedQueues {
 
     pub(super) fn watch(&self, WatchQueues { mut ids, since_ns, .. }: WatchQueues) -> QueueChanges {
         let is_new = |export: &QueueExport| export.changed_ns.load(SeqCst) >= since_ns;
-        let (mut table, _) = self
-            .has_changed
-            .wait_timeout_while(self.exports.lock(), WATCH_FOR, |table| !table.all().any(is_new))
-            .ignore_poison();
+        let before = *self.collections.lock();
+        if !self.exports.lock().all().any(is_new) {
+            self.collections.wait_until(WATCH_FOR, |it| *it != before);
+        }
+        let mut table = self.exports.lock();
         ids.retain(|id| table.renew::<QueueExport>(*id, USED_FOR).is_none());
         let changed = table.all::<QueueExport>().filter(|export| is_new(export));
         QueueChanges {
@@ -240,6 +241,6 @@ impl ExportedQueues {
         for export in changed.into_iter().filter_map(|id| table.get::<QueueExport>(id)) {
             export.changed_ns.store(monotonic_ns(), SeqCst);
         }
-        self.has_changed.notify_all();
+        *self.collections.lock() += 1;
     }
 }

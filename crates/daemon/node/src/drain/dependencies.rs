@@ -77,10 +77,10 @@ impl Drain {
         Ok(all)
     }
 
-    /// Whether this node is known to have no object for such a dependency.
-    pub(super) fn rules_out(&self, dependency: Dependency) -> io::Result<bool> {
+    /// Whether this node is known to have no object for such a dependency, now or `within` that time.
+    pub(super) fn rules_out(&self, dependency: Dependency, within: Duration) -> io::Result<bool> {
         let mut all = self.subsystems.iter();
-        all.try_fold(false, |is_known, it| Ok(is_known || it.rules_out(dependency)?))
+        all.try_fold(false, |is_known, it| Ok(is_known || it.rules_out(dependency, within)?))
     }
 
     fn dependents_of(&self, node: Slot) -> io::Result<Vec<Dependent>> {

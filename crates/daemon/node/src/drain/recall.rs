@@ -8,7 +8,6 @@ use crate::balance::first_of;
 use crate::forwarding::{move_out, pass_on};
 use dunlin_moves::Asker;
 use dunlin_peers::failure::nest_failure;
-use dunlin_peers::timers;
 use dunlin_proto::control::{MoveMode, MoveRequest, Reply, Request, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Caller;
@@ -18,9 +17,8 @@ use std::time::{Duration, Instant};
 
 /// What a process can take along only from the node that has it.
 const RELAYED: [Dependency; 2] = [Dependency::Pipes, Dependency::Sockets];
-/// How long a relay may outlive the return of its process, and how often to check.
+/// How long a relay may outlive the return of its process.
 const RELAY_LINGERS: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// What a link of 1 Gbit/s carries.
 const BYTES_PER_SECOND: u64 = 100 << 20;
 
@@ -50,8 +48,8 @@ impl Recalled {
             returns: Vec::new(),
             mode,
         };
-        let has_none = || RELAYED.iter().all(|it| drain.rules_out(*it).unwrap_or(false));
-        if !has_none() {
+        let has_none = |within| RELAYED.iter().all(|it| drain.rules_out(*it, within).unwrap_or(false));
+        if !has_none(Duration::ZERO) {
             let (began, users) = (Instant::now(), users(drain, &RELAYED, tell));
             for (pid, from, bytes) in users {
                 let expected = began.elapsed() + Duration::from_secs(bytes / BYTES_PER_SECOND);
@@ -65,8 +63,9 @@ impl Recalled {
                 let fetch = || recalled.fetch(drain, Trip { pid, to, tree }, from, "pipes and sockets", tell);
                 drain.tasks.intake.admit_during(fetch);
             }
-            let have_ended = || recalled.returns.is_empty() || has_none();
-            timers::wait_until(RELAY_LINGERS, LOOK_EVERY, have_ended);
+            if !recalled.is_empty() {
+                has_none(RELAY_LINGERS);
+            }
         }
         recalled
     }

@@ -71,7 +71,10 @@ impl Drain {
     fn needs(&self) -> Result<Vec<Obstacle>, Failure> {
         let mut users = self.remote_users()?;
         // A node remembers a call for a minute, also if its object has been removed or handed over.
-        if self.rules_out(Dependency::SystemV).map_err(nest_failure)? {
+        if self
+            .rules_out(Dependency::SystemV, Duration::ZERO)
+            .map_err(nest_failure)?
+        {
             users.retain(|it| it.what != Some(Dependency::SystemV));
         }
         let of_users = users.into_iter().map(|user| self.obstacle_of(user));
