@@ -58,6 +58,7 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
             connect(relays, waiting, (socket, kind, Some(name)), file)
         }
         (Some((socket, kind, own)), SocketAct::Connect(file) | SocketAct::Send(file, ..)) => match own {
+            Some(_) if is_confined(waiting) => Ok(SocketVerdict::Failed(Errno::ACCESS.raw_os_error())),
             Some(own) => unconnected::prepare(relays, waiting, (socket, own), file),
             None => connect(relays, waiting, (socket, kind, None), file),
         },
@@ -77,6 +78,11 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
         tracing::info!(%error, act = ?call.act, "a unix socket does not reach the node of its file");
         SocketVerdict::Failed(Errno::IO.raw_os_error())
     }));
+}
+
+/// Whether the caller has a security label of its own. The server would see that of its daemon instead.
+fn is_confined(waiting: &WaitingCall) -> bool {
+    labels::is_confined(&ProcDir::thread(waiting.call.process, waiting.call.thread))
 }
 
 /// The socket of a call and its type, if it can be relayed. The last part is for a datagram socket with a name.
@@ -122,8 +128,7 @@ fn connect(
     if acceptor::takes_caller(relays, (call.root, file), call.process) {
         return Ok(SocketVerdict::Local);
     }
-    // The server would see the security label of its daemon.
-    if kind != SocketType::DGRAM && labels::is_confined(&ProcDir::thread(call.process, call.thread)) {
+    if is_confined(waiting) {
         return Ok(SocketVerdict::Failed(Errno::ACCESS.raw_os_error()));
     }
     if kind == SocketType::DGRAM && !flush_datagrams(relays, (call.root, file)) && call.act != SocketAct::Connect(file)
