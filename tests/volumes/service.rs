@@ -43,6 +43,7 @@ fn an_idle_volume_has_no_thread_and_keeps_its_open_files_and_locks() {
     does(&mut owner, &[&open, "fcntl.flock(files[0], fcntl.LOCK_EX)"]);
     does(&mut other, &[&open]);
     assert_eq!([other.ask(write), owner.ask(write)], ["4", "8"]);
+    assert_eq!(shell(&it.lab, "n3", "cat /var/tmp/own/?/file"), "x".repeat(8));
     for node in ["n1", "n2", "n3"] {
         until_idle(it.service(node));
     }

@@ -124,8 +124,6 @@ struct CallContext<'a> {
 impl Server {
     /// `root` is the nest's root directory, and `breaks` has the signal of leases.
     pub fn new(root: OwnedFd, breaks: SignalFd, daemon: Arc<Daemon>, flag: Arc<Flag>) -> Result<Server> {
-        // A guard counts within a freeze. The daemon logs a failure.
-        let _ = dunlin_sys::holders::prepare();
         let coherence = Coherence::start(&root, breaks);
         let coherence =
             coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));

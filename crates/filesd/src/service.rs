@@ -81,6 +81,8 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     let breaks = SignalFd::new(&[leases::SIGNAL])?;
     // A second listen(2) makes this process the peer that the daemon sees (`SO_PEERCRED`).
     net::listen(&socket, i32::MAX)?;
+    // No BPF program can be loaded later. The daemon logs a failure.
+    let _ = dunlin_sys::holders::prepare();
     confine(Profile::FileService)?;
     dunlin_sys::blocked_readers::prepare()?;
     crate::reactor::start()?;

@@ -38,7 +38,7 @@ const CAPABILITIES: &[CapabilitySet] = &[
     CapabilitySet::MKNOD,
     CapabilitySet::SETFCAP,
     CapabilitySet::SYS_RESOURCE,
-    // For fanotify(7), bpf(2), passthrough of FUSE, and the attributes `trusted.*`.
+    // For fanotify(7), `map_files` in /proc, passthrough of FUSE, and the attributes `trusted.*`.
     CapabilitySet::SYS_ADMIN,
     // For the system calls, descriptors and buffers of callers.
     CapabilitySet::SYS_PTRACE,
@@ -96,7 +96,6 @@ const FILE_SERVICE: &[i64] = &[
 const SHM_SERVICE: &[i64] = &[SYS_connect, SYS_open_by_handle_at];
 
 const PR_GET_AUXV: i32 = 0x4155_5856;
-const BPF_PROG_LOAD: i32 = 5;
 const BPF_PROG_TEST_RUN: i32 = 10;
 const NS_GET_TGID_FROM_PIDNS: Ioctl = 0x8004_b707;
 const FUSE_DEV_IOC_BACKING_OPEN: Ioctl = 0x4010_e501;
@@ -143,8 +142,8 @@ fn filter(profile: Profile) -> Result<BpfProgram, BackendError> {
         Profile::FileService => {
             let requests = [TIOCOUTQ, FS_IOC_GETFLAGS, FS_IOC_SETFLAGS, NS_GET_TGID_FROM_PIDNS];
             allow_if(SYS_ioctl, 1, ALL_BITS, &requests.map(|it| it as i32))?;
-            // A program reads the kernel's counts of open files.
-            allow_if(SYS_bpf, 0, ALL_BITS, &[BPF_PROG_LOAD, BPF_PROG_TEST_RUN])?;
+            // For the programs that `holders::prepare` has loaded before.
+            allow_if(SYS_bpf, 0, ALL_BITS, &[BPF_PROG_TEST_RUN])?;
             FILE_SERVICE
         }
         Profile::ShmService => {

@@ -22,7 +22,8 @@ const FORBIDDEN: &[(i64, [i32; 3])] = &[
     (libc::SYS_kill, [i32::MAX, 0, 0]),
     (libc::SYS_tgkill, [i32::MAX, i32::MAX, 0]),
     (libc::SYS_ioctl, [-1, libc::TIOCSTI as i32, 0]),
-    (libc::SYS_bpf, [-1, 0, 0]),
+    // BPF_PROG_LOAD
+    (libc::SYS_bpf, [5, 0, 0]),
 ];
 
 fn is_filtered(&(call, arguments): &(i64, [i32; 3])) -> bool {
