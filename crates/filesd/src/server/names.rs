@@ -2,9 +2,9 @@
 
 use super::table::InodeEntry;
 use super::{CallContext, link_of};
-use dunlin_files::local::is_reserved;
+use dunlin_files::local::{is_reserved, stat_at};
 use dunlin_files::wire::{EntryName, NewEntry, NodeAttributes, ROOT};
-use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags};
+use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags, StatxAttributes};
 use rustix::io::{Errno, Result};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -84,7 +84,10 @@ impl CallContext<'_> {
         } else {
             AtFlags::empty()
         };
-        self.as_caller(|| fs::unlinkat(&directory.file, &at.name[..], how))
+        self.as_caller(|| {
+            self.refuse_mount_point(&directory, at)?;
+            fs::unlinkat(&directory.file, &at.name[..], how)
+        })
     }
 
     pub(super) fn rename(&self, from: &EntryName, to: &EntryName, flags: u32) -> Result<()> {
@@ -93,6 +96,18 @@ impl CallContext<'_> {
             self.directory(to.parent, &to.name)?,
         );
         let how = RenameFlags::from_bits_retain(flags);
-        self.as_caller(|| fs::renameat_with(&old.file, &from.name[..], &new.file, &to.name[..], how))
+        self.as_caller(|| {
+            self.refuse_mount_point(&old, from)?;
+            self.refuse_mount_point(&new, to)?;
+            fs::renameat_with(&old.file, &from.name[..], &new.file, &to.name[..], how)
+        })
+    }
+
+    /// The kernel protects only the mount points of the caller's namespace, and would take off a mount that only the nest has.
+    fn refuse_mount_point(&self, directory: &InodeEntry, at: &EntryName) -> Result<()> {
+        let is_one = self.movable.is_none()
+            && stat_at(&directory.file, &at.name)
+                .is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
+        if is_one { Err(Errno::BUSY) } else { Ok(()) }
     }
 }
