@@ -246,7 +246,10 @@ impl View {
         };
         match self.ask(call)? {
             // A holder on this node may share the caller's descriptor table, and so its locks.
-            FileAnswer::LockOf(found, pid) if crate::pids::on_machine(pid).is_none() => Ok(Some((found, pid))),
+            // The kernel hides each PID from F_OFD_GETLK, which comes without a process.
+            FileAnswer::LockOf(found, pid) if process < 0 || crate::pids::on_machine(pid).is_none() => {
+                Ok(Some((found, pid)))
+            }
             FileAnswer::Locks(found) if found.is_empty() => Ok(None),
             _ => Err(Errno::SRCH),
         }
