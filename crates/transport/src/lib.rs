@@ -17,3 +17,4 @@ mod session;
 pub use channel::Channel;
 pub use endpoint::Endpoint;
 pub use identity::Identity;
+pub use offload::can_encrypt;

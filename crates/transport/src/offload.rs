@@ -15,7 +15,8 @@ static CAN_ENCRYPT: OnceLock<bool> = OnceLock::new();
 const IN_KERNEL: &[u8] = b"dunlin-kernel";
 const IN_PROCESS: &[u8] = b"dunlin-process";
 
-pub(crate) fn can_encrypt() -> bool {
+/// Whether this kernel has TLS. The first call makes a TCP socket.
+pub fn can_encrypt() -> bool {
     *CAN_ENCRYPT.get_or_init(|| offload::probe().is_ok())
 }
 
