@@ -11,6 +11,7 @@ use crate::upgrade::other_build;
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 use dunlin_sys::procfs::ProcDir;
+use std::time::{Duration, Instant};
 
 const SIGKILL: i32 = 9;
 
@@ -180,11 +181,14 @@ fn the_threads_of_idle_relays_sleep() {
         named.map(|thread| thread.status().unwrap().switches[0]).sum()
     };
     let relays = || [sleeps("n1", "export"), sleeps("n2", "proxy")];
-    lab.until("a census that wakes no relay", |_| {
-        let (before, census) = (relays(), sleeps("n1", "relays"));
-        // Its thread sleeps for the answer, and then until the next census.
-        lab.until("two censuses", |_| sleeps("n1", "relays") >= census + 4);
-        !before.contains(&0) && relays() == before
+    // A census is due once a second.
+    let (mut last, mut since) = (relays(), Instant::now());
+    crate::support::until("two censuses wake no relay", || {
+        let now = relays();
+        if now != last {
+            (last, since) = (now, Instant::now());
+        }
+        !now.contains(&0) && since.elapsed() > Duration::from_secs(2)
     });
     child.ask("os.write(w, b'x')");
     assert_eq!(parent.ask("os.read(r, 1)"), "b'x'");
