@@ -151,43 +151,11 @@ fn locks_and_offsets_are_not_split_silently() {
     );
     run(&mut one, lock);
     assert!(
-        two.ask("fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB); os.write(fd, b'b')")
+        two.ask(&format!("{lock}; os.write(fd, b'b')"))
             .contains("No locks available")
     );
     let refusal = printed(&lab, &["move", &one.pid.to_string(), "n3"]);
     assert!(refusal.contains("it is locked"), "{refusal}");
-}
-
-#[test]
-fn a_lock_excludes_the_processes_of_all_nodes() {
-    let (lab, workshop) = set_up("shm-exclusion");
-    let mut all =
-        [("n1", "one"), ("n2", "two"), ("n2", "three")].map(|(node, name)| sharer(&lab, node, &workshop, name));
-    for agent in &mut all {
-        run(
-            agent,
-            "import signal, time; from fcntl import *; signal.signal(signal.SIGALRM, lambda *_: 1 / 0)",
-        );
-        run(
-            agent,
-            "fd = shm_open('/f', os.O_RDWR | os.O_CREAT); os.ftruncate(fd, 1); m = mapped(os.dup(fd))",
-        );
-    }
-    for (lock, sum) in [("flock", "15"), ("lockf", "30")] {
-        let count = format!(
-            "for _ in range(5): {lock}(fd, LOCK_EX); n = m[0]; time.sleep(0.02); m[0] = n + 1; {lock}(fd, LOCK_UN)"
-        );
-        assert_eq!(at_once(&mut all, &count), ["done"; 3]);
-        assert_eq!(all[0].ask("m[0]"), sum);
-    }
-    let [one, two, mut three] = all;
-    run(&mut three, "flock(fd, LOCK_SH); lockf(fd, LOCK_EX, 1)");
-    for mut rival in [one, two] {
-        run(&mut rival, "flock(fd, LOCK_SH); lockf(fd, LOCK_SH, 1, 1)");
-        assert!(rival.ask("flock(fd, LOCK_EX | LOCK_NB)").contains("BlockingIOError"));
-        let waited = rival.ask("signal.alarm(1); lockf(fd, LOCK_SH)");
-        assert!(waited.contains("ZeroDivisionError"), "{waited}");
-    }
 }
 
 #[test]

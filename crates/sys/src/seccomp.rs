@@ -113,7 +113,6 @@ fn label_of(test: Test) -> Label {
     match test {
         Test::Always => Label::Notify,
         Test::TestsLock => Label::Fcntl,
-        Test::TakesLock => Label::Flock,
         Test::NoCookie | Test::Port => Label::NotifyUnlessCookie,
         Test::ForeignPid => Label::PidCall,
         Test::ForeignPidOrGroup => Label::KillCall,
@@ -245,14 +244,9 @@ impl Filter {
         p.place(Label::Fcntl);
         p.load(ARG1_LOW);
         p.jump_if(JUMP_EQ, F_NOTIFY, Label::InvalidArgument);
-        for command in crate::description_locks::requests::COMMANDS {
-            p.jump_if(JUMP_EQ, command as u32, Label::WideLock);
-        }
-        p.ret(RET_ALLOW);
-        p.place(Label::Flock);
-        p.load(ARG1_LOW);
-        p.jump_if(JUMP_GE, libc::LOCK_UN as u32, Label::AllowResidue);
-        p.place(Label::WideLock);
+        p.jump_if(JUMP_EQ, libc::F_OFD_GETLK as u32, Label::TestLock);
+        p.jump_unless(JUMP_EQ, libc::F_GETLK as u32, Label::AllowResidue);
+        p.place(Label::TestLock);
         p.load(ARCH);
         p.jump_if(JUMP_EQ, ARCH_X86_64, Label::Notify);
         p.ret(RET_ALLOW);

@@ -20,7 +20,6 @@ mod handover;
 mod joining;
 mod lifecycle;
 mod lifetime;
-mod locks;
 mod names;
 mod nest_shm;
 mod notified;
@@ -204,7 +203,6 @@ impl SharedMemory {
         if let Some(union) = &self.union {
             union.serve_peers(handlers);
             served::serve_peers(self, handlers);
-            self.serve_locks(handlers);
         }
     }
 

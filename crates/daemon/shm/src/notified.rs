@@ -61,7 +61,6 @@ impl SharedMemory {
         let host = call.host().map_err(|_| Errno::SRCH)?;
         match call.nr {
             nr::OPENAT => self.look_up_file(host, call.number(1), call.number(2) as u32),
-            nr::FLOCK | nr::FCNTL => self.take_lock(call, host),
             nr::LINK => self.look_up_file(host, call.number(1), (OFlags::CREATE | OFlags::EXCL).bits()),
             nr::SHMAT if !self.shm.has_namespace(host, "ipc") => Ok(()),
             nr::SHMAT => {

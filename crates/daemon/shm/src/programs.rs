@@ -2,7 +2,6 @@
 
 mod attaching;
 pub mod futexes;
-mod locks;
 mod mappings;
 pub mod obstacles;
 pub mod private;

@@ -20,7 +20,6 @@ use dunlin_nest::Nest;
 use dunlin_nest::Response;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::Caller;
-use dunlin_sys::description_locks::requests::Request;
 use dunlin_sys::foothold::{Table, take_descriptor};
 use dunlin_sys::namespace;
 use dunlin_sys::procfs::ProcDir;
@@ -99,10 +98,7 @@ impl Calls {
             arguments,
             unanswered: Some(Response::Continue),
         };
-        let answerer = match Request::of(nr, arguments[1]) {
-            Some(_) => Some(Answerer::Segments),
-            None => Notified::of(nr).map(|call| call.answerer),
-        };
+        let answerer = Notified::of(nr).map(|call| call.answerer);
         match self.handlers.iter().find(|handler| Some(handler.answerer) == answerer) {
             Some(handler) => (handler.take)(call),
             None => drop(call),

@@ -15,7 +15,7 @@ use crate::mqueue::may_be_stand_in;
 use crate::shm;
 use crate::store::PAGING_KIND;
 use dunlin_proto::ids::LAST_OWN_PID;
-use dunlin_sys::description_locks::{marks, requests::Request};
+use dunlin_sys::description_locks::marks;
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::mutex::{IgnorePoison, lock};
@@ -117,9 +117,6 @@ impl Gate {
             }
             Route::IfInView => !self.views.may_have(tid),
             Route::IfProxy => !(self.views.may_have(tid) && is_pipe(tid, call.args[0] as i32)),
-            Route::IfLockedElsewhere if Request::of(call.number(), call.args[1]).is_some() => {
-                !(is_open && is_in_shm(tid, call.args[0] as i32))
-            }
             Route::IfLockedElsewhere => !marks::concern(tid, call.args[0] as i32, self.views.may_have(tid)),
             Route::IfServed => {
                 !self.views.may_serve(tid) || call.number() == nr::SYNCFS && is_on_disk(tid, call.args[0] as i32)
@@ -212,11 +209,6 @@ fn is_signal(call: &Notification) -> bool {
 fn is_pipe(tid: i32, number: i32) -> bool {
     let link = ProcDir::process(tid).link(&format!("fd/{number}"));
     link.is_ok_and(|link| link.as_os_str().as_bytes().starts_with(b"pipe:"))
-}
-
-fn is_in_shm(tid: i32, number: i32) -> bool {
-    let link = ProcDir::process(tid).link(&format!("fd/{number}"));
-    link.is_ok_and(|link| link.starts_with(shm::DIRECTORY))
 }
 
 /// Whether the file of a descriptor is on a block device. No file server is asked.

@@ -7,7 +7,6 @@ use super::borrowed::Borrowed;
 use super::known_sleeps::arguments_of;
 use super::{woken, writes};
 use dunlin_proto::ids::Pid;
-use dunlin_sys::description_locks::requests::Request;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
@@ -73,7 +72,6 @@ fn was_ended_unseen(tid: i32, registers: &Registers) -> io::Result<bool> {
             let info = dir.text(&format!("fdinfo/{}", arguments[0] as i32))?;
             FdInfo::parse(&info).is_ok_and(|info| never_blocks(info.flags.into()))
         }
-        nr::FLOCK | nr::FCNTL => Request::of(number, arguments[1]).is_none_or(|it| !it.waits),
         nr::OPENAT => never_blocks(arguments[2]) || !may_block_opening(&dir, &memory, arguments[1])?,
         _ => true,
     })

@@ -52,9 +52,7 @@ pub(super) enum Test {
     Family,
     /// Unless it has the [mark](crate::vmcopy::OWN_CALL) of dunlin's own copies.
     Unmarked,
-    /// It is flock(2), and does not unlock.
-    TakesLock,
-    /// It tests a lock, or is a [request](crate::description_locks::requests) for one, which goes to [`Answerer::Segments`].
+    /// It is F_GETLK or F_OFD_GETLK.
     TestsLock,
 }
 
@@ -89,7 +87,7 @@ pub enum Route {
     IfProxy,
     /// Passes it on if it may concern the files of a view or a volume.
     IfServed,
-    /// Passes it on if a process of another node may have a lock of its file.
+    /// Passes it on if a process of another node may have a record lock of its file.
     IfLockedElsewhere,
     /// Passes it on. Advice that [hides pages](super::HIDING_ADVICE) is passed on only while this node awaits some.
     IfPaging,
@@ -177,7 +175,6 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_mq_getsetattr,     None,      T::Always,              R::IfStandIn,         A::QueueCalls),
         row(libc::SYS_madvise,           None,      T::Advice,              R::IfPaging,          A::Advice),
         row(libc::SYS_fcntl,             None,      T::TestsLock,           R::IfLockedElsewhere, A::Locks),
-        row(libc::SYS_flock,             None,      T::TakesLock,           R::IfLockedElsewhere, A::Segments),
         row(libc::SYS_link,              None,      T::SemOpen,             R::ByPath,            A::Segments),
         row(libc::SYS_ptrace,            None,      T::Attaches,            R::IfEscorted,        A::Escorts),
         row(libc::SYS_shmat,             None,      T::Always,              R::IfSharingOrAbsent, A::Segments),

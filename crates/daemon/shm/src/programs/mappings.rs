@@ -50,7 +50,7 @@ impl Programs {
     }
 
     /// Stops the caller, and ends its call with the result of `work`. This waits while a move or a debugger traces it.
-    pub(super) fn make_call(
+    fn make_call(
         &self,
         call: &Call,
         host: i32,
