@@ -291,7 +291,7 @@ fn an_equal_file_is_read_from_the_local_disk_and_no_other() {
 
 #[test]
 fn the_files_of_a_directory_come_at_once() {
-    let it = with_memory("cache-survey");
+    let it = with_memory("cache-prefetch");
     let mut far = it.agent("far");
     it.lab.move_process(far.pid, "n2");
     let mut round = 0;

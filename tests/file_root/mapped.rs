@@ -142,7 +142,7 @@ fn calls_and_mappings_of_other_nodes_see_each_other() {
     assert_eq!(mapper.ask("words[0]"), "3");
     does(&mut other, &["os.write(os.open('words', os.O_WRONLY), bytes([4]))"]);
     assert_eq!([mapper.ask("words[0]"), other.ask("seen[0]")], ["4", "4"]);
-    // Its permit for reading does not do for a new mapping.
+    // Its oplock for reading does not do for a new mapping.
     does(&mut other, &["words = Words(1).words; seen[0]; words[0] = 5"]);
     assert_eq!(mapper.ask("words[0]"), "5");
 }

@@ -13,7 +13,7 @@ mod locks;
 mod mapped;
 mod offsets;
 mod open_files;
-mod permits;
+mod oplocks;
 mod redis;
 mod replaced;
 mod rights;

@@ -20,8 +20,8 @@ pub const MAX_DATA: usize = 1 << 20;
 pub const MAX_FRAME: usize = MAX_DATA + (512 << 10);
 /// How many requests a client may have under way.
 pub const MAX_LANES: u32 = 64;
-/// The most entries of a directory that is surveyed.
-pub const MAX_SURVEYED: u32 = 1000;
+/// The most entries of a directory that is prefetched.
+pub const MAX_PREFETCHED: u32 = 1000;
 /// The node of the root directory.
 pub const ROOT: u64 = 1;
 /// The numbers from this one on are no nodes. A client uses them for directories of its own.
@@ -247,7 +247,7 @@ pub enum FileCall {
         #[serde(default)]
         wants_sizes: bool,
     },
-    /// Ends a permit. With `leaves`, the client cannot map the file for writing any more.
+    /// Ends an oplock. With `leaves`, the client cannot map the file for writing any more.
     GiveBack {
         node: u64,
         leaves: bool,
@@ -255,7 +255,7 @@ pub enum FileCall {
         #[serde(default)]
         is_closed: bool,
     },
-    /// Waits a moment for permits that the client is to give back, or for new sizes. It confirms the last ones.
+    /// Waits a moment for oplocks that the client is to give back, or for new sizes. It confirms the last ones.
     AwaitRecalls,
     /// The offset of an opening, after an lseek(2) if there is one. The client has a copy of it from now on.
     Offset { opening: u64, seek: Option<u64> },
@@ -337,7 +337,7 @@ pub enum FileAnswer {
     Space([u64; 8]),
     /// A round, and openings with their offsets.
     Offsets(u64, Vec<(u64, u64)>),
-    /// Nodes whose permits are wanted back.
+    /// Nodes whose oplocks are wanted back.
     Recalled(Vec<u64>),
     /// Another client has pages of the file. This call was not carried out, and is to be made again.
     Deferred(Box<FileCall>),

@@ -22,13 +22,13 @@ mod locks;
 mod lookups;
 mod mount_points;
 mod offsets;
+mod oplocks;
 mod pages;
-mod permits;
+mod prefetches;
 mod readers;
 pub(crate) mod replies;
 mod sockets;
 mod spares;
-mod surveys;
 mod syncs;
 mod transfers;
 mod upkeep;
@@ -73,7 +73,7 @@ pub(crate) struct View {
     /// Wakes the thread of [`upkeep`].
     has_upkeep: Condvar,
     locks: locks::Locks,
-    files: Mutex<permits::OpenFiles>,
+    files: Mutex<oplocks::OpenFiles>,
 }
 
 #[derive(Default)]
@@ -109,7 +109,7 @@ struct Handle {
     is_writer: Option<bool>,
     /// What the server's description does by itself after each write.
     durability: syncs::Durability,
-    /// Whether an exclusive lock needs a claim. `None` until the first one.
+    /// Whether an exclusive lock needs a lockout. `None` until the first one.
     is_lock_table: Option<bool>,
     offset: Option<Arc<offsets::SharedOffset>>,
 }
@@ -289,7 +289,7 @@ impl View {
             self.boundaries.note(found);
         }
         if changes_nodes {
-            self.caches.ledger().surveys.distrust_all();
+            self.caches.ledger().prefetches.distrust_all();
         }
         match result {
             Err(Errno::STALE) if known.is_some() => self.caches.ledger().retries(thread),

@@ -5,7 +5,6 @@
 
 mod authors;
 pub(crate) mod blocker;
-mod claims;
 mod covers;
 mod data;
 pub(crate) mod followers;
@@ -14,14 +13,15 @@ pub(crate) mod guards;
 mod holdings;
 mod leases;
 mod listings;
+mod lockouts;
 mod locks;
 mod mounts;
 mod movable;
 mod names;
 mod nodes;
 mod offsets;
+mod oplocks;
 mod own_cache;
-mod permits;
 mod rhythm;
 mod sizes;
 mod table;
@@ -55,7 +55,7 @@ use dunlin_transport::Channel;
 use grants::Coherence;
 use guards::Guards;
 use offsets::Offsets;
-use permits::Permits;
+use oplocks::Oplocks;
 use rustix::event::PollFlags;
 use rustix::io::{Errno, Result};
 use std::collections::BTreeMap;
@@ -82,7 +82,7 @@ pub(crate) struct Server {
     pub guards: Guards,
     /// `None` if no client may cache.
     coherence: Option<Arc<Coherence>>,
-    permits: Arc<Permits>,
+    oplocks: Arc<Oplocks>,
     sessions: Mutex<BTreeMap<Slot, Arc<Session>>>,
 }
 
@@ -114,7 +114,7 @@ struct CallContext<'a> {
     offsets: &'a Offsets,
     guards: &'a Guards,
     coherence: Option<&'a Coherence>,
-    permits: &'a Arc<Permits>,
+    oplocks: &'a Arc<Oplocks>,
     holder: u64,
     rights: Option<&'a Rights>,
     /// Whether the client is on this node.
@@ -134,7 +134,7 @@ impl Server {
             offsets: Offsets::new(flag),
             guards: Guards::default(),
             coherence: coherence.ok(),
-            permits: Permits::new(daemon),
+            oplocks: Oplocks::new(daemon),
             sessions: Mutex::default(),
         })
     }
@@ -156,7 +156,7 @@ impl Server {
 
     /// See [`Order::TakeHome`](dunlin_files::control::Order::TakeHome).
     pub fn take_home(&self, node: u64, from: Slot) -> Result<()> {
-        self.permits.take_home(&self.table, node, self.holder_of(from))
+        self.oplocks.take_home(&self.table, node, self.holder_of(from))
     }
 
     /// See [`Order::LendOpening`](dunlin_files::control::Order::LendOpening).
@@ -255,8 +255,8 @@ impl Server {
         self.watches().inspect(|it| it.forget(session.holder));
         self.table.remove_holder(session.holder);
         self.offsets.prune(&self.table);
-        self.permits.give_back(|party| party.0 == session.holder, true);
-        self.permits.end_sizes(|party| party.0 == session.holder);
+        self.oplocks.give_back(|party| party.0 == session.holder, true);
+        self.oplocks.end_sizes(|party| party.0 == session.holder);
     }
 
     fn context<'a>(&'a self, session: &Session, rights: Option<&'a Rights>) -> CallContext<'a> {
@@ -267,7 +267,7 @@ impl Server {
             offsets: &self.offsets,
             guards: &self.guards,
             coherence: self.coherence.as_deref(),
-            permits: &self.permits,
+            oplocks: &self.oplocks,
             holder: session.holder,
             rights,
             is_local: false,
@@ -284,7 +284,7 @@ impl Server {
 impl CallContext<'_> {
     /// Carries out a call, and keeps the caches of the clients in step with it.
     fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
-        match self.permits.admit(self.table, self.holder, &call) {
+        match self.oplocks.admit(self.table, self.holder, &call) {
             Ok(Some(turn)) => turn.take(self.table, || self.answer_in_turn(call, known)),
             Ok(None) => self.answer_in_turn(call, known),
             Err(_) => Ok(FileAnswer::Deferred(Box::new(call))),
@@ -326,7 +326,7 @@ impl CallContext<'_> {
         }
         match call {
             FileCall::Lookup(at) => self.look_up(&at),
-            FileCall::Survey { directory, most } => self.survey(directory, most).map(FileAnswer::Surveyed),
+            FileCall::Survey { directory, most } => self.prefetch(directory, most).map(FileAnswer::Surveyed),
             FileCall::Hold(node) => self.hold(node).map(Node),
             FileCall::Forget(generation, nodes) => {
                 if generation == holder {
@@ -368,10 +368,10 @@ impl CallContext<'_> {
                 wants_sizes,
             } => {
                 let opening = table.held_opening(holder, opening)?;
-                self.permits
+                self.oplocks
                     .take(table, (holder, opening.node), &opening.file, writes)?;
                 if wants_sizes {
-                    self.permits
+                    self.oplocks
                         .send_sizes(table.any_node(opening.node)?.key.inode(), (holder, opening.node));
                 }
                 Ok(Number(table::stat_of(&opening.file).map_or(0, |it| it.stx_size)))
@@ -382,12 +382,12 @@ impl CallContext<'_> {
                 is_closed,
             } => {
                 if is_closed {
-                    self.permits.end_sizes(|party| party == (holder, node));
+                    self.oplocks.end_sizes(|party| party == (holder, node));
                 }
-                self.permits.give_back(|party| party == (holder, node), leaves);
+                self.oplocks.give_back(|party| party == (holder, node), leaves);
                 Ok(Done)
             }
-            FileCall::AwaitRecalls => Ok(self.permits.tell(holder)),
+            FileCall::AwaitRecalls => Ok(self.oplocks.tell(holder)),
             FileCall::Read {
                 opening,
                 offset,

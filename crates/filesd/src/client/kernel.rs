@@ -96,7 +96,7 @@ impl Filesystem for Kernel {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let lacks = |missing| io::Error::other(format!("the kernel's FUSE lacks {missing:?}"));
         config.add_capabilities(NEEDED).map_err(lacks)?;
-        // Reads that wait for a permit must leave room for the writes that end one.
+        // Reads that wait for an oplock must leave room for the writes that end one.
         let _ = config.set_max_background(64).and(config.set_congestion_threshold(12));
         config
             .set_max_write(MAX_DATA as u32)

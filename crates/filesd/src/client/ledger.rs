@@ -1,8 +1,8 @@
 //! Keeps account of what the kernel may have cached. It makes no system call.
 
 use super::listings::Listings;
+use super::prefetches::Prefetches;
 use super::spares::{Purpose, Spares};
-use super::surveys::Surveys;
 use dunlin_files::wire::{Changes, EntryName, Grant, NodeAttributes, Stamp};
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -37,7 +37,7 @@ pub(crate) struct Ledger {
     takers: HashMap<u32, Instant>,
     /// How often this node has renamed something. A lookup that a rename has overtaken must not be cached.
     pub(super) renames: u64,
-    pub(super) surveys: Surveys,
+    pub(super) prefetches: Prefetches,
     pub(super) spares: Spares,
     pub(super) listings: Listings,
 }
@@ -136,15 +136,15 @@ impl Ledger {
         self.room.saturating_sub(self.used)
     }
 
-    /// Keeps the files of a directory for the lookups to come. `epoch` is from [`Surveys::count`].
-    pub fn add_survey(&mut self, directory: u64, epoch: u64, files: Vec<(Vec<u8>, NodeAttributes)>) {
+    /// Keeps the files of a directory for the lookups to come. `epoch` is from [`Prefetches::count`].
+    pub fn add_prefetch(&mut self, directory: u64, epoch: u64, files: Vec<(Vec<u8>, NodeAttributes)>) {
         let holds = files.iter().all(|(_, found)| self.accept(found.grant).is_some());
         let (open, closed) = files
             .into_iter()
             .partition::<Vec<_>, _>(|(_, found)| self.is_open(found.node));
         self.used += closed.len();
-        self.surveys.add(directory, None, open);
-        self.surveys.add(directory, holds.then_some(epoch), closed);
+        self.prefetches.add(directory, None, open);
+        self.prefetches.add(directory, holds.then_some(epoch), closed);
     }
 
     /// Notes a new opening, if it may serve the next open(2) too.
@@ -174,10 +174,10 @@ impl Ledger {
             .filter(|_| !matches!(self.threads.get(&thread), Some(Walker::Retries | Walker::MayMake)))
     }
 
-    /// Answers a lookup from a survey.
-    pub fn surveyed(&mut self, at: &EntryName, thread: u32) -> Option<NodeAttributes> {
+    /// Answers a lookup from a prefetch.
+    pub fn prefetched(&mut self, at: &EntryName, thread: u32) -> Option<NodeAttributes> {
         let stamp = self.stamp_for(thread)?;
-        let found = self.surveys.take(at)?;
+        let found = self.prefetches.take(at)?;
         let grant = found.grant.map(|grant| Grant { stamp, ..grant });
         Some(NodeAttributes { grant, ..found })
     }
@@ -222,7 +222,7 @@ impl Ledger {
     /// Notes a handle. Returns whether the kernel must drop the attributes.
     pub fn open_direct(&mut self, node: u64, handle: u64, writes: bool) -> bool {
         let is_first = !self.is_open(node);
-        self.surveys.distrust(node);
+        self.prefetches.distrust(node);
         if writes {
             self.forget(node);
             self.end_leases(node);
@@ -256,7 +256,7 @@ impl Ledger {
             return false;
         };
         if let Some(Reading::Direct | Reading::Writing) = handles.remove(&handle) {
-            self.surveys.distrust(node);
+            self.prefetches.distrust(node);
         }
         if handles.is_empty() {
             self.open.remove(&node);
@@ -298,7 +298,7 @@ impl Ledger {
         }
         for node in changes.nodes.iter().chain(&changes.touched) {
             self.forget(*node);
-            self.surveys.distrust(*node);
+            self.prefetches.distrust(*node);
             self.listings.distrust(*node);
         }
         let mut stale = Vec::from_iter(changes.nodes.iter().filter_map(|node| self.recall(*node)));
@@ -314,7 +314,7 @@ impl Ledger {
     /// The view follows no more. Pages stay, because their version is compared at the next lease.
     pub fn end(&mut self) -> Vec<Stale> {
         (self.received, self.used) = (None, 0);
-        self.surveys.end();
+        self.prefetches.end();
         self.spares.end();
         self.listings.end();
         let all = Vec::from_iter(self.nodes.keys().chain(self.open.keys()).copied());

@@ -130,7 +130,7 @@ impl View {
         }
         let pid = is_first.then(|| asked.caller.nest_pid()).flatten();
         if asked.owner.is_some() && asked.lock.write == Some(true) {
-            self.await_claim(asked.caller, asked.node, asked.handle)?;
+            self.await_lockout(asked.caller, asked.node, asked.handle)?;
         }
         let (began, mut pause, mut is_last) = (Instant::now(), SHORTEST_PAUSE, false);
         loop {

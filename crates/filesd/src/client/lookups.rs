@@ -10,8 +10,8 @@ impl View {
     pub(super) fn look_up(self: &Arc<Self>, caller: Caller, device: usize, at: EntryName, reply: fuser::ReplyEntry) {
         let renames = self.caches.ledger().renames;
         let (directory, done) = (at.parent, replies::entry(device, Some((at.clone(), renames)), reply));
-        let surveyed = self.caches.ledger().surveyed(&at, caller.thread);
-        if let Some(found) = surveyed {
+        let prefetched = self.caches.ledger().prefetched(&at, caller.thread);
+        if let Some(found) = prefetched {
             return self.run(move |view| done(view, view.guard(caller, &at, Ok(FileAnswer::Node(found)))));
         }
         let shared = self.clone();
@@ -29,22 +29,25 @@ impl View {
                         && !view.caches.ledger().is_sole();
                     view.caches.ledger().add_taker(caller.thread);
                     done(view, result);
-                    if let Some(epoch) = counts.then(|| view.caches.ledger().surveys.count(directory)).flatten() {
-                        dunlin_files::spawn("survey", move || shared.survey(directory, epoch, rights));
+                    if let Some(epoch) = counts
+                        .then(|| view.caches.ledger().prefetches.count(directory))
+                        .flatten()
+                    {
+                        dunlin_files::spawn("prefetch", move || shared.prefetch(directory, epoch, rights));
                     }
                 },
             );
         });
     }
 
-    fn survey(&self, directory: u64, epoch: u64, rights: Rights) {
+    fn prefetch(&self, directory: u64, epoch: u64, rights: Rights) {
         // Each file takes room three times: here, as a name, and as a node.
         let most = (self.caches.ledger().room() / 3) as u32;
         let answer = self
             .lanes
             .ask(Some(rights), FileCall::Survey { directory, most }, &mut || false);
         if let Ok(FileAnswer::Surveyed(files)) = answer {
-            self.caches.ledger().add_survey(directory, epoch, files);
+            self.caches.ledger().add_prefetch(directory, epoch, files);
             self.prune_later();
         }
     }

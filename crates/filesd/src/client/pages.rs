@@ -1,4 +1,4 @@
-//! Keeps the kernel from getting pages of a mapped file without a permit, and takes them out of it again.
+//! Keeps the kernel from getting pages of a mapped file without an oplock, and takes them out of it again.
 //!
 //! A page is locked while its read waits, and an invalidation waits for each locked page. So a *sweep* leaves out the pages
 //! whose reads wait. A read that comes during the sweep may be in its way. That read is answered if the sweep does not
@@ -11,9 +11,9 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// How long programs may use a new permit before it is given back.
+/// How long programs may use a new oplock before it is given back.
 const SHORTEST_TURN: Duration = Duration::from_millis(2);
-/// How long a recall waits for the first use of its permit.
+/// How long a recall waits for the first use of its oplock.
 const USED_WITHIN: Duration = Duration::from_millis(50);
 /// For how long after a recall the kernel may not read ahead.
 const CONTESTED_FOR: Duration = Duration::from_millis(100);
@@ -31,15 +31,15 @@ pub(super) struct Pages {
 
 #[derive(Default)]
 struct State {
-    /// Whether the permit is for writing. `None` without one.
-    permit: Option<bool>,
+    /// Whether the oplock is for writing. `None` without one.
+    oplock: Option<bool>,
     /// Whether the kernel has the file open with O_RDWR.
     has_writer: bool,
-    is_claimed: bool,
-    /// At most one call asks for the permit or gives it back.
+    has_lockout: bool,
+    /// At most one call asks for the oplock or gives it back.
     is_asking: bool,
     is_returning: bool,
-    /// When the kernel has got its first page under this permit.
+    /// When the kernel has got its first page under this oplock.
     used_at: Option<Instant>,
     /// The reads that are being answered, and the writes of dirty pages.
     reads: usize,
@@ -47,7 +47,7 @@ struct State {
     /// The offsets of the reads that wait.
     waiting: Vec<u64>,
     sweep: Option<Sweep>,
-    /// The size of the file when the last permit began.
+    /// The size of the file when the last oplock began.
     size: u64,
     recalls: u64,
     recalled_at: Option<Instant>,
@@ -70,18 +70,18 @@ impl Pages {
     pub fn set_writer(&self, has_writer: bool) -> bool {
         let mut state = lock(&self.state);
         state.has_writer = has_writer;
-        has_writer && state.permit == Some(false)
+        has_writer && state.oplock == Some(false)
     }
 
     /// Whether the server keeps the processes of its own node from the file.
-    pub fn is_claimed(&self) -> bool {
-        lock(&self.state).is_claimed
+    pub fn has_lockout(&self) -> bool {
+        lock(&self.state).has_lockout
     }
 
     /// The server's node has died.
-    pub fn lose_permit(&self) {
+    pub fn lose_oplock(&self) {
         let mut state = lock(&self.state);
-        (state.permit, state.is_claimed) = (None, false);
+        (state.oplock, state.has_lockout) = (None, false);
     }
 
     pub fn may_be_cached(&self) -> bool {
@@ -98,16 +98,16 @@ impl Pages {
     pub fn begin_read_ahead(self: &Arc<Self>, ask: impl FnOnce(bool) -> Result<()>) -> Option<PageRead> {
         let mut state = lock(&self.state);
         let is_calm = state.recalled_at.is_none_or(|at| at.elapsed() > CONTESTED_FOR);
-        if is_calm && !state.is_permitted() && !state.is_asking && !state.is_returning {
+        if is_calm && !state.has_oplock() && !state.is_asking && !state.is_returning {
             (state, _) = self.ask_once(state, ask);
         }
-        (is_calm && state.is_permitted() && !state.is_returning).then(|| {
+        (is_calm && state.has_oplock() && !state.is_returning).then(|| {
             state.reads += 1;
             PageRead(self.clone())
         })
     }
 
-    /// Waits for the permit. `page` is the offset of the page that is locked meanwhile. `ask` makes one call for a permit to
+    /// Waits for the oplock. `page` is the offset of the page that is locked meanwhile. `ask` makes one call for an oplock to
     /// read or to write, and fails with EAGAIN if it is to be repeated.
     pub fn begin_read(
         self: &Arc<Self>,
@@ -118,7 +118,7 @@ impl Pages {
         let (mut state, mut looked_at) = (lock(&self.state), Instant::now());
         state.waiting.extend(page);
         let result = loop {
-            if state.is_permitted() && !state.is_returning || page.is_some_and(|page| state.spoils_sweep(page)) {
+            if state.has_oplock() && !state.is_returning || page.is_some_and(|page| state.spoils_sweep(page)) {
                 break Ok(());
             }
             if looked_at.elapsed() > TICK {
@@ -156,7 +156,7 @@ impl Pages {
         let (asked, mut state) = (ask(writes), lock(&self.state));
         state.is_asking = false;
         if asked.is_ok() {
-            (state.permit, state.is_claimed) = (Some(writes), state.is_claimed || writes);
+            (state.oplock, state.has_lockout) = (Some(writes), state.has_lockout || writes);
         }
         self.changed.notify_all();
         (state, asked)
@@ -197,12 +197,12 @@ impl Pages {
 
     /// Lets the programs finish their turn after a recall.
     pub fn await_end_of_turn(&self) {
-        let is_new = |it: &State| it.is_asking || it.permit.is_some() && it.used_at.is_none();
+        let is_new = |it: &State| it.is_asking || it.oplock.is_some() && it.used_at.is_none();
         let used_at = lock_after(&self.state, &self.changed, USED_WITHIN, is_new).used_at;
         std::thread::sleep(used_at.map_or(Duration::ZERO, |at| SHORTEST_TURN.saturating_sub(at.elapsed())));
     }
 
-    /// Ends the permit. `invalidate` has the kernel write back and drop a range: an offset, and a length or 0 for the rest.
+    /// Ends the oplock. `invalidate` has the kernel write back and drop a range: an offset, and a length or 0 for the rest.
     /// `tell` learns whether the file has no writer any more.
     pub fn give_back(&self, is_recalled: bool, invalidate: impl Fn(u64, u64), tell: impl FnOnce(bool)) {
         self.lock_when(|it| !it.is_returning).is_returning = true;
@@ -212,7 +212,7 @@ impl Pages {
         }
         let mut state = lock(&self.state);
         let leaves = !state.has_writer;
-        (state.permit, state.used_at, state.is_claimed) = (None, None, state.is_claimed && !leaves);
+        (state.oplock, state.used_at, state.has_lockout) = (None, None, state.has_lockout && !leaves);
         if is_recalled {
             (state.recalls, state.recalled_at) = (state.recalls + 1, Some(Instant::now()));
         }
@@ -250,8 +250,8 @@ impl Pages {
 }
 
 impl State {
-    fn is_permitted(&self) -> bool {
-        self.permit >= Some(self.has_writer)
+    fn has_oplock(&self) -> bool {
+        self.oplock >= Some(self.has_writer)
     }
 
     /// Whether the sweep may be waiting for this page, which the kernel is then to get.

@@ -37,8 +37,8 @@ impl View {
             length,
         };
         self.run(move |view| {
-            let permit = (!is_uncached).then(|| shared.await_permit(caller, (node, handle), (offset, length)));
-            if let Some(Err(error)) = permit {
+            let oplock = (!is_uncached).then(|| shared.await_oplock(caller, (node, handle), (offset, length)));
+            if let Some(Err(error)) = oplock {
                 return reply.error(replies::error(Err(error)));
             }
             let done = |view: &View, result| {

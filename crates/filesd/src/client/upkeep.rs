@@ -53,8 +53,8 @@ impl View {
         let upkeep = &mut self.state().upkeep;
         if upkeep.holds.add(found.node, found.generation) {
             upkeep.forgotten.clear();
-            ledger.surveys.end();
-            ledger.surveys.take_unused();
+            ledger.prefetches.end();
+            ledger.prefetches.take_unused();
         }
         if upkeep.held.insert(found.node) && upkeep.held.len() > upkeep.room.max(LEAST_ROOM) {
             upkeep.prune_at = Some(Instant::now());
@@ -129,7 +129,7 @@ impl View {
             return false;
         }
         let left = upkeep.prune_at.map(|at| at.saturating_duration_since(Instant::now()));
-        // Nothing tells when a survey or a spare becomes unused. A volume has neither.
+        // Nothing tells when a prefetched node or a spare becomes unused. A volume has neither.
         let polls = matches!(self.set, FileSet::Root(_));
         upkeep.has_thread = !upkeep.forgotten.is_empty() || left.is_some_and(|left| polls || left <= FORGET_AFTER);
         if let Some(left) = left.filter(|_| !upkeep.has_thread && !upkeep.has_timer) {
@@ -178,7 +178,7 @@ impl View {
             }
             let (generation, mut forgotten) = (upkeep.holds.generation(), std::mem::take(&mut upkeep.forgotten));
             drop(state);
-            forgotten.extend(self.caches.ledger().surveys.take_unused());
+            forgotten.extend(self.caches.ledger().prefetches.take_unused());
             let unused = self.caches.ledger().spares.take_unused();
             for opening in unused {
                 self.undo(&FileAnswer::Opened(opening, None));

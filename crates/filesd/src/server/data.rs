@@ -44,8 +44,8 @@ impl CallContext<'_> {
         };
         let opening = self.table.add_opening(self.holder, self.user(), node, file?)?;
         let may_cache = Grant::may_have_content(OFlags::from_bits_retain(flags));
-        // A mapping of a cached handle takes no permit. LMDB maps its data for reading, beside its lock table.
-        let may_cache = may_cache && !self.permits.claims.has_one_beside(&held.file);
+        // A mapping of a cached handle takes no oplock. LMDB maps its data for reading, beside its lock table.
+        let may_cache = may_cache && !self.oplocks.lockouts.has_one_beside(&held.file);
         let grant = may_cache.then(|| self.grant_content(opening)).flatten();
         Ok(FileAnswer::Opened(opening, grant))
     }

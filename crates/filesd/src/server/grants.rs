@@ -7,7 +7,7 @@ use super::table::{InodeEntry, stat_of};
 use super::watches::Watches;
 use super::{CallContext, link_of};
 use dunlin_files::local::{self, FileSystem, since_1970};
-use dunlin_files::wire::{EntryName, FileAnswer, Grant, MAX_SURVEYED, NodeAttributes, Stamp};
+use dunlin_files::wire::{EntryName, FileAnswer, Grant, MAX_PREFETCHED, NodeAttributes, Stamp};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::sigwait::SignalFd;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -118,7 +118,7 @@ impl CallContext<'_> {
     }
 
     /// Directories are left out, because a lookup would wake an automounter or wait for another server.
-    pub(super) fn survey(&self, directory: u64, most: u32) -> Result<Vec<(Vec<u8>, NodeAttributes)>> {
+    pub(super) fn prefetch(&self, directory: u64, most: u32) -> Result<Vec<(Vec<u8>, NodeAttributes)>> {
         let (node, stamp) = (
             self.table.node(self.holder, directory)?,
             self.stamp().ok_or(Errno::AGAIN)?,
@@ -126,7 +126,7 @@ impl CallContext<'_> {
         self.watch_names(directory, &node).ok_or(Errno::AGAIN)?;
         let how = OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
         let entries = fs::Dir::new(fs::open(link_of(&node.file), how, Mode::empty())?)?;
-        let most = most.min(MAX_SURVEYED) as usize;
+        let most = most.min(MAX_PREFETCHED) as usize;
         let mut entries = entries.take(most + 1).collect::<Result<Vec<_>>>()?;
         if entries.len() > most {
             return Err(Errno::TOOBIG);

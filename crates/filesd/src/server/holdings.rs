@@ -94,7 +94,7 @@ impl Server {
         }
         let about = |file: &OwnedFd| Result::Ok((Some(Inode::of(&stat_of(file)?)), fs::fcntl_getfl(file)?.bits()));
         for (number, node, holds) in self.table.all_nodes() {
-            let mappers = self.permits.mappers(node.key.inode(), number);
+            let mappers = self.oplocks.mappers(node.key.inode(), number);
             all.push((Some(node.key.inode()), SessionState::Node { number, holds, mappers }));
         }
         for (number, opening, holds) in self.table.all_openings() {
@@ -134,10 +134,10 @@ impl Server {
         }
         for holder in sessions.values().map(|it| it.holder) {
             let file = |node| self.table.any_node(node).map(|it| Some(it.key.inode()));
-            for node in self.permits.claims.nodes_of(holder) {
+            for node in self.oplocks.lockouts.nodes_of(holder) {
                 all.push((file(node)?, SessionState::Claim { holder, node }));
             }
-            for (node, writes) in self.permits.nodes_of(holder) {
+            for (node, writes) in self.oplocks.nodes_of(holder) {
                 all.push((file(node)?, SessionState::Permit { holder, node, writes }));
             }
         }
@@ -175,7 +175,7 @@ impl Server {
                 let own = fs::open(link_of(selected?), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
                 let entry = InodeEntry::of(own)?.0;
                 for holder in mappers.into_iter().filter(|it| self.table.has_holder(*it)) {
-                    self.permits.send_sizes(entry.key.inode(), (holder, number));
+                    self.oplocks.send_sizes(entry.key.inode(), (holder, number));
                 }
                 self.table.inherit_node(number, entry, holds)?;
             }
@@ -196,9 +196,11 @@ impl Server {
             } => locks::set_whole(&self.table.opening(opening)?.file, lock)?,
             SessionState::Lock { opening, lock, .. } => locks::set(&self.table.opening(opening)?.file, lock)?,
             SessionState::Record { of, lock } => locks::set(&*self.table.records(of).ok_or(Errno::INVAL)?, lock)?,
-            SessionState::Claim { holder, node } => self.permits.claims.join(&self.table, (holder, node), &open(0)?)?,
+            SessionState::Claim { holder, node } => {
+                self.oplocks.lockouts.join(&self.table, (holder, node), &open(0)?)?
+            }
             SessionState::Permit { holder, node, writes } => {
-                self.permits.take(&self.table, (holder, node), &open(0)?, writes)?
+                self.oplocks.take(&self.table, (holder, node), &open(0)?, writes)?
             }
         }
         Ok(())

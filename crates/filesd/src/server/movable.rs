@@ -39,7 +39,7 @@ impl Server {
             offsets: Offsets::new(Flag::new()?),
             coherence: None,
             guards: Default::default(),
-            permits: self.permits.clone(),
+            oplocks: self.oplocks.clone(),
             sessions: Default::default(),
             covers: Default::default(),
             movable: Some(movable),
@@ -58,7 +58,7 @@ impl Server {
     pub(super) fn admit(&self, from: Slot, call: &FileCall, within: Duration) -> Result<Option<Pass<'_>>> {
         if *call == FileCall::AwaitRecalls
             && let Some(holder) = self.holder_of(from)
-            && self.permits.await_recall(&self.table, holder)
+            && self.oplocks.await_recall(&self.table, holder)
         {
             // A call that has a pass waits for this one.
             return Ok(None);

@@ -144,7 +144,7 @@ impl CallContext<'_> {
         }
     }
 
-    /// The ctime of a program or a library. Other files may get a shared mapping, which takes no permit if it is cached.
+    /// The ctime of a program or a library. Other files may get a shared mapping, which takes no oplock if it is cached.
     fn version_of_program(&self, opening: u64) -> Option<u64> {
         let (opening, mut magic) = (self.table.held_opening(self.holder, opening).ok()?, [0; 4]);
         pread(&opening.file, &mut magic, 0)

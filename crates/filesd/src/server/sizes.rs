@@ -1,14 +1,14 @@
 //! Keeps account of the clients that must hear of the growth of a file. It makes no system call.
 //!
 //! A fault beyond the size that a kernel knows is SIGBUS, without a request. So a client that has mapped a file needs each new
-//! size, also while it has no permit.
+//! size, also while it has no oplock.
 
 use super::turns::ClientInode;
 use dunlin_files::local::Inode;
 use dunlin_sys::PAGE;
 use std::collections::HashMap;
 
-/// The parties that have had a permit, and still have the file open.
+/// The parties that have had an oplock, and still have the file open.
 #[derive(Default)]
 pub(super) struct Sizes(HashMap<Inode, HashMap<ClientInode, Mapper>>);
 

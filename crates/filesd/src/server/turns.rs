@@ -1,6 +1,6 @@
 //! Decides who may use the content of one file. This is a pure state machine.
 //!
-//! A *permit* lets a client keep pages in its kernel. A file has one permit for writing, or any number for reading. A call
+//! An *oplock* lets a client keep pages in its kernel. A file has one oplock for writing, or any number for reading. A call
 //! that reads or writes needs a turn too, but calls do not exclude each other. Turns are given in the order of asking.
 
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ pub(super) type ClientInode = (u64, u64);
 pub(super) struct Turn {
     pub party: ClientInode,
     pub writes: bool,
-    pub is_permit: bool,
+    pub is_oplock: bool,
 }
 
 impl Turn {
     fn excludes(self, other: Turn) -> bool {
-        self.party != other.party && (self.writes || other.writes) && (self.is_permit || other.is_permit)
+        self.party != other.party && (self.writes || other.writes) && (self.is_oplock || other.is_oplock)
     }
 }
 
@@ -29,7 +29,7 @@ pub(super) struct Turns {
     given: Vec<Turn>,
     /// Each has the time at which it was last asked for.
     queue: Vec<(Turn, Instant)>,
-    /// The permits that are in the way, and whether their clients have been told.
+    /// The oplocks that are in the way, and whether their clients have been told.
     recalled: Vec<(ClientInode, bool)>,
 }
 
@@ -44,18 +44,18 @@ impl Turns {
         self.queue[place].1 = now;
         // A recalled client writes its pages back, so it must pass the queue.
         let is_covered = self
-            .permits()
+            .oplocks()
             .any(|it| it.party == turn.party && it.writes >= turn.writes);
         let mut ahead = self.given.iter().chain(self.queue[..place].iter().map(|(it, _)| it));
         let is_given = is_covered || !ahead.any(|it| it.excludes(turn));
         if is_given {
             self.queue.remove(place);
-            self.given.extend((!turn.is_permit || !is_covered).then_some(turn));
+            self.given.extend((!turn.is_oplock || !is_covered).then_some(turn));
         }
-        for permit in self.given.iter().filter(|it| it.is_permit) {
-            let is_new = self.recalled.iter().all(|(party, _)| *party != permit.party);
-            if is_new && self.queue.iter().any(|(it, _)| it.excludes(*permit)) {
-                self.recalled.push((permit.party, false));
+        for oplock in self.given.iter().filter(|it| it.is_oplock) {
+            let is_new = self.recalled.iter().all(|(party, _)| *party != oplock.party);
+            if is_new && self.queue.iter().any(|(it, _)| it.excludes(*oplock)) {
+                self.recalled.push((oplock.party, false));
             }
         }
         is_given
@@ -67,18 +67,18 @@ impl Turns {
         }
     }
 
-    /// Ends the permits of these parties. With `leaves`, they also lose their places.
+    /// Ends the oplocks of these parties. With `leaves`, they also lose their places.
     pub fn give_back(&mut self, is_one: impl Fn(ClientInode) -> bool, leaves: bool) {
-        self.given.retain(|it| !(it.is_permit && is_one(it.party)));
+        self.given.retain(|it| !(it.is_oplock && is_one(it.party)));
         self.recalled.retain(|(party, _)| !is_one(*party));
         self.queue.retain(|(it, _)| !(leaves && is_one(it.party)));
     }
 
-    pub fn permits(&self) -> impl Iterator<Item = Turn> {
-        self.given.iter().copied().filter(|it| it.is_permit)
+    pub fn oplocks(&self) -> impl Iterator<Item = Turn> {
+        self.given.iter().copied().filter(|it| it.is_oplock)
     }
 
-    /// The recalled permits whose clients have not been told.
+    /// The recalled oplocks whose clients have not been told.
     pub fn untold(&self) -> impl Iterator<Item = ClientInode> {
         self.recalled.iter().filter(|(_, is_told)| !is_told).map(|it| it.0)
     }
@@ -104,12 +104,12 @@ mod tests {
     use super::*;
     use std::hash::{DefaultHasher, Hasher};
 
-    fn turn(holder: u64, writes: bool, is_permit: bool) -> Turn {
+    fn turn(holder: u64, writes: bool, is_oplock: bool) -> Turn {
         let party = (holder, 7);
         Turn {
             party,
             writes,
-            is_permit,
+            is_oplock,
         }
     }
 
@@ -148,7 +148,7 @@ mod tests {
                         assert!(step - since < 1500, "seed {seed}: {wanted:?} starves");
                         match (turns.ask(wanted, now), &mut it.page) {
                             (false, _) => continue,
-                            (true, _) if !wanted.is_permit => it.call = Some(wanted),
+                            (true, _) if !wanted.is_oplock => it.call = Some(wanted),
                             (true, page) => page.get_or_insert((disk, false)).1 |= wanted.writes,
                         }
                         it.wanted = None;

@@ -35,7 +35,7 @@ struct OpenFile {
 }
 
 impl Caches {
-    /// Whether a cached file has changed since it was opened. Its shared mappings need a permit then.
+    /// Whether a cached file has changed since it was opened. Its shared mappings need an oplock then.
     pub fn has_changed(&self, node: u64) -> bool {
         lock(&self.open_files)
             .by_node

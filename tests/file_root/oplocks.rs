@@ -31,7 +31,7 @@ fn waits(agent: &mut Agent) {
 
 #[test]
 fn the_node_of_a_file_and_the_others_wait_for_each_other() {
-    let (it, mut agents) = with_agents("root-permits", ["n1", "n2", "n3"]);
+    let (it, mut agents) = with_agents("root-oplocks", ["n1", "n2", "n3"]);
     does(&mut agents[0], &[MAPS]);
     for (step, (from, to)) in [(0, 1), (1, 0), (0, 2), (2, 0)].into_iter().enumerate() {
         waits(&mut agents[to]);
@@ -45,7 +45,7 @@ fn the_node_of_a_file_and_the_others_wait_for_each_other() {
 
 #[test]
 fn a_mapping_reaches_what_another_node_has_added() {
-    let (it, [mut mapper, mut writer]) = with_agents("root-permits-size", ["n2", "n3"]);
+    let (it, [mut mapper, mut writer]) = with_agents("root-oplocks-size", ["n2", "n3"]);
     does(&mut mapper, &[MAPS]);
     does(&mut writer, &["fd = os.open('pages', os.O_WRONLY)"]);
     for grow in [
@@ -61,9 +61,9 @@ fn a_mapping_reaches_what_another_node_has_added() {
 }
 
 #[test]
-fn a_wait_ends_with_its_process_and_a_permit_with_its_node() {
+fn a_wait_ends_with_its_process_and_an_oplock_with_its_node() {
     const SIGKILL: i32 = 9;
-    let (it, [mut home, mut first, mut second]) = with_agents("root-permits-end", ["n1", "n2", "n3"]);
+    let (it, [mut home, mut first, mut second]) = with_agents("root-oplocks-end", ["n1", "n2", "n3"]);
     does(&mut home, &[MAPS]);
     waits(&mut second);
     it.lab.kill(second.pid, SIGKILL);
@@ -78,8 +78,8 @@ fn a_wait_ends_with_its_process_and_a_permit_with_its_node() {
 }
 
 #[test]
-fn a_file_that_is_only_read_ahead_or_mapped_privately_needs_no_permit() {
-    let (_it, [mut home, mut away]) = with_agents("root-permits-none", ["n1", "n2"]);
+fn a_file_that_is_only_read_ahead_or_mapped_privately_needs_no_oplock() {
+    let (_it, [mut home, mut away]) = with_agents("root-oplocks-none", ["n1", "n2"]);
     does(&mut home, &[MAPS]);
     does(
         &mut away,
@@ -92,7 +92,7 @@ fn a_file_that_is_only_read_ahead_or_mapped_privately_needs_no_permit() {
 #[test]
 fn a_lock_table_is_not_locked_by_a_node_that_cannot_map_it() {
     const LOCKS: &str = "fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)";
-    let (_it, [mut home, mut away]) = with_agents("root-permits-lock", ["n1", "n2"]);
+    let (_it, [mut home, mut away]) = with_agents("root-oplocks-lock", ["n1", "n2"]);
     for (name, is_table) in [("base-shm", true), ("lock.mdb", true), ("base", false)] {
         let opens = format!("import fcntl; file = open('{name}', 'w+b')");
         does(&mut home, &[&opens]);
@@ -116,7 +116,7 @@ for _ in range(40):
     time.sleep(0.005)
     base.close()
     time.sleep(0.02)";
-    let it = Apart::new("root-permits-wal");
+    let it = Apart::new("root-oplocks-wal");
     it.at_home("sqlite3 base 'pragma journal_mode=wal; create table counter as select 0 as n'");
     let count = |node| {
         let words = [

@@ -3,7 +3,7 @@
 //! [`turns`](super::turns) has the rules. No call waits here for long, because it holds a lane, and keeps a volume from
 //! changing its owner. Its client asks again.
 
-use super::claims::Claims;
+use super::lockouts::Lockouts;
 use super::sizes::Sizes;
 use super::table::{Table, stat_of};
 use super::turns::{ClientInode, Turn, Turns};
@@ -25,9 +25,9 @@ const LISTENS_FOR: Duration = Duration::from_secs(2);
 /// How long a frozen process waits for its pages to come home.
 const HOME_WITHIN: Duration = Duration::from_secs(3);
 
-/// The permits of a node's file root and of its volumes.
-pub(super) struct Permits {
-    pub claims: Arc<Claims>,
+/// The oplocks of a node's file root and of its volumes.
+pub(super) struct Oplocks {
+    pub lockouts: Arc<Lockouts>,
     files: Mutex<HashMap<Inode, Turns>>,
     /// It may be locked after `files`.
     sizes: Mutex<Sizes>,
@@ -37,12 +37,12 @@ pub(super) struct Permits {
 }
 
 /// The turn of a call that is being carried out.
-pub(super) struct CallTurn<'a>(&'a Permits, Inode, Turn);
+pub(super) struct CallTurn<'a>(&'a Oplocks, Inode, Turn);
 
-impl Permits {
-    pub fn new(daemon: Arc<Daemon>) -> Arc<Permits> {
-        Arc::new(Permits {
-            claims: Claims::new(daemon),
+impl Oplocks {
+    pub fn new(daemon: Arc<Daemon>) -> Arc<Oplocks> {
+        Arc::new(Oplocks {
+            lockouts: Lockouts::new(daemon),
             files: Mutex::default(),
             sizes: Mutex::default(),
             has_sizes: Condvar::new(),
@@ -53,16 +53,16 @@ impl Permits {
 
     /// Fails with EBUSY while a process here can map the file, and with EAGAIN while other clients have their turns.
     pub fn take(&self, table: &Table, party: ClientInode, opened: &OwnedFd, writes: bool) -> Result<()> {
-        let (file, is_permit) = (table.any_node(party.1)?.key.inode(), true);
+        let (file, is_oplock) = (table.any_node(party.1)?.key.inode(), true);
         if writes {
-            self.claims.join(table, party, opened)?;
+            self.lockouts.join(table, party, opened)?;
         }
         let taken = self.await_turn(
             file,
             Turn {
                 party,
                 writes,
-                is_permit,
+                is_oplock,
             },
         );
         if !table.has_holder(party.0) {
@@ -93,7 +93,7 @@ impl Permits {
         let turn = Turn {
             party,
             writes,
-            is_permit: false,
+            is_oplock: false,
         };
         self.await_turn(file, turn).map(|()| CallTurn(self, file, turn))
     }
@@ -115,7 +115,7 @@ impl Permits {
             .ok_or(Errno::AGAIN)
     }
 
-    /// Ends the permits of these parties. With `leaves`, also their claims.
+    /// Ends the oplocks of these parties. With `leaves`, also their lockouts.
     pub fn give_back(&self, is_one: impl Fn(ClientInode) -> bool, leaves: bool) {
         lock(&self.files).retain(|_, turns| {
             turns.give_back(&is_one, leaves);
@@ -123,7 +123,7 @@ impl Permits {
         });
         self.has_ended.notify_all();
         if leaves {
-            self.claims.leave(is_one);
+            self.lockouts.leave(is_one);
             self.has_recalls.notify_all();
         }
     }
@@ -166,12 +166,12 @@ impl Permits {
         }
     }
 
-    /// The nodes for which a holder has a permit, and whether that is for writing.
+    /// The nodes for which a holder has an oplock, and whether that is for writing.
     pub fn nodes_of(&self, holder: u64) -> Vec<(u64, bool)> {
         let files = lock(&self.files);
         let own = files
             .values()
-            .flat_map(Turns::permits)
+            .flat_map(Turns::oplocks)
             .filter(|it| it.party.0 == holder);
         own.map(|it| (it.party.1, it.writes)).collect()
     }
@@ -179,7 +179,7 @@ impl Permits {
     /// See [`Order::TakeHome`](dunlin_files::control::Order::TakeHome). `from` is the holder of the node that the process leaves.
     pub fn take_home(&self, table: &Table, node: u64, from: Option<u64>) -> Result<()> {
         let (node, deadline) = (table.any_node(node)?, Instant::now() + HOME_WITHIN);
-        if !self.claims.doubt(&node.file, from)? {
+        if !self.lockouts.doubt(&node.file, from)? {
             return Ok(());
         }
         // No client has the node 0.
@@ -195,8 +195,8 @@ impl Permits {
 impl CallTurn<'_> {
     /// Carries out the call. If that adds pages, this returns when the clients that have mapped the file know of them.
     pub fn take<T>(self, table: &Table, call: impl FnOnce() -> T) -> T {
-        let (permits, file, own) = (self.0, self.1, self.2.party);
-        if !self.2.writes || !lock(&permits.sizes).has_others(file, own) {
+        let (oplocks, file, own) = (self.0, self.1, self.2.party);
+        if !self.2.writes || !lock(&oplocks.sizes).has_others(file, own) {
             return call();
         }
         let size = || Some(stat_of(&table.any_node(own.1).ok()?.file).ok()?.stx_size);
@@ -204,12 +204,12 @@ impl CallTurn<'_> {
         let Some((before, after)) = before.zip(after).filter(|it| it.0 != it.1) else {
             return result;
         };
-        lock(&permits.sizes).change(file, own, before, after);
+        lock(&oplocks.sizes).change(file, own, before, after);
         drop(self);
-        permits.has_recalls.notify_all();
-        let waited = permits
+        oplocks.has_recalls.notify_all();
+        let waited = oplocks
             .has_sizes
-            .wait_timeout_while(lock(&permits.sizes), TERM, |it| it.is_awaited(file, own));
+            .wait_timeout_while(lock(&oplocks.sizes), TERM, |it| it.is_awaited(file, own));
         waited.ignore_poison().0.end_wait(file, own);
         result
     }
@@ -217,12 +217,12 @@ impl CallTurn<'_> {
 
 impl Drop for CallTurn<'_> {
     fn drop(&mut self) {
-        let CallTurn(permits, file, turn) = *self;
-        let mut files = lock(&permits.files);
+        let CallTurn(oplocks, file, turn) = *self;
+        let mut files = lock(&oplocks.files);
         let turns = files.entry(file).or_default();
         turns.end_call(turn);
         if turns.is_awaited() {
-            permits.has_ended.notify_all();
+            oplocks.has_ended.notify_all();
         } else if turns.is_unused() {
             files.remove(&file);
         }

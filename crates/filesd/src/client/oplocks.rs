@@ -1,4 +1,4 @@
-//! Takes a permit before the kernel gets a page of a mapped file, and gives it back when the server recalls it.
+//! Takes an oplock before the kernel gets a page of a mapped file, and gives it back when the server recalls it.
 //!
 //! The kernel does not report mmap(2). But it drops the file's pages at each mmap(2) of an uncached handle, so the first touch
 //! causes a read. The file counts as mapped from then on, until its last handle is closed.
@@ -49,10 +49,10 @@ impl OpenFiles {
 }
 
 impl View {
-    /// For a read of `length` bytes into the page cache. It waits for the permit, if the file is mapped.
+    /// For a read of `length` bytes into the page cache. It waits for the oplock, if the file is mapped.
     ///
     /// A read ahead may fail. The kernel then asks for the one page.
-    pub(super) fn await_permit(
+    pub(super) fn await_oplock(
         self: &Arc<Self>,
         caller: Caller,
         (node, handle): (u64, u64),
@@ -65,10 +65,10 @@ impl View {
             .pages(node)
             .or_else(new)
             .map(|pages| match u64::from(length) <= PAGE {
-                true => self.take_permit(&pages, caller, (node, handle), Some(offset)),
+                true => self.take_oplock(&pages, caller, (node, handle), Some(offset)),
                 false => pages
                     .begin_read_ahead(|writes| {
-                        self.ask_for_permit((node, handle), (writes, offset + u64::from(length)), &|| {
+                        self.ask_for_oplock((node, handle), (writes, offset + u64::from(length)), &|| {
                             caller.is_killed()
                         })
                     })
@@ -77,14 +77,14 @@ impl View {
         read.transpose()
     }
 
-    /// For an exclusive record lock. It waits until a lock table is claimed. Otherwise the holder of the lock could wait for a
+    /// For an exclusive record lock. It waits until a lock table has a lockout. Otherwise the holder of the lock could wait for a
     /// process on the file's node, which waits for the lock. A process that arrives with its lock has the mapping already.
-    pub(super) fn await_claim(self: &Arc<Self>, caller: Caller, node: u64, handle: u64) -> Result<()> {
-        let is_claimed = self.pages(node).is_some_and(|it| it.is_claimed());
-        if is_claimed || !self.is_lock_table(caller, node, handle) || has_mapped(caller, node) {
+    pub(super) fn await_lockout(self: &Arc<Self>, caller: Caller, node: u64, handle: u64) -> Result<()> {
+        let has_lockout = self.pages(node).is_some_and(|it| it.has_lockout());
+        if has_lockout || !self.is_lock_table(caller, node, handle) || has_mapped(caller, node) {
             return Ok(());
         }
-        self.take_permit(&self.count_as_mapped(node), caller, (node, handle), None)
+        self.take_oplock(&self.count_as_mapped(node), caller, (node, handle), None)
             .map(drop)
     }
 
@@ -119,7 +119,7 @@ impl View {
         too_weak.inspect(|pages| _ = self.give_back(node, pages, false));
     }
 
-    /// The permit ends with the last handle, and with the last one that has O_RDWR.
+    /// The oplock ends with the last handle, and with the last one that has O_RDWR.
     pub(super) fn count_close(&self, node: u64, is_writer: bool) {
         let mut files = lock(&self.files);
         let Some(counts) = files.handles.get_mut(&node) else {
@@ -184,7 +184,7 @@ impl View {
         is_one
     }
 
-    fn take_permit(
+    fn take_oplock(
         &self,
         pages: &Arc<Pages>,
         caller: Caller,
@@ -195,7 +195,7 @@ impl View {
         let gives_up =
             || began.elapsed() > LAST_PATIENCE && (caller.cannot_wait(began, &self.daemon) || caller.is_gone());
         let ask = |writes| {
-            match self.ask_for_permit((node, handle), (writes, 0), &gives_up) {
+            match self.ask_for_oplock((node, handle), (writes, 0), &gives_up) {
                 Err(Errno::BUSY) => std::thread::sleep(pause),
                 other => return other,
             }
@@ -213,7 +213,7 @@ impl View {
         pages.begin_read(page, ask, gives_up)
     }
 
-    fn ask_for_permit(
+    fn ask_for_oplock(
         &self,
         (node, handle): (u64, u64),
         (writes, read_end): (bool, u64),
@@ -253,7 +253,7 @@ impl View {
                 continue;
             }
             let Ok(FileAnswer::Recalled(nodes)) = answer else {
-                lock(&self.files).mapped.values().for_each(|it| it.lose_permit());
+                lock(&self.files).mapped.values().for_each(|it| it.lose_oplock());
                 std::thread::sleep(RETRY_AFTER);
                 continue;
             };
@@ -272,18 +272,18 @@ impl View {
 
     fn follow_recall(&self, node: u64, pages: &Pages) {
         pages.await_end_of_turn();
-        self.end_permit(node);
+        self.end_oplock(node);
     }
 
     /// Returns when the server has all that programs here have stored in mappings.
     pub(super) fn write_back_mappings(&self) {
         let mapped = Vec::from_iter(lock(&self.files).mapped.keys().copied());
-        mapped.into_iter().for_each(|node| self.end_permit(node));
+        mapped.into_iter().for_each(|node| self.end_oplock(node));
     }
 
     /// Another node may change the file from now on, so this counts as a recall.
-    fn end_permit(&self, node: u64) {
-        // The file may have been closed and mapped anew. That permit must not end without a sweep.
+    fn end_oplock(&self, node: u64) {
+        // The file may have been closed and mapped anew. That oplock must not end without a sweep.
         self.count_open(node, false);
         self.pages(node).inspect(|pages| _ = self.give_back(node, pages, true));
         self.count_close(node, false);
@@ -309,7 +309,7 @@ impl View {
                 leaves,
                 is_closed,
             };
-            // It fails only if the server has lost its permits.
+            // It fails only if the server has lost its oplocks.
             let _ = self.lanes.ask(None, call, &mut || false);
         };
         pages.give_back(
@@ -321,7 +321,7 @@ impl View {
     }
 }
 
-/// sendfile(2), posix_fadvise(2) and private mappings fill the page cache too, and need no permit.
+/// sendfile(2), posix_fadvise(2) and private mappings fill the page cache too, and need no oplock.
 fn has_mapped(caller: Caller, node: u64) -> bool {
     let thread = caller.thread as i32;
     let look = move || {

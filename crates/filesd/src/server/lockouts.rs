@@ -1,7 +1,7 @@
 //! Keeps this node's processes from a file that clients map for writing. Nobody can recall the pages of their mappings.
 //!
-//! A client joins the file's *claim* before its first permit for writing. That is refused while a process here can map the file
-//! for writing. While the claim lasts, an open(2) here with O_RDWR waits.
+//! A client joins the file's *lockout* before its first oplock for writing. That is refused while a process here can map the file
+//! for writing. While the lockout lasts, an open(2) here with O_RDWR waits.
 
 use super::blocker::{OpenBlocker, identify, locate};
 use super::link_of;
@@ -18,15 +18,15 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-pub(super) struct Claims {
+pub(super) struct Lockouts {
     daemon: Arc<Daemon>,
     blocker: OnceLock<io::Result<OpenBlocker>>,
-    claims: Mutex<HashMap<FileId, Claim>>,
-    /// The process that was last in the way of a claim. A client asks again and again.
+    lockouts: Mutex<HashMap<FileId, Lockout>>,
+    /// The process that was last in the way of a lockout. A client asks again and again.
     suspect: AtomicI32,
 }
 
-struct Claim {
+struct Lockout {
     /// Each with whether it has searched the processes of this node.
     parties: BTreeMap<ClientInode, bool>,
     /// How many processes have come home with the file mapped.
@@ -36,12 +36,12 @@ struct Claim {
     file: OwnedFd,
 }
 
-impl Claims {
-    pub fn new(daemon: Arc<Daemon>) -> Arc<Claims> {
-        Arc::new(Claims {
+impl Lockouts {
+    pub fn new(daemon: Arc<Daemon>) -> Arc<Lockouts> {
+        Arc::new(Lockouts {
             daemon,
             blocker: OnceLock::new(),
-            claims: Mutex::default(),
+            lockouts: Mutex::default(),
             suspect: AtomicI32::new(0),
         })
     }
@@ -49,7 +49,11 @@ impl Claims {
     /// Fails with EBUSY if the party must wait. `opened` is its opening of the file.
     pub fn join(&self, table: &Table, party: ClientInode, opened: &OwnedFd) -> Result<()> {
         let identity = identify(opened)?;
-        if lock(&self.claims).get(&identity).and_then(|it| it.parties.get(&party)) == Some(&true) {
+        if lock(&self.lockouts)
+            .get(&identity)
+            .and_then(|it| it.parties.get(&party))
+            == Some(&true)
+        {
             return Ok(());
         }
         let is_in_the_way = can_map(self.suspect.load(Ordering::Relaxed), identity);
@@ -60,75 +64,75 @@ impl Claims {
             self.leave(|it| it == party);
             return Err(Errno::BUSY);
         }
-        let mut claims = lock(&self.claims);
-        let claim = claims.get_mut(&identity).filter(|it| Some(it.arrivals) == arrivals);
-        *claim.and_then(|it| it.parties.get_mut(&party)).ok_or(Errno::BUSY)? = true;
+        let mut lockouts = lock(&self.lockouts);
+        let lockout = lockouts.get_mut(&identity).filter(|it| Some(it.arrivals) == arrivals);
+        *lockout.and_then(|it| it.parties.get_mut(&party)).ok_or(Errno::BUSY)? = true;
         Ok(())
     }
 
     /// A process has come here with the file mapped, from the node of the holder `from`. That holder has to search again.
-    /// Returns whether there is a claim. Fails with EBUSY if another holder has joined it.
+    /// Returns whether there is a lockout. Fails with EBUSY if another holder has joined it.
     pub fn doubt(&self, file: &OwnedFd, from: Option<u64>) -> Result<bool> {
-        let (identity, mut claims) = (identify(file)?, lock(&self.claims));
-        let Some(claim) = claims.get_mut(&identity) else {
+        let (identity, mut lockouts) = (identify(file)?, lock(&self.lockouts));
+        let Some(lockout) = lockouts.get_mut(&identity) else {
             return Ok(false);
         };
-        if claim.parties.keys().any(|party| Some(party.0) != from) {
+        if lockout.parties.keys().any(|party| Some(party.0) != from) {
             return Err(Errno::BUSY);
         }
-        claim.arrivals += 1;
-        claim
+        lockout.arrivals += 1;
+        lockout
             .parties
             .values_mut()
             .for_each(|has_searched| *has_searched = false);
         Ok(true)
     }
 
-    /// The nodes that a holder has claimed.
+    /// The nodes whose lockouts a holder has joined.
     pub fn nodes_of(&self, holder: u64) -> Vec<u64> {
-        let claims = lock(&self.claims);
-        let all = claims.values().flat_map(|it| it.parties.keys());
+        let lockouts = lock(&self.lockouts);
+        let all = lockouts.values().flat_map(|it| it.parties.keys());
         all.filter(|party| party.0 == holder).map(|party| party.1).collect()
     }
 
-    /// Whether a file in the same directory is claimed.
+    /// Whether a file in the same directory has a lockout.
     pub fn has_one_beside(&self, file: &OwnedFd) -> bool {
-        let (claims, directory) = (lock(&self.claims), std::cell::LazyCell::new(|| directory_of(file)));
-        claims.values().any(|it| it.directory == *directory)
+        let (lockouts, directory) = (lock(&self.lockouts), std::cell::LazyCell::new(|| directory_of(file)));
+        lockouts.values().any(|it| it.directory == *directory)
     }
 
-    /// A claim ends with its last party.
+    /// A lockout ends with its last party.
     pub fn leave(&self, is_one: impl Fn(ClientInode) -> bool) {
-        lock(&self.claims).retain(|identity, claim| {
-            claim.parties.retain(|party, _| !is_one(*party));
-            if let (true, Some(Ok(blocker))) = (claim.parties.is_empty(), self.blocker.get()) {
-                blocker.unblock(*identity, &claim.file);
+        lock(&self.lockouts).retain(|identity, lockout| {
+            lockout.parties.retain(|party, _| !is_one(*party));
+            if let (true, Some(Ok(blocker))) = (lockout.parties.is_empty(), self.blocker.get()) {
+                blocker.unblock(*identity, &lockout.file);
             }
-            !claim.parties.is_empty()
+            !lockout.parties.is_empty()
         });
     }
 
-    /// Returns the claim's count of arrivals.
+    /// Returns the lockout's count of arrivals.
     fn begin(&self, identity: FileId, party: ClientInode, opened: &OwnedFd) -> Result<u64> {
-        let (file, blocker, mut claims) = (locate(opened)?, self.blocker(), lock(&self.claims));
+        let (file, blocker, mut lockouts) = (locate(opened)?, self.blocker(), lock(&self.lockouts));
         if blocker.is_some_and(|it| it.has_admitted(identity)) {
             return Err(Errno::BUSY);
         }
-        let claim = claims.entry(identity).or_insert_with(|| {
+        let lockout = lockouts.entry(identity).or_insert_with(|| {
             if blocker.is_none_or(|it| it.block(&file).is_err()) {
                 tracing::warn!(
                     "without fanotify, programs here can map a file that another node has mapped for writing"
                 );
             }
-            Claim {
+            Lockout {
                 parties: BTreeMap::new(),
                 arrivals: 0,
                 directory: directory_of(&file),
                 file,
             }
         });
-        claim.parties.insert(party, false);
-        Ok(claim.arrivals)
+        lockout.parties.insert(party, false);
+        Ok(lockout.arrivals)
     }
 
     fn may_have_mapper(&self, table: &Table, identity: FileId, opened: &OwnedFd) -> bool {

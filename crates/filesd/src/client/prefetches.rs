@@ -9,7 +9,7 @@ use std::collections::HashMap;
 const AFTER_LOOKUPS: u32 = 8;
 
 #[derive(Default)]
-pub(super) struct Surveys {
+pub(super) struct Prefetches {
     /// The granted lookups of files in each directory, in this period.
     lookups: HashMap<u64, u32>,
     /// By directory.
@@ -21,15 +21,15 @@ pub(super) struct Surveys {
     unused: Vec<(u64, u64)>,
 }
 
-impl Surveys {
-    /// Counts a lookup. Returns the epoch if the directory is to be surveyed now.
+impl Prefetches {
+    /// Counts a lookup. Returns the epoch if the directory is to be prefetched now.
     pub fn count(&mut self, directory: u64) -> Option<u64> {
         let lookups = self.lookups.entry(directory).or_default();
         *lookups += 1;
         (*lookups == AFTER_LOOKUPS).then_some(self.epoch)
     }
 
-    /// Keeps a survey that was asked for in this epoch. Without one, its nodes are only given back.
+    /// Keeps a prefetch that was asked for in this epoch. Without one, its nodes are only given back.
     pub fn add(&mut self, directory: u64, epoch: Option<u64>, files: Vec<(Vec<u8>, NodeAttributes)>) {
         for (name, found) in files {
             if epoch != Some(self.epoch) {
@@ -92,24 +92,24 @@ mod tests {
                 },
             )
         };
-        let take = |surveys: &mut Surveys, node: u8| {
+        let take = |prefetches: &mut Prefetches, node: u8| {
             let (parent, name) = (2, vec![node]);
-            surveys.take(&EntryName { parent, name }).map(|it| it.node)
+            prefetches.take(&EntryName { parent, name }).map(|it| it.node)
         };
-        let mut surveys = Surveys::default();
-        let epochs = Vec::from_iter((0..20).filter_map(|_| surveys.count(2)));
+        let mut prefetches = Prefetches::default();
+        let epochs = Vec::from_iter((0..20).filter_map(|_| prefetches.count(2)));
         let [epoch] = epochs[..] else { panic!("{epochs:?}") };
-        surveys.add(2, Some(epoch), [10, 11, 12].map(file).into());
-        surveys.distrust(11);
+        prefetches.add(2, Some(epoch), [10, 11, 12].map(file).into());
+        prefetches.distrust(11);
         assert_eq!(
-            [10, 10, 11].map(|node| take(&mut surveys, node)),
+            [10, 10, 11].map(|node| take(&mut prefetches, node)),
             [Some(10), None, None]
         );
-        surveys.add(2, Some(epoch), vec![file(13)]);
-        assert_eq!(take(&mut surveys, 13), None);
-        surveys.distrust(2);
-        assert_eq!(take(&mut surveys, 12), None);
-        let mut unused = surveys.take_unused();
+        prefetches.add(2, Some(epoch), vec![file(13)]);
+        assert_eq!(take(&mut prefetches, 13), None);
+        prefetches.distrust(2);
+        assert_eq!(take(&mut prefetches, 12), None);
+        let mut unused = prefetches.take_unused();
         unused.sort();
         assert_eq!(unused, [(11, 1), (12, 1), (13, 1)]);
     }
