@@ -116,6 +116,11 @@ const NEVER_WRITTEN: [(&str, &[&str]); 2] = [
 
 /// Types that have another name in the lists of the last release, with that name first. No name of a type is sent.
 const RENAMED: &[(&str, &str)] = &[
+    ("GetAhead", "GetPreCopy"),
+    ("<Ahead>", "<PreCopied>"),
+    ("struct Ahead\n", "struct PreCopied\n"),
+    ("GetDrain", "GetPostCopy"),
+    ("struct Drain\n", "struct PostCopy\n"),
     ("Inherit: (0 Holding)", "Inherit: (0 SessionState)"),
     ("KeptChildEnd", "ChildEndRecord"),
     ("KeptConsole", "ConsoleRecord"),

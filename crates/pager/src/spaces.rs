@@ -321,8 +321,8 @@ impl SpaceHandle {
     }
 
     /// Begins at this time to fetch the pages that no thread waits for, unless that begins earlier. See [`Standby::adopt`].
-    pub fn drain_from(&self, at: Instant) {
-        self.family.send(Command::Drain(at));
+    pub fn post_copy_from(&self, at: Instant) {
+        self.family.send(Command::PostCopy(at));
     }
 
     /// What the pager has done so far.

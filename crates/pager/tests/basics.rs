@@ -102,7 +102,7 @@ fn a_pager_on_standby_connects_early_and_drains_when_it_is_told() {
         program.hand(0).peek(BASE + page * PAGE).unwrap();
     }
     assert!(holder.store.status()[0].pages_sent < 64, "a bulk request was answered");
-    space.drain_from(Instant::now());
+    space.post_copy_from(Instant::now());
     assert_eq!(unused.recv_timeout(LONG).unwrap(), image);
     assert_eq!(program.hand(0).verify(BASE, 4096 * PAGE, 3, 0).unwrap(), None);
 }

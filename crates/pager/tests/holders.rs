@@ -231,7 +231,7 @@ fn a_sweep_finds_its_pages_there() {
     let standby = Pager::new().stand_by(ClientId(7), vec![image], connector(&[&holder]));
     let space = adopt_undrained(standby.unwrap(), &program, uffd, map_of(&region, image), &holder);
     assert_eq!(program.hand(0).verify(BASE, pages * PAGE, 5, 0).unwrap(), None);
-    space.drain_from(Instant::now());
+    space.post_copy_from(Instant::now());
     assert_eq!(space.wait_finished(LONG), Some(Finish::Drained));
     let progress = space.progress();
     let avoided = 1.0 - progress.pages_faulted as f64 / pages as f64;

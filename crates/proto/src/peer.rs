@@ -151,7 +151,7 @@ pub enum Located {
 
 /// How far the drain of a moved process has come.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Drain {
+pub struct PostCopy {
     /// The number of pages that were elsewhere when the process arrived.
     pub pages_total: u64,
     /// The number of pages that still are elsewhere.

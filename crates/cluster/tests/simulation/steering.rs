@@ -1,4 +1,4 @@
-//! Programs open and close connections from a few ports, while their sockets and the listener move, as `node/src/network/edge`
+//! Programs open and close connections from a few ports, while their sockets and the listener move, as `daemon/network/src/datapath`
 //! has it. News is late or dies with its daemon, and empty nodes reboot.
 //!
 //! - No segment reaches a nest that lacks its socket, whose kernel would reset the connection.

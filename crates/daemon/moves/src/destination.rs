@@ -26,7 +26,7 @@ use crate::machine::GetMachine;
 use crate::memory::Arrivals;
 use crate::parts::Parts;
 use crate::parts::streams::StreamsPart;
-use crate::precopy::{Ahead, GetAhead, Recall};
+use crate::precopy::{GetPreCopy, PreCopies, Recall};
 use crate::relatives::Relatives;
 use crate::requests::{Examine, GetClocks};
 use crate::router::Router;
@@ -63,7 +63,7 @@ pub struct Destination {
     files: Arc<SharedFiles>,
     leftovers: Arc<Leftovers>,
     parts: Arc<Parts>,
-    ahead: Ahead,
+    ahead: PreCopies,
     transfers: Transfers,
 }
 
@@ -92,7 +92,7 @@ impl Destination {
             files,
             leftovers,
             parts,
-            ahead: Ahead::default(),
+            ahead: PreCopies::default(),
             transfers: Transfers::default(),
         });
         let weak = Arc::downgrade(&this);
@@ -110,7 +110,7 @@ impl Destination {
             let examined = destination.examine_plans(&plans);
             examined.map_err(|why| failure(FailureKind::Other, format!("the nest: {why}"), None))
         });
-        handlers.add(self, |destination, _, GetAhead { by, pid }| {
+        handlers.add(self, |destination, _, GetPreCopy { by, pid }| {
             Ok(destination.ahead.pages_left(by, pid))
         });
         handlers.add(self, |destination, _, Recall { by, pid, ranges }| {

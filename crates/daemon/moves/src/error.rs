@@ -22,7 +22,7 @@ pub(super) enum ArrivalError {
     #[error("{0}")]
     Pages(&'static str),
     #[error("the memory that came ahead is lost ({0:?})")]
-    AheadLost(dunlin_pager::spaces::Finish),
+    PreCopyLost(dunlin_pager::spaces::Finish),
     #[error("its shared memory: {0}")]
     OpenSegment(io::Error),
     #[error("it has mapped or unmapped shared memory meanwhile")]

@@ -83,7 +83,7 @@ pub struct FrozenProcess {
     /// The last job signal from each node that it has applied.
     pub last_applied: LastApplied,
     /// If its pages were sent ahead: which of them are out of date.
-    pub ahead: Option<Ahead>,
+    pub ahead: Option<PreCopied>,
     /// The state of the namespace of which it is PID 1.
     #[serde(default)]
     pub pid_settings: Option<PidSettings>,
@@ -101,7 +101,7 @@ impl FrozenProcess {
 
 /// What the destination must know about the memory that was sent ahead.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Ahead {
+pub struct PreCopied {
     /// Ranges (first address, number of pages) whose pages may have been written after they were fetched.
     pub stale: Vec<(u64, u64)>,
     /// Whether all pages must have come before it may run.

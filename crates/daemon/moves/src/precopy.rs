@@ -34,14 +34,14 @@ const POLL: Duration = Duration::from_millis(2);
 /// Asks the destination how many pages still have to come of a process whose memory is sent ahead of the freeze. The
 /// reply is `None` if none is sent.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct GetAhead {
+pub struct GetPreCopy {
     /// The move that it belongs to.
     pub by: MoveId,
     /// The PID of the process.
     pub pid: Pid,
 }
 
-request!(GetAhead, "ahead", Option<u64>);
+request!(GetPreCopy, "ahead", Option<u64>);
 
 /// Tells the destination that pages of such a process were written after they were sent, and have to be fetched again.
 /// The reply is `NotYet` if earlier ones are still to come.
@@ -59,9 +59,9 @@ request!(Recall, "recall", Reached);
 
 /// The address spaces that are being filled here before their programs arrive.
 #[derive(Default)]
-pub(crate) struct Ahead(Mutex<BTreeMap<(MoveId, Pid), (SpaceHandle, ImageId)>>);
+pub(crate) struct PreCopies(Mutex<BTreeMap<(MoveId, Pid), (SpaceHandle, ImageId)>>);
 
-impl Ahead {
+impl PreCopies {
     /// Enters an address space that is being filled.
     pub fn insert(&self, by: MoveId, pid: Pid, space: SpaceHandle, image: ImageId) {
         lock(&self.0).insert((by, pid), (space, image));
@@ -150,7 +150,7 @@ impl Rounds<'_> {
         loop {
             let mut left = 0;
             for source in sources {
-                let question = GetAhead {
+                let question = GetPreCopy {
                     by: self.by,
                     pid: source.pid,
                 };

@@ -53,7 +53,7 @@ pub(super) enum Command {
         answer: Sender<Vec<(ImageId, u64, u64)>>,
     },
     /// Begin to fetch all pages at this time, at the latest.
-    Drain(Instant),
+    PostCopy(Instant),
     /// Find the address space of a process. The answer comes when an arriving page has shown it, or never.
     Identify(Probe),
 }

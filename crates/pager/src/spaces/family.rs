@@ -94,7 +94,7 @@ pub(super) struct Family {
     pub(super) inherited: Vec<Claims>,
     pub(super) pace: Pace,
     /// When to begin fetching the pages that no thread waits for. `None` once that has begun.
-    drain_at: Option<Instant>,
+    post_copy_at: Option<Instant>,
     last_life_check: Instant,
     /// The map that says where some shared memory is was withdrawn. All who show that memory are stopped, or will be.
     is_parted: bool,
@@ -139,8 +139,8 @@ impl Family {
         for holder in self.holders.values() {
             timeout = timeout.into_iter().chain(holder.bulk_delay(now)).min();
         }
-        let until_drain = self.drain_at.map(|at| at.saturating_duration_since(now));
-        timeout = timeout.into_iter().chain(until_drain).min();
+        let until_post_copy = self.post_copy_at.map(|at| at.saturating_duration_since(now));
+        timeout = timeout.into_iter().chain(until_post_copy).min();
         if busy {
             timeout = Some(Duration::ZERO);
         }

@@ -310,7 +310,7 @@ pub fn adopt(pager: &Pager, puppet: &Puppet, uffd: Uffd, map: PageMap, holders: 
     adopt_with(pager, puppet, uffd, map, holders, Arc::new(()), None)
 }
 
-/// Has a pager on standby serve only the page faults, until [`SpaceHandle::drain_from`].
+/// Has a pager on standby serve only the page faults, until [`SpaceHandle::post_copy_from`].
 pub fn adopt_undrained(standby: Standby, puppet: &Puppet, uffd: Uffd, map: PageMap, holder: &Holder) -> SpaceHandle {
     let new = new_space(Some(puppet), uffd, map, &[holder]);
     let adopted = standby.adopt(vec![new], std::time::Instant::now() + 10 * LONG);

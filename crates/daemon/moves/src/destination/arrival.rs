@@ -14,7 +14,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_tasks::surrogates::registry::Resident;
 use std::time::{Duration, Instant};
 
-/// How long a program runs before the drain and the cleanup begin. Its first page faults must not wait behind them.
+/// How long a program runs before post-copy and the cleanup begin. Its first page faults must not wait behind them.
 pub(super) const QUIET: Duration = Duration::from_millis(3);
 
 impl RebuiltArrival {
@@ -61,7 +61,7 @@ impl RebuiltArrival {
         }
         drop(blanks);
         for process in &self.processes {
-            process.space.drain_from(resumed + QUIET);
+            process.space.post_copy_from(resumed + QUIET);
         }
         site.parts.iter_mut().for_each(|part| part.settled());
         for process in &self.processes {

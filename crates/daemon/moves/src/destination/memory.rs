@@ -52,7 +52,7 @@ pub(super) fn stop_filling(
     process: &FrozenProcess,
 ) -> Result<Option<Withdrawn>, ArrivalError> {
     match (destination.ahead.remove(by, pid), &process.ahead) {
-        (Some(space), Some(_)) => space.withdraw().map(Some).map_err(ArrivalError::AheadLost),
+        (Some(space), Some(_)) => space.withdraw().map(Some).map_err(ArrivalError::PreCopyLost),
         (None, None) => Ok(None),
         _ => Err(ArrivalError::Protocol(
             "source and destination disagree on what was sent ahead",

@@ -17,8 +17,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// When the drain begins if the processes do not run by then.
-const DRAIN_WITHIN: Duration = Duration::from_secs(1);
+/// When post-copy begins if the processes do not run by then.
+const POST_COPY_WITHIN: Duration = Duration::from_secs(1);
 
 /// The memory of a move's processes that the pager does not serve yet.
 #[derive(Default)]
@@ -95,10 +95,10 @@ impl Paging {
         all.find_map(|((member, _), space)| (*member == pid).then_some(space))
     }
 
-    /// Records the page maps, and gives all address spaces to the pager. Unless `drains_now`, it serves only faults at first.
-    pub(super) fn serve(&mut self, drains_now: bool) -> io::Result<BTreeMap<Pid, SpaceHandle>> {
+    /// Records the page maps, and gives all address spaces to the pager. Unless `copies_now`, it serves only faults at first.
+    pub(super) fn serve(&mut self, copies_now: bool) -> io::Result<BTreeMap<Pid, SpaceHandle>> {
         let mut served = BTreeMap::new();
-        let drain_at = Instant::now() + if drains_now { Duration::ZERO } else { DRAIN_WITHIN };
+        let post_copy_at = Instant::now() + if copies_now { Duration::ZERO } else { POST_COPY_WITHIN };
         for Family {
             members,
             mut spaces,
@@ -112,7 +112,7 @@ impl Paging {
                     .try_for_each(|journal| journal.rewrite(&space.map))?;
             }
             let handles = standby
-                .adopt(std::mem::take(&mut spaces.0), drain_at)
+                .adopt(std::mem::take(&mut spaces.0), post_copy_at)
                 .map_err(|(error, back)| {
                     spaces.0 = back;
                     error

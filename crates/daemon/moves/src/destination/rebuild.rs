@@ -72,8 +72,8 @@ impl RebuiltArrival {
         steps::mark("reading the essence");
         site.load(&mut all, sockets)?;
         site.parts.iter_mut().try_for_each(|part| part.loaded(&site.blanks))?;
-        let drains_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
-        let mut spaces = site.paging.serve(drains_now).map_err(during(UNSERVED))?;
+        let copies_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
+        let mut spaces = site.paging.serve(copies_now).map_err(during(UNSERVED))?;
         steps::mark("giving the memory to the pager");
         let serves = |(_, frozen): &&Loading| frozen.shared.iter().any(|place| place.is_served);
         let servers: Vec<ImageId> = all.iter().filter(serves).map(|(process, _)| process.image).collect();

@@ -14,7 +14,7 @@ use dunlin_peers::failure::log;
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::Step;
 use dunlin_proto::ids::{ImageId, Incarnation, MoveId, Pid, Slot};
-use dunlin_proto::peer::{Drain, Purpose};
+use dunlin_proto::peer::{PostCopy, Purpose};
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::surrogates::registry::Resident;
@@ -66,12 +66,12 @@ impl Record for ArrivalRecord {
 /// Asks the node of a process how many of its pages have come. The reply is `None` if the process did not come by a
 /// move.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct GetDrain {
+pub struct GetPostCopy {
     /// The PID of the process.
     pub pid: Pid,
 }
 
-request!(GetDrain, "drain", Option<Drain>);
+request!(GetPostCopy, "drain", Option<PostCopy>);
 
 /// The processes that came by a move, and the pages that they still lack.
 pub struct Arrivals {
@@ -96,7 +96,10 @@ impl Arrivals {
 
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
-        handlers.add(self, |arrivals, _, GetDrain { pid }| Ok(arrivals.drain_here(pid)));
+        handlers.add(
+            self,
+            |arrivals, _, GetPostCopy { pid }| Ok(arrivals.post_copy_here(pid)),
+        );
         handlers.add(self, |arrivals, _, GetNeeded { images }| {
             Ok(arrivals.needed_here(&images))
         });
@@ -150,10 +153,10 @@ impl Arrivals {
     }
 
     /// How many pages have come of a process that arrived here.
-    fn drain_here(&self, pid: Pid) -> Option<Drain> {
+    fn post_copy_here(&self, pid: Pid) -> Option<PostCopy> {
         let arrival = self.get(pid)?;
         let progress = arrival.space.as_ref()?.progress();
-        Some(Drain {
+        Some(PostCopy {
             pages_total: progress.pages_total,
             pages_left: progress.pages_left,
             pages_faulted: progress.pages_faulted,

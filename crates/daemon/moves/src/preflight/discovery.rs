@@ -36,7 +36,7 @@ pub(crate) enum Purpose {
     /// To move them.
     Move(Asker),
     /// To move them, with a part of the memory ahead of the freeze. Their writes will be tracked.
-    MoveAhead(Asker),
+    PreCopyMove(Asker),
 }
 
 /// The nonce that stands for an examination, in place of a real move.
@@ -116,7 +116,7 @@ impl Preflight {
         }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| self.streams.identify(fd);
         let around = self.surroundings(&identify, process_set, file_root, purpose);
-        let watch = matches!(purpose, Purpose::MoveAhead { .. });
+        let watch = matches!(purpose, Purpose::PreCopyMove { .. });
         let mut sources: Vec<Source> = Vec::new();
         let mut obstacles = Vec::new();
         let root = process_set.first().copied();
@@ -222,7 +222,7 @@ impl Preflight {
         }
         let moving = process_set.iter().map(|(_, host)| *host).collect();
         let files = self.files.in_root(file_root);
-        let (Purpose::Examine(asker) | Purpose::Move(asker) | Purpose::MoveAhead(asker)) = purpose;
+        let (Purpose::Examine(asker) | Purpose::Move(asker) | Purpose::PreCopyMove(asker)) = purpose;
         let view = View {
             nest: self.tasks.nest.clone(),
             segments: self.segments.clone(),

@@ -1,7 +1,7 @@
 //! Chooses the mode of a move for `--mode auto`.
 //!
 //! Demand paging has the shortest freeze and sends each page once. But after the resume, each page that the program uses
-//! costs a round trip, and waits in the link's queue behind the pages of the drain. If that adds up to a stall, the memory
+//! costs a round trip, and waits in the link's queue behind the pages of post-copy. If that adds up to a stall, the memory
 //! is sent ahead. So is forked memory, which only then stays shared.
 
 use super::working_set::{self, WATCHED_FOR};
@@ -20,7 +20,7 @@ use std::time::Duration;
 const TOLERATED: Duration = Duration::from_millis(20);
 /// So little memory follows on demand, and nothing is measured.
 const SMALL_BYTES: u64 = 1 << 20;
-/// What the drain has in the link's queue ahead of a page that a program waits for: one request of 64 pages.
+/// What post-copy has in the link's queue ahead of a page that a program waits for: one request of 64 pages.
 const QUEUED_BYTES: u64 = 256 << 10;
 /// How long to wait for the last pages of an earlier move. Until they have come, writes cannot be tracked.
 const ARRIVED_WITHIN: Duration = Duration::from_secs(1);
@@ -86,18 +86,18 @@ impl Mover {
 /// `pages_used` takes time, so it is called only if the memory is large for this link.
 fn choose(bytes: u64, speed: Speed, pages_used: impl FnOnce() -> u64) -> Choice {
     let link = format!("{:.0} Mbit/s", speed.bytes_per_second * 8.0 / 1e6);
-    let drain = speed.time_for(bytes);
-    if drain <= TOLERATED {
+    let post_copy = speed.time_for(bytes);
+    if post_copy <= TOLERATED {
         return demand(format!(
             "all its memory follows within {} ms at {link}",
-            drain.as_millis() + 1
+            post_copy.as_millis() + 1
         ));
     }
     let pages = pages_used();
     if pages == 0 {
         return demand("it is idle");
     }
-    let wait = speed.time_for(QUEUED_BYTES).mul_f64(pages as f64).min(drain);
+    let wait = speed.time_for(QUEUED_BYTES).mul_f64(pages as f64).min(post_copy);
     Choice {
         is_for_forks: false,
         mode: match wait > TOLERATED {

@@ -173,8 +173,8 @@ impl<'a> Driver<'a> {
     fn wait(&mut self, work: &impl Work, until: Option<Duration>) -> SourceEvent {
         const LONGEST: Duration = Duration::from_secs(1);
         /// How often the one who asked for the move gets a report about the pages.
-        const WHILE_DRAINING: Duration = Duration::from_millis(100);
-        let longest = if work.is_followed() { WHILE_DRAINING } else { LONGEST };
+        const IN_POST_COPY: Duration = Duration::from_millis(100);
+        let longest = if work.is_followed() { IN_POST_COPY } else { LONGEST };
         let left = until.map_or(longest, |at| at.saturating_sub(self.mover.router.now()).min(longest));
         loop {
             match self.messages.recv_timeout(left) {

@@ -4,7 +4,7 @@
 //! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
 
 use crate::parts::{self, Captured, Outlook, Stopped};
-use crate::payload::{self, Ahead, Frozen as FrozenPayload, FrozenProcess};
+use crate::payload::{self, Frozen as FrozenPayload, FrozenProcess, PreCopied};
 use crate::preflight::Purpose;
 use crate::records::Left;
 use crate::source::held::Held;
@@ -207,7 +207,7 @@ impl FrozenMove {
             let regions = demanded(&frozen.source.plan);
             self.held.regions.insert(pid, regions.clone());
             if frozen.source.is_sent_ahead() {
-                ahead = Some(Ahead {
+                ahead = Some(PreCopied {
                     stale: frozen.source.stale(&regions)?,
                     all_first: context.request.mode == MoveMode::Precopy,
                 });

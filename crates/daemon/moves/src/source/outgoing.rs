@@ -143,7 +143,7 @@ impl<'a> Outgoing<'a> {
             .preflight
             .share_memory(&process_set.members, self.context.request.tree, may_split)?;
         process_set.look(match is_ahead {
-            true => Purpose::MoveAhead(process_set.asker),
+            true => Purpose::PreCopyMove(process_set.asker),
             false => Purpose::Move(process_set.asker),
         })?;
         let is_for_speed = self.context.request.is_auto && !self.progress.history.is_for_forks;
@@ -250,7 +250,7 @@ impl Work for Outgoing<'_> {
     fn act(&mut self, action: SourceAction, driver: &mut Driver<'_>) -> Result<(), MoveOutcome> {
         match (action, &mut self.stage) {
             (SourceAction::Prepare(accepted), Stage::Prepared(prepared)) => {
-                self.progress.history.sent_ahead += u32::from(self.context.request.mode != MoveMode::Demand);
+                self.progress.history.pre_copies += u32::from(self.context.request.mode != MoveMode::Demand);
                 prepared.acceptance = payload::decode::<Acceptance>(&accepted).unwrap_or_default();
                 if self.progress.history.is_trial && !prepared.acceptance.is_trial {
                     let why = "the destination's dunlin makes no trials; upgrade it, or leave out --trial";

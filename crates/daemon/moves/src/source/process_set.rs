@@ -161,7 +161,7 @@ impl ProcessSet {
                 known,
                 (&mut self.met, self.file_root.as_deref()),
                 if self.is_keeperless {
-                    Purpose::MoveAhead(self.asker)
+                    Purpose::PreCopyMove(self.asker)
                 } else {
                     Purpose::Move(self.asker)
                 },

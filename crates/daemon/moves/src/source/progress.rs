@@ -1,6 +1,6 @@
 //! Measures a move at its source, and reports it to the one who asked for the move.
 
-use crate::memory::arrivals::GetDrain;
+use crate::memory::arrivals::GetPostCopy;
 use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::requests::GetClocks;
 use crate::source::prepared::Context;
@@ -21,7 +21,7 @@ pub(crate) struct MoveHistory {
     /// Why the mode was chosen, unless the user asked for it.
     pub(super) mode_reason: Option<String>,
     /// How many attempts have begun to send memory ahead.
-    pub(super) sent_ahead: u32,
+    pub(super) pre_copies: u32,
     /// Whether an attempt has found that no keeper can be made. `mode_reason` then says why.
     pub(super) is_keeperless: bool,
     /// Whether `--mode auto` sends memory ahead so that forked memory stays shared.
@@ -41,7 +41,7 @@ impl MoveHistory {
             program,
             asked: Instant::now(),
             mode_reason: None,
-            sent_ahead: 0,
+            pre_copies: 0,
             is_keeperless: false,
             is_for_forks: false,
             was_hindered: false,
@@ -99,18 +99,18 @@ impl<'a> Progress<'a> {
         }
         self.progress_at = Instant::now();
         let (pid, to) = (context.request.pid, context.plan.destination);
-        match context.mover.tasks.peers.ask(to, &GetDrain { pid }) {
-            Ok(drain) => {
+        match context.mover.tasks.peers.ask(to, &GetPostCopy { pid }) {
+            Ok(post_copy) => {
                 self.answered_at = Instant::now();
-                let Some(drain) = drain.filter(|_| has_resumed) else {
+                let Some(post_copy) = post_copy.filter(|_| has_resumed) else {
                     return;
                 };
                 let _ = self.reporter.send(Report::Progress(MoveProgress {
                     pid,
                     phase: MovePhase::Drain,
-                    pages_left: drain.pages_left,
-                    pages_total: drain.pages_total,
-                    bytes_per_second: drain.bytes_per_second,
+                    pages_left: post_copy.pages_left,
+                    pages_total: post_copy.pages_total,
+                    bytes_per_second: post_copy.bytes_per_second,
                 }));
             }
             Err(error) if self.answered_at.elapsed() >= LONGEST_SILENCE => {
@@ -148,17 +148,17 @@ impl<'a> Progress<'a> {
     /// Makes the report of one process that has moved, with the destination's figures if it answers.
     fn report(&self, context: &Context, pid: Pid) -> MoveReport {
         let (mover, to) = (&context.mover, context.plan.destination);
-        let drain = mover.tasks.peers.ask(to, &GetDrain { pid }).ok().flatten();
-        let drain = drain.as_ref();
+        let post_copy = mover.tasks.peers.ask(to, &GetPostCopy { pid }).ok().flatten();
+        let post_copy = post_copy.as_ref();
         let millis = |from: Option<Instant>, to: Option<Instant>| match (from, to) {
             (Some(from), Some(to)) => to.saturating_duration_since(from).as_nanos() as f64 / 1e6,
             _ => 0.0,
         };
-        let (faulted, pushed) = drain.map_or((0, 0), |d| (d.pages_faulted, d.pages_pushed));
+        let (faulted, pushed) = post_copy.map_or((0, 0), |d| (d.pages_faulted, d.pages_pushed));
         let all = faulted + pushed;
-        let told_after_ms = drain.map_or(0.0, |d| d.told_after_us / 1e3);
+        let told_after_ms = post_copy.map_or(0.0, |d| d.told_after_us / 1e3);
         let mut steps = self.steps.clone();
-        steps.extend(drain.into_iter().flat_map(|d| d.steps.iter().cloned()));
+        steps.extend(post_copy.into_iter().flat_map(|d| d.steps.iter().cloned()));
         MoveReport {
             pid,
             from: mover.tasks.config.name.clone(),
@@ -177,8 +177,8 @@ impl<'a> Progress<'a> {
             } else {
                 1.0 - faulted as f64 / all as f64
             },
-            fault_us: drain.map_or(Quantiles::default(), |d| d.fault_us),
-            verified_pages: drain.and_then(|d| d.verified_pages),
+            fault_us: post_copy.map_or(Quantiles::default(), |d| d.fault_us),
+            verified_pages: post_copy.and_then(|d| d.verified_pages),
             steps,
         }
     }

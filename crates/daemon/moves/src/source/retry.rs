@@ -23,7 +23,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 /// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it.
-const AHEAD: u32 = 2;
+const PRE_COPIES: u32 = 2;
 /// A move touches all files, memory and pipes of its processes. A drain must not wait for one that stalls.
 const MOVE: Task = Task::per_call("move attempts", Duration::from_secs(20));
 
@@ -71,7 +71,7 @@ impl Mover {
         }
         let mut attempts = Attempts::new(request.tree);
         loop {
-            let (sent_before, was_keeperless) = (history.sent_ahead, history.is_keeperless);
+            let (sent_before, was_keeperless) = (history.pre_copies, history.is_keeperless);
             // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
             let still = attempts.hold_still(&request);
             let attempt = as_tracer(&format!("move-{}", request.pid), || {
@@ -96,9 +96,9 @@ impl Mover {
             }
             history.was_hindered |= matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.is_passing));
             let next = attempts.next(&outcome);
-            let has_sent = history.sent_ahead > sent_before;
+            let has_sent = history.pre_copies > sent_before;
             if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
-                if !has_sent || history.sent_ahead >= AHEAD {
+                if !has_sent || history.pre_copies >= PRE_COPIES {
                     tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
                     request.mode = MoveMode::Demand;
                     history.mode_reason = Some("its memory could not be sent ahead".into());

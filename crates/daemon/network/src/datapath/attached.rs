@@ -93,7 +93,7 @@ impl Attached {
         };
         let (programs, tables) = record.fingerprint.map_or(FIRST_FORM, |_| (0, Tables::COUNT));
         if record.layout != steer::LAYOUT || fds.len() <= programs + tables {
-            tracing::warn!("the nest's edge was made by another version and is made anew; what it held is lost");
+            tracing::warn!("the nest's datapath was made by another version and is made anew; what it held is lost");
             shelf.forget(KEY)?;
             return Ok(None);
         }

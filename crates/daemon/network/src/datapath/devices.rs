@@ -1,5 +1,5 @@
 //! Makes the network devices, addresses, rules and routes of a nest, with the command `ip` of iproute2
-//! (docs/design/edge.md).
+//! (docs/design/datapath.md).
 //!
 //! Every nest has the same address, and a socket that is bound to it may have its peer at the same address in another
 //! nest. So the table of local addresses must not be looked up first, as usual. It is used only for packets that come

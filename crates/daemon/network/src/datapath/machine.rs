@@ -24,7 +24,7 @@ const MAX_ADDRESSES: usize = 4096;
 /// Starts the thread that follows the changes, in the calling thread's network namespace.
 pub(super) fn watch(inner: &Arc<Inner>, changes: Changes) -> io::Result<()> {
     let inner = Arc::downgrade(inner);
-    timers::spawn("edge devices", move || {
+    timers::spawn("devices", move || {
         loop {
             let waited = changes.wait(LOOK_EVERY);
             let Some(inner) = inner.upgrade() else { return };

@@ -5,7 +5,7 @@ use dunlin_cluster::slices::Slices;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The network that programs see, which has the same addresses in every nest (docs/design/edge.md).
+/// The network that programs see, which has the same addresses in every nest (docs/design/datapath.md).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkConfig {

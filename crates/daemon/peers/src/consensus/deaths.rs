@@ -1,6 +1,6 @@
 //! Finds out which nodes are dead, and has the voters decide so.
 //!
-//! A voter that has not answered a node's beats for some time asks all voters to refuse it leases until the next view. If a
+//! A voter that has not answered a node's heartbeats for some time asks all voters to refuse it leases until the next view. If a
 //! majority does, the node has stopped its processes by then, and the next view says that it is away. See
 //! `dunlin_cluster::lease` for why that is safe.
 
@@ -222,7 +222,7 @@ impl Consensus {
     }
 }
 
-/// Makes the socket for beats. Init still has that of the daemon before, so both must be allowed to use the port.
+/// Makes the socket for heartbeats. Init still has that of the daemon before, so both must be allowed to use the port.
 fn beat_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let family = address.as_any().address_family();
     let socket = net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;

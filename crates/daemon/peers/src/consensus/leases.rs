@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io;
 use std::net::UdpSocket;
 
-/// The thread that sends and answers beats. See `dunlin_cluster::lease`.
+/// The thread that sends and answers heartbeats. See `dunlin_cluster::lease`.
 pub enum HeartbeatThread {
     /// Init has it, so a daemon may end without the node's death.
     Init(Nest),
@@ -21,19 +21,19 @@ pub enum HeartbeatThread {
 impl HeartbeatThread {
     /// Starts the thread in this process.
     pub fn start() -> io::Result<HeartbeatThread> {
-        let (beats, run) = Beats::new(|_| {});
+        let (heartbeats, run) = Beats::new(|_| {});
         timers::spawn("beats", run)?;
-        Ok(HeartbeatThread::Own(beats))
+        Ok(HeartbeatThread::Own(heartbeats))
     }
 
-    /// Begins to send and answer beats.
+    /// Begins to send and answer heartbeats.
     pub(super) fn begin(&self, slot: Slot, secret: Secret, socket: UdpSocket) -> io::Result<()> {
         match self {
             HeartbeatThread::Init(nest) => nest.begin_beats(slot, secret, &socket),
-            HeartbeatThread::Own(beats) => {
+            HeartbeatThread::Own(heartbeats) => {
                 socket.set_nonblocking(true)?;
                 let fence = File::options().write(true).open("/dev/null")?;
-                beats.begin(
+                heartbeats.begin(
                     slot,
                     Outside {
                         socket,
@@ -51,8 +51,8 @@ impl HeartbeatThread {
     pub(super) fn adopt(&self, plan: Plan) -> io::Result<()> {
         match self {
             HeartbeatThread::Init(nest) => nest.adopt_plan(plan),
-            HeartbeatThread::Own(beats) => {
-                beats.with(|leases, now| leases.adopt(now, plan));
+            HeartbeatThread::Own(heartbeats) => {
+                heartbeats.with(|leases, now| leases.adopt(now, plan));
                 Ok(())
             }
         }
@@ -62,8 +62,8 @@ impl HeartbeatThread {
     pub(super) fn accepted_view(&self) -> io::Result<()> {
         match self {
             HeartbeatThread::Init(nest) => nest.accepted_view(),
-            HeartbeatThread::Own(beats) => {
-                beats.with(|leases, now| leases.accepted(now));
+            HeartbeatThread::Own(heartbeats) => {
+                heartbeats.with(|leases, now| leases.accepted(now));
                 Ok(())
             }
         }
@@ -73,7 +73,7 @@ impl HeartbeatThread {
     pub(super) fn refuse(&self, view: u64, nodes: Vec<Slot>, is_known: bool) -> io::Result<Vec<Slot>> {
         match self {
             HeartbeatThread::Init(nest) => nest.refuse_leases(view, nodes, is_known),
-            HeartbeatThread::Own(beats) => Ok(beats.refuse(view, nodes, is_known)),
+            HeartbeatThread::Own(heartbeats) => Ok(heartbeats.refuse(view, nodes, is_known)),
         }
     }
 
@@ -81,7 +81,7 @@ impl HeartbeatThread {
     pub(super) fn silence(&self, nodes: Vec<Slot>) -> io::Result<Vec<Silence>> {
         match self {
             HeartbeatThread::Init(nest) => nest.silence(nodes),
-            HeartbeatThread::Own(beats) => Ok(beats.silence(&nodes)),
+            HeartbeatThread::Own(heartbeats) => Ok(heartbeats.silence(&nodes)),
         }
     }
 }

@@ -29,7 +29,7 @@ impl Family {
                     let missing = self.index_of(space).map(|index| self.give_up(index));
                     let _ = answer.send(missing.unwrap_or_default());
                 }
-                Command::Drain(at) => self.drain_at = self.drain_at.map(|planned| planned.min(at)),
+                Command::PostCopy(at) => self.post_copy_at = self.post_copy_at.map(|planned| planned.min(at)),
                 Command::Identify(probe) => self.probes.push(probe),
             }
         }

@@ -40,7 +40,7 @@ struct Adoption {
     spaces: Vec<NewSpace>,
     handles: Vec<SpaceHandle>,
     needs: Vec<Need>,
-    drain_at: Instant,
+    post_copy_at: Instant,
 }
 
 impl Standby {
@@ -91,12 +91,12 @@ impl Standby {
         let _ = self.connected.recv();
     }
 
-    /// Serves address spaces, like [`Pager::adopt_all`](crate::spaces::Pager::adopt_all). Until `drain_at` or
-    /// [`SpaceHandle::drain_from`], only page faults are served.
+    /// Serves address spaces, like [`Pager::adopt_all`](crate::spaces::Pager::adopt_all). Until `post_copy_at` or
+    /// [`SpaceHandle::post_copy_from`], only page faults are served.
     pub fn adopt(
         self,
         mut spaces: Vec<NewSpace>,
-        drain_at: Instant,
+        post_copy_at: Instant,
     ) -> Result<Vec<SpaceHandle>, (io::Error, Vec<NewSpace>)> {
         let mut unrecorded = spaces.iter_mut().filter(|new| new.journal.is_none());
         let record = |new: &mut NewSpace| Journal::begin(self.client, &new.map).map(|made| new.journal = Some(made));
@@ -126,7 +126,7 @@ impl Standby {
             spaces,
             handles: handles.clone(),
             needs,
-            drain_at,
+            post_copy_at,
         };
         // The thread waits for this message, so it fails only if the thread died.
         match self.adoption.send(adoption) {
@@ -148,7 +148,7 @@ impl Adoption {
             inherited: Vec::new(),
             links,
             pool,
-            drain_at: self.drain_at,
+            post_copy_at: self.post_copy_at,
             needs: self.needs,
             backing: self.backing,
         };

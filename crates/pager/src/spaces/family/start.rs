@@ -51,7 +51,7 @@ pub(in crate::spaces) fn resume(
         needs: Vec::new(),
         links: BTreeMap::new(),
         pool: Pool::default(),
-        drain_at: Instant::now(),
+        post_copy_at: Instant::now(),
         backing,
     };
     super::recovery::settle_all(&mut survivors);
@@ -90,7 +90,7 @@ pub(super) struct Founders {
     /// The connections that exist already.
     pub(super) links: BTreeMap<ImageId, Link>,
     pub(super) pool: Pool,
-    pub(super) drain_at: Instant,
+    pub(super) post_copy_at: Instant,
     pub(super) backing: Backing,
     /// For each address space, the images that it needs.
     pub(super) needs: Vec<Need>,
@@ -126,7 +126,7 @@ impl Family {
             holders: BTreeMap::new(),
             postponed: VecDeque::new(),
             pool: founders.pool,
-            drain_at: Some(founders.drain_at),
+            post_copy_at: Some(founders.post_copy_at),
             probes: Vec::new(),
             inherited: founders.inherited,
             pace: Pace::new(),

@@ -311,10 +311,10 @@ impl Family {
 
     /// Sends the requests of this turn.
     pub(super) fn ask(&mut self) {
-        if self.drain_at.take_if(|at| *at <= Instant::now()).is_some() {
+        if self.post_copy_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.survey();
         }
-        if self.drain_at.is_none() {
+        if self.post_copy_at.is_none() {
             self.ask_for_bulk();
         }
         for holder in self.holders.values_mut() {
