@@ -177,6 +177,8 @@ fn pass_closes_on(relays: &Relays, thread: i32, user: u32) {
         |it: &Proxy| readiness(&it.far).is_ok_and(|ready| ready.intersects(PollFlags::HUP | PollFlags::ERR));
     let _ = flush(relays, |it| is_own(it) && is_unused(it));
     let _ = flush(relays, |it| is_own(it) && it.is::<FifoRendezvous>());
+    // A relay that began just after the close of its writer shows that only now. It would be in the way of a reader.
+    let _ = flush(relays, |it| is_own(it) && is_unused(it));
 }
 
 /// Tells the rendezvous of a pipe (O_PATH) in the view of a node that it has a new user. The first one makes the rendezvous.
