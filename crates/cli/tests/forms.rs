@@ -168,7 +168,14 @@ fn a_form_changes_only_with_its_version() {
     let writes = std::env::var_os("DUNLIN_WRITE_FORMS").is_some();
     let released = fs::read_to_string(directory().join(RELEASED)).expect("the released forms");
     let mut wrong = Vec::new();
-    for (kind, version, roots) in source.kinds() {
+    let kinds = source.kinds();
+    for list in released.lines().filter_map(|line| line.split(' ').next_back()) {
+        let (name, _) = list.rsplit_once('-').expect("KIND-VERSION");
+        if kinds.iter().all(|(kind, ..)| kind != name) {
+            wrong.push(format!("the last release stores {name}, and no type reads it"));
+        }
+    }
+    for (kind, version, roots) in kinds {
         let form = source.form(&roots);
         let path = directory().join(format!("{kind}-{version}"));
         let is_released = released
