@@ -138,10 +138,11 @@ pub fn unshare_mounts() -> io::Result<()> {
     unshare(libc::CLONE_NEWNS)
 }
 
+/// The kernel reads a long. glibc's wrapper takes an int, and passes on whatever the upper half of its register has.
 fn unshare(flags: i32) -> io::Result<()> {
     // SAFETY: changes namespaces of this process; no memory is involved (CLONE_FILES, the flag that would matter to
     // descriptors, is not among the flags).
-    match unsafe { libc::unshare(flags) } {
+    match unsafe { libc::syscall(libc::SYS_unshare, flags as usize) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
