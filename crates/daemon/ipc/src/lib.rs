@@ -11,7 +11,7 @@
 
 mod attachments;
 mod clients;
-pub mod custody;
+mod custody;
 mod forward;
 mod handover;
 mod keys;

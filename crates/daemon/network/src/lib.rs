@@ -8,8 +8,8 @@
 
 pub mod datapath;
 mod lifecycle;
-pub mod names;
-pub mod ports;
+mod names;
+mod ports;
 pub mod sockets;
 
 pub use lifecycle::NetworkSubsystem;

@@ -24,7 +24,7 @@ mod requests;
 #[cfg(test)]
 mod tests;
 pub mod timers;
-pub mod tokens;
+mod tokens;
 pub mod untrusted;
 pub mod watcher;
 

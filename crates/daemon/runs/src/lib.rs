@@ -14,7 +14,7 @@ pub mod consoles;
 mod lifecycle;
 pub mod locator;
 pub mod logs;
-pub mod names;
+mod names;
 pub mod outbox;
 mod pipes;
 mod record;
