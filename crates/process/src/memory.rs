@@ -10,6 +10,7 @@ pub mod ldt;
 pub mod marks;
 pub mod protection;
 pub mod runs;
+pub mod search;
 pub mod shared;
 pub mod space;
 pub mod system_v;

@@ -13,6 +13,7 @@ use crate::confinement::sharing::Pairs;
 use crate::error::CaptureError;
 use crate::files::{NestFiles, proc_fd};
 use crate::labels;
+use crate::memory::search::{Unread, search};
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::obstacle;
 use crate::relaying::Relaying;
@@ -46,6 +47,14 @@ const TICK_MS: u64 = 10;
 
 /// The descriptors of the processes that stay, sorted: inode, device, the PID in the nest, the PID on this machine, and number.
 type Holders = Vec<(u64, u64, Pid, i32, i32)>;
+
+/// The shared mappings of some processes.
+#[derive(Default)]
+struct Mappers {
+    /// One process for each device and inode.
+    known: HashMap<(u64, u64), Pid>,
+    unread: Option<Unread>,
+}
 
 /// What must be asked of the PID namespace in which the processes live.
 pub trait Namespace {
@@ -98,7 +107,7 @@ pub struct Surroundings<'a> {
     newcomers: RefCell<HashMap<i32, Vec<(u64, u64)>>>,
     diagnosis: OnceCell<OwnedFd>,
     sockets: OnceCell<HashSet<u64>>,
-    mapped: OnceCell<HashMap<(u64, u64), Pid>>,
+    mapped: OnceCell<Mappers>,
     pairs: OnceCell<Pairs>,
     /// The rows of /proc/locks.
     pub held_locks: OnceCell<Vec<Lock>>,
@@ -373,20 +382,35 @@ impl<'a> Surroundings<'a> {
     }
 
     /// A process that stays and shares a mapping of this file or memory, which has this device and inode.
-    pub fn maps_outside(&self, device: u64, inode: u64) -> Option<Pid> {
+    /// Fails if none is found, but one could not be read.
+    pub fn maps_outside(&self, device: u64, inode: u64) -> Result<Option<Pid>, Unread> {
         let file = (device, inode);
         let newcomers = self.newcomers.borrow();
-        if let Some(host) = newcomers.keys().find(|host| shared::of(**host).contains(&file)) {
-            return Some(nest_pid(*host));
+        for (host, files) in newcomers.keys().zip(search(newcomers.keys().copied(), shared::of)) {
+            if files?.contains(&file) {
+                return Ok(Some(nest_pid(*host)));
+            }
         }
-        let mapped = self.mapped.get_or_init(|| {
-            let all = self.staying.iter();
-            let all = all.flat_map(|process| shared::of(process.0).into_iter().map(move |file| (file, process)));
-            all.filter(|(file, (host, _))| file.0 != shared::SYSTEM_V || self.shares_ipc(*host))
-                .map(|(file, (_, pid))| (file, *pid))
-                .collect()
-        });
-        mapped.get(&file).copied()
+        let mapped = self.mapped.get_or_init(|| self.staying_mappers());
+        match (mapped.known.get(&file), mapped.unread) {
+            (None, Some(unread)) => Err(unread),
+            (found, _) => Ok(found.copied()),
+        }
+    }
+
+    fn staying_mappers(&self) -> Mappers {
+        let mut mappers = Mappers::default();
+        let found = search(self.staying.iter().map(|(host, _)| *host), shared::of);
+        for (&(host, pid), files) in self.staying.iter().zip(found) {
+            let counts = |file: &(u64, u64)| file.0 != shared::SYSTEM_V || self.shares_ipc(host);
+            match files {
+                Ok(files) => mappers
+                    .known
+                    .extend(files.into_iter().filter(counts).map(|file| (file, pid))),
+                Err(unread) => mappers.unread = Some(unread),
+            }
+        }
+        mappers
     }
 
     fn pairs(&self) -> &Pairs {

@@ -40,10 +40,19 @@ pub(super) fn look(
             let (listed, _) = listing
                 .iter()
                 .find(|(listed, _)| writable && listed.start == mapping.start)?;
-            around.maps_outside(rustix::fs::makedev(listed.device.0, listed.device.1), listed.inode)
+            around
+                .maps_outside(rustix::fs::makedev(listed.device.0, listed.device.1), listed.inode)
+                .transpose()
+        };
+        let other = match opener.map(Ok).or_else(mapper).transpose() {
+            Ok(other) => other,
+            Err(unread) => {
+                obstacles.push(unread.obstacle(pid));
+                break;
+            }
         };
         let is_in_view = || identity.is_some_and(|(device, _)| is_view(around, file, device));
-        let (why, hint) = match opener.or_else(mapper) {
+        let (why, hint) = match other {
             Some(other) if !is_in_view() => (
                 format!(
                     "process {other}, which stays here, uses the file too, and this node cannot share the mapped pages of its own files"

@@ -31,6 +31,10 @@ pub fn look(pid: Pid, space: &Space, around: &Surroundings<'_>, obstacles: &mut 
             ),
             (_, None) => continue,
         };
+        let other = match other {
+            Ok(other) => other,
+            Err(unread) => return obstacles.push(unread.obstacle(pid)),
+        };
         let why = match other {
             Some(other) => format!("process {other}, which stays here, shares this memory"),
             None if around.segment(memory).is_some() => "another node has just begun to use this memory".into(),

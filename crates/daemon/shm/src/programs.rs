@@ -13,6 +13,7 @@ use dunlin_pager::segments::{Segments, Window};
 use dunlin_peers::events::{Program, What};
 use dunlin_process::files::FileId;
 use dunlin_process::memory::marks::Marker;
+use dunlin_process::memory::search::{Unread, search};
 use dunlin_process::memory::shared::{self, Memory, Place};
 use dunlin_proto::control::SegmentRow;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, SegmentId};
@@ -25,6 +26,8 @@ use futexes::Alarm;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
+
+type Places = Result<Vec<Place>, Unread>;
 
 /// A process that has segments mapped.
 struct Sharer {
@@ -86,14 +89,35 @@ impl Programs {
     }
 
     /// The processes that have segments mapped, with those that are just arriving.
-    fn sharers(&self) -> Vec<Sharer> {
-        let all = descendants_of(self.tasks.nest.init_pid()).into_iter();
-        let all = all.map(|(pid, host)| Sharer {
-            pid,
-            host,
-            windows: self.segments_in(host),
+    /// One that cannot be read keeps its entry of `before`.
+    fn sharers(&self, before: &[Sharer]) -> Vec<Sharer> {
+        if self.table.is_empty() {
+            return Vec::new();
+        }
+        let all = self.search(descendants_of(self.tasks.nest.init_pid()));
+        let all = all.filter_map(|((pid, host), places)| {
+            let windows = match places {
+                Ok(places) => self.segments_at(&places),
+                Err(_) => before.iter().find(|it| it.host == host)?.windows.clone(),
+            };
+            Some(Sharer { pid, host, windows })
         });
         all.filter(|sharer| !sharer.windows.is_empty()).collect()
+    }
+
+    /// The [places](Self::places) of each process. This does not wait for one that is stalled.
+    fn search(&self, processes: Vec<(Pid, i32)>) -> impl Iterator<Item = ((Pid, i32), Places)> + use<> {
+        let shm = self.shm.clone();
+        let found = search(processes.iter().map(|(_, host)| *host), move |host| {
+            places_in(&shm, host)
+        });
+        processes.into_iter().zip(found)
+    }
+
+    /// Whether one of the processes has such a mapping, or cannot be read.
+    fn may_map(&self, processes: Vec<(Pid, i32)>, is_it: impl Fn(&Place) -> bool) -> bool {
+        self.search(processes)
+            .any(|(_, places)| places.ok().is_none_or(|places| places.iter().any(&is_it)))
     }
 
     /// How often System V memory is attached on this node, for those of the ids that are segments.
@@ -105,9 +129,14 @@ impl Programs {
         if counts.is_empty() {
             return counts;
         }
-        for (pid, host) in descendants_of(self.tasks.nest.init_pid()) {
+        for ((pid, _), places) in self.search(descendants_of(self.tasks.nest.init_pid())) {
+            let Ok(places) = places else {
+                // As in a move, no count may be 0 then.
+                counts.values_mut().for_each(|count| count.is_in_move = true);
+                continue;
+            };
             let is_program = pid.0 > LAST_OWN_PID && self.tasks.hidden.kind(pid).is_none();
-            for place in self.places(host) {
+            for place in places {
                 if let Memory::SystemV(id) = place.memory
                     && let Some(count) = counts.get_mut(&id)
                 {
@@ -121,18 +150,7 @@ impl Programs {
 
     /// Where a task has memory mapped that is a segment or can become one. Empty if it has ended.
     pub fn places(&self, host: i32) -> Vec<Place> {
-        let mut places = shared::places(host);
-        places
-            .iter_mut()
-            .for_each(|place| place.memory = self.shm.uncover(place.memory));
-        places.retain(|place| match place.memory {
-            Memory::Anonymous(_) => true,
-            Memory::SystemV(_) => self.shm.has_namespace(host, "ipc"),
-            Memory::File(FileId(device, _)) => {
-                device == self.shm.device || dunlin_sys::shared::device().is_ok_and(|kernels| kernels == device)
-            }
-        });
-        places
+        places_in(&self.shm, host)
     }
 
     /// The shared mappings of one memory in a task.
@@ -147,9 +165,13 @@ impl Programs {
         if self.table.is_empty() {
             return Vec::new();
         }
-        let shared = self.places(host).into_iter().filter(|place| place.is_shared);
+        self.segments_at(&self.places(host))
+    }
+
+    fn segments_at(&self, places: &[Place]) -> Vec<(SegmentId, Window)> {
+        let shared = places.iter().filter(|place| place.is_shared);
         shared
-            .filter_map(|place| Some((self.table.of_memory(place.memory)?.segment, window(&place))))
+            .filter_map(|place| Some((self.table.of_memory(place.memory)?.segment, window(place))))
             .collect()
     }
 
@@ -184,16 +206,10 @@ impl Programs {
             .for_each(|rows| rows.retain(|row| row.id != id));
     }
 
-    /// Whether a program has a file open, or has a private mapping of it.
+    /// Whether a program has a file open, or may have a private mapping of it.
     pub fn have_file(&self, memory: Memory) -> bool {
-        let has_it = |(_, host)| {
-            open_files(host).any(|(_, file)| file == memory)
-                || self
-                    .places(host)
-                    .iter()
-                    .any(|place| place.memory == memory && !place.is_shared)
-        };
-        self.all().into_iter().any(has_it)
+        let all = self.all();
+        is_open_in(&all, memory) || self.may_map(all, |place| place.memory == memory && !place.is_shared)
     }
 
     /// Returns whether the process of a task is marked now.
@@ -213,10 +229,9 @@ impl Programs {
         }
     }
 
+    /// Whether a program may have a shared mapping of the memory.
     pub fn have_mapped(&self, memory: Memory) -> bool {
-        self.all()
-            .into_iter()
-            .any(|(_, host)| !self.places_of(host, memory).is_empty())
+        self.may_map(self.all(), |place| place.memory == memory && place.is_shared)
     }
 
     pub fn have_lock(&self, memory: Memory) -> bool {
@@ -226,13 +241,9 @@ impl Programs {
     /// Whether a move or a debugger traces a process that has a file open or mapped.
     pub fn is_traced_with(&self, memory: Memory) -> bool {
         let is_traced = |host: &i32| !lock(&self.injected).contains_key(host) && private::is_traced(*host);
-        let has_it =
-            |host| !self.places_of(host, memory).is_empty() || open_files(host).any(|(_, file)| file == memory);
-        self.all()
-            .into_iter()
-            .map(|(_, host)| host)
-            .filter(is_traced)
-            .any(has_it)
+        let mut traced = self.all();
+        traced.retain(|(_, host)| is_traced(host));
+        self.may_map(traced.clone(), |place| place.memory == memory && place.is_shared) || is_open_in(&traced, memory)
     }
 
     /// Records that a task has read or written a segment past the gate, once for each segment.
@@ -260,6 +271,27 @@ impl Programs {
             .events
             .record(&What::Incoherent(program(), describe(record.name.as_ref())));
     }
+}
+
+fn places_in(shm: &NestShm, host: i32) -> Vec<Place> {
+    let mut places = shared::places(host);
+    places
+        .iter_mut()
+        .for_each(|place| place.memory = shm.uncover(place.memory));
+    places.retain(|place| match place.memory {
+        Memory::Anonymous(_) => true,
+        Memory::SystemV(_) => shm.has_namespace(host, "ipc"),
+        Memory::File(FileId(device, _)) => {
+            device == shm.device || dunlin_sys::shared::device().is_ok_and(|kernels| kernels == device)
+        }
+    });
+    places
+}
+
+fn is_open_in(processes: &[(Pid, i32)], memory: Memory) -> bool {
+    processes
+        .iter()
+        .any(|(_, host)| open_files(*host).any(|(_, file)| file == memory))
 }
 
 /// The file behind a descriptor of a task. This does not wait for the file system, which may be a user's.

@@ -146,8 +146,12 @@ pub fn identify(look: &Look<'_>) -> Found<Nameless> {
             "close the descriptor after mmap(2)",
         );
     }
-    let is_mapped = || look.around.maps_outside(stat.st_dev, stat.st_ino).is_some();
-    if look.around.shared_outside(look.host, &look.link()?)? || is_mapped() {
+    let is_shared = look.around.shared_outside(look.host, &look.link()?)?
+        || match look.around.maps_outside(stat.st_dev, stat.st_ino) {
+            Ok(mapper) => mapper.is_some(),
+            Err(unread) => return look.not_now(&unread.to_string()),
+        };
+    if is_shared {
         return look.refuse_shared(
             "a process that stays here has it open or mapped, too, and the other node does not have it",
             Hint::TreeOr("move the whole tree (--tree)", "close it"),

@@ -28,7 +28,8 @@ pub fn tmpfs_changes<'i>(
             .filter(|it| FileType::from_raw_mode(it.mode) == FileType::RegularFile);
         for (device, file) in regular.filter_map(|it| Some((sandbox.tmpfs_of(it)?, it))) {
             let opener = around.opener((device, file.inode), false);
-            if let Some(other) = opener.or_else(|| around.maps_outside(device, file.inode)) {
+            let other = opener.map_or_else(|| around.maps_outside(device, file.inode), |it| Ok(Some(it)));
+            if let Some(other) = other.map_err(|it| CaptureError::Obstacles(vec![it.obstacle(image.lineage.pid)]))? {
                 let why = format!("its tmpfs moves, and process {other}, which stays here, uses the file too");
                 let hint = "close it in that process, or keep it in a volume";
                 let found = obstacle(image.lineage.pid, "file", file.as_path().display(), why, hint);

@@ -21,6 +21,7 @@ use dunlin_process::tracee::shim;
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, stat::Stat};
+use dunlin_sys::stall::{StallError, Subject, Task};
 use dunlin_sys::uffd::Uffd;
 use dunlin_sys::{PAGE, nr};
 use rustix::io::Errno;
@@ -28,11 +29,14 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
 
 const MAP_SHARED_FIXED: u64 = 0x11;
 const SHM_REMAP: u64 = 0o40_000;
 /// How often to look for processes that were forked meanwhile.
 const MAX_ROUNDS: usize = 100;
+const CHECK_CHILD: Task = Task::per_call("lost children", Duration::from_secs(1));
 
 impl Programs {
     /// Serves the address spaces that an earlier daemon has served. The engine must have their segments.
@@ -50,24 +54,36 @@ impl Programs {
 
     /// Kills children that were forked just when the last daemon died. It had taken their userfaultfd from the kernel and not
     /// yet given it to init. Such a child reads zeros in place of pages that are elsewhere.
-    pub(super) fn end_lost_children(&self) {
-        for (pid, host) in self.all() {
-            let Some(stat) = ProcDir::process(host).stat().ok().filter(Stat::is_only_forked) else {
-                continue;
-            };
-            let is_lost = |place: &Place| {
-                self.table.shared(place.memory).is_some()
-                    && self.places_of(stat.ppid, place.memory).contains(place)
-                    && is_attached(stat.ppid, place).unwrap_or(false)
-                    && !is_attached(host, place).unwrap_or(true)
-                    && self.places(host).contains(place)
-            };
-            if self.places(host).iter().any(is_lost)
-                && let Ok(Some(process)) = self.tasks.nest.pidfd(pid)
-            {
-                tracing::error!(%pid, "forked when the daemon was killed, it has lost its shared memory: it is killed");
-                let _ = rustix::process::pidfd_send_signal(process, rustix::process::Signal::KILL);
+    pub(super) fn end_lost_children(self: &Arc<Self>) {
+        // None may be refused, so the workers count for no user. A late one still does its work.
+        let (all, this) = (self.all(), self.clone());
+        let items = all
+            .iter()
+            .map(|&(pid, host)| (Subject::Object(host as u64), (pid, host)));
+        let checks = CHECK_CHILD.each(items, move |(pid, host)| this.end_if_lost(pid, host));
+        for ((pid, host), check) in all.into_iter().zip(checks) {
+            if let Err(StallError::NoThread(_)) = check {
+                self.end_if_lost(pid, host);
             }
+        }
+    }
+
+    fn end_if_lost(&self, pid: Pid, host: i32) {
+        let Some(stat) = ProcDir::process(host).stat().ok().filter(Stat::is_only_forked) else {
+            return;
+        };
+        let is_lost = |place: &Place| {
+            self.table.shared(place.memory).is_some()
+                && self.places_of(stat.ppid, place.memory).contains(place)
+                && is_attached(stat.ppid, place).unwrap_or(false)
+                && !is_attached(host, place).unwrap_or(true)
+                && self.places(host).contains(place)
+        };
+        if self.places(host).iter().any(is_lost)
+            && let Ok(Some(process)) = self.tasks.nest.pidfd(pid)
+        {
+            tracing::error!(%pid, "forked when the daemon was killed, it has lost its shared memory: it is killed");
+            let _ = rustix::process::pidfd_send_signal(process, rustix::process::Signal::KILL);
         }
     }
 
@@ -132,8 +148,17 @@ impl Programs {
         let mut done = BTreeSet::new();
         let has_it = |host| !self.places_of(host, record.memory).is_empty();
         for _ in 0..MAX_ROUNDS {
-            let mut more = self.all();
-            more.retain(|(_, host)| !done.contains(host) && has_it(*host));
+            let (mut left, mut more) = (self.all(), Vec::new());
+            left.retain(|(_, host)| !done.contains(host));
+            for ((pid, host), places) in self.search(left) {
+                let places = places.map_err(|unread| CaptureError::Obstacles(vec![unread.obstacle(pid)]))?;
+                if places
+                    .iter()
+                    .any(|place| place.is_shared && place.memory == record.memory)
+                {
+                    more.push((pid, host));
+                }
+            }
             if more.is_empty() {
                 return Ok(());
             }

@@ -6,6 +6,7 @@
 
 use super::{Programs, Sharer};
 use crate::ask_all;
+use dunlin_nest::tasks::descendants_of;
 use dunlin_peers::timers::{Timer, Trigger};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::waiting;
@@ -88,7 +89,7 @@ impl Programs {
     /// Reports all sleepers to the engine. Returns the longest pause before the next scan.
     fn scan(&self, sharers: &mut Vec<Sharer>, listed_at: &mut Instant) -> Duration {
         if self.alarm.have_changed.swap(false, Ordering::AcqRel) || listed_at.elapsed() > LIST_EVERY {
-            (*sharers, *listed_at) = (self.sharers(), Instant::now());
+            (*sharers, *listed_at) = (self.sharers(sharers), Instant::now());
             self.show(sharers);
         }
         let before = thread_time();
@@ -153,7 +154,14 @@ impl Programs {
         let Ok(host) = self.tasks.nest.host_pid(tid) else {
             return OwnerState::Unknown;
         };
-        let uses_it = |host: i32| self.segments_in(host).iter().any(|(used, _)| *used == segment);
+        let state_of = |tasks| {
+            let states = self.search(tasks).map(|(_, places)| match places {
+                Ok(places) if self.segments_at(&places).iter().any(|(used, _)| *used == segment) => OwnerState::Alive,
+                Ok(_) => OwnerState::Absent,
+                Err(_) => OwnerState::Unknown,
+            });
+            states.max().unwrap_or(OwnerState::Absent)
+        };
         // A thread in a PID namespace of its own writes the TID that it has there.
         let has_it_inside = |process: i32| {
             let is_it = |host| {
@@ -162,15 +170,20 @@ impl Programs {
                     .is_ok_and(|status| status.ns_pids.last() == Some(&tid.0))
             };
             !self.shm.has_namespace(process, "pid")
-                && uses_it(process)
                 && ProcDir::process(process)
                     .threads()
                     .unwrap_or_default()
                     .into_iter()
                     .any(is_it)
         };
-        if host.is_some_and(uses_it) || self.all().into_iter().any(|(_, host)| has_it_inside(host)) {
-            return OwnerState::Alive;
+        let mut state = state_of(Vec::from_iter(host.map(|host| (tid, host))));
+        if state == OwnerState::Absent {
+            state = state_of(Vec::from_iter(
+                self.all().into_iter().filter(|(_, host)| has_it_inside(*host)),
+            ));
+        }
+        if state != OwnerState::Absent {
+            return state;
         }
         match self.table.with(segment, |row| row.departed_at.elapsed() < DOUBT_FOR) {
             Some(true) => OwnerState::Unknown,
@@ -180,10 +193,16 @@ impl Programs {
 
     /// Wakes all sleepers of a segment that ends, because wakes from other nodes may still be owed. All pages are here.
     pub(super) fn wake_all(&self, segment: SegmentId) {
-        for (_, word, _) in self
-            .sharers()
-            .iter()
-            .flat_map(sleepers_of)
+        // None may be missed, so this waits for a stalled process. The end of a segment has a worker of its own.
+        let all = descendants_of(self.tasks.nest.init_pid()).into_iter();
+        let all = all.map(|(pid, host)| Sharer {
+            pid,
+            host,
+            windows: self.segments_in(host),
+        });
+        for (_, word, _) in all
+            .filter(|sharer| !sharer.windows.is_empty())
+            .flat_map(|sharer| sleepers_of(&sharer))
             .filter(|(of, ..)| *of == segment)
         {
             self.engine.with_memory(segment, |memory| {

@@ -3,6 +3,7 @@
 use super::{Programs, open_files};
 use crate::nest_shm::{Name, Opened, describe};
 use dunlin_process::hint::Hint;
+use dunlin_process::memory::search::Unread;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::obstacle::{descriptor, obstacle, summary};
 use dunlin_process::tracee::shim;
@@ -109,7 +110,7 @@ impl Programs {
         if mapped.is_empty() {
             return Vec::new();
         }
-        let (all, mut moving): (_, BTreeSet<i32>) =
+        let ((all, unread), mut moving): (_, BTreeSet<i32>) =
             (self.holdings(), process_set.iter().map(|(_, host)| *host).collect());
         for other in all.iter().filter(|_| tree) {
             if ProcDir::process(other.host)
@@ -127,6 +128,15 @@ impl Programs {
             let staying: BTreeSet<Pid> = staying.map(|other| other.pid).collect();
             let (name, mut obstacles) = (self.shm.name_of(memory), Vec::new());
             if self.table.shared(memory).is_none() {
+                if let Some(unread) = unread {
+                    return Some(Candidate {
+                        memory,
+                        staying,
+                        obstacles: vec![unread.obstacle(pid)],
+                        name,
+                        mapped: (host, place),
+                    });
+                }
                 let file = self.shm.open_mapped(host, &place).ok()?;
                 let is_large =
                     !matches!(memory, Memory::Anonymous(_)) && file.metadata().ok()?.blocks() * 512 > LARGE_BYTES;
@@ -167,7 +177,10 @@ impl Programs {
     /// without the shm service.
     pub fn may_offer(&self, opened: &Opened, name: &Name) -> Result<(), String> {
         let (memory, file) = (opened.memory, &opened.file);
-        let all = self.holdings();
+        let (all, unread) = self.holdings();
+        if let Some(unread) = unread {
+            return Err(unread.to_string());
+        }
         let find = |one: &Holdings| match one.maps(memory) {
             true => one.mapping(memory, Some(name)),
             false if self.shm.serves(memory) => None,
@@ -179,15 +192,22 @@ impl Programs {
             .map_or(Ok(()), Err)
     }
 
-    fn holdings(&self) -> Vec<Holdings> {
-        let of = |(pid, host)| Holdings {
-            pid,
-            host,
-            places: self.places(host),
-            files: OnceCell::new(),
-            direct: OnceCell::new(),
-        };
-        self.all().into_iter().map(of).collect()
+    /// The holdings of the programs that can be read, and one that cannot.
+    fn holdings(&self) -> (Vec<Holdings>, Option<Unread>) {
+        let (mut all, mut unread) = (Vec::new(), None);
+        for ((pid, host), places) in self.search(self.all()) {
+            match places {
+                Ok(places) => all.push(Holdings {
+                    pid,
+                    host,
+                    places,
+                    files: OnceCell::new(),
+                    direct: OnceCell::new(),
+                }),
+                Err(process) => unread = Some(process),
+            }
+        }
+        (all, unread)
     }
 }
 

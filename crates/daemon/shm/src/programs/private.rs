@@ -56,8 +56,9 @@ fn mark_holders(programs: &Arc<Programs>) {
 
 fn attach_unseen(programs: &Arc<Programs>) {
     let mut found: BTreeMap<Memory, BTreeMap<(Pid, i32), u64>> = BTreeMap::new();
-    for process in programs.all() {
-        for place in programs.places(process.1).iter().filter(|it| !it.is_shared) {
+    // The next look tries a process again that cannot be read.
+    for (process, places) in programs.search(programs.all()) {
+        for place in places.iter().flatten().filter(|it| !it.is_shared) {
             *found.entry(place.memory).or_default().entry(process).or_default() += place.end - place.start;
         }
     }
