@@ -5,11 +5,40 @@
 
 use super::callers::Caller;
 use dunlin_files::local::{awaited_call, offset_in};
+use dunlin_sys::mutex::lock;
 use dunlin_sys::vmcopy::{self, Span};
 use dunlin_sys::{PAGE, nr};
+use std::sync::Mutex;
 
 /// IOV_MAX.
 const MOST_PARTS: u64 = 1024;
+/// How many tickets a user can have.
+const MOST_TICKETS: usize = 1024;
+
+/// The user of each ticket.
+static TICKETS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
+
+/// Lets a thread of a view wait in [`fill`], which lasts as long as the user stalls that memory.
+pub(super) struct Ticket(u32);
+
+impl Ticket {
+    pub fn take(user: u32) -> Option<Ticket> {
+        let mut all = lock(&TICKETS);
+        (all.iter().filter(|it| **it == user).count() < MOST_TICKETS).then(|| {
+            all.push(user);
+            Ticket(user)
+        })
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut all = lock(&TICKETS);
+        if let Some(index) = all.iter().position(|it| *it == self.0) {
+            all.swap_remove(index);
+        }
+    }
+}
 
 /// `bytes` answer a request for `length` bytes at `offset`. A large system call makes several requests.
 pub(crate) fn fill(caller: Caller, offset: u64, length: u32, bytes: &[u8]) {
@@ -76,6 +105,15 @@ fn pages_of(parts: &[Span], mut skipped: u64, mut left: usize) -> Option<Vec<Spa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_user_uses_up_only_its_own_tickets() {
+        let mut held = Vec::from_iter((0..=MOST_TICKETS).filter_map(|_| Ticket::take(4321)));
+        assert_eq!(held.len(), MOST_TICKETS);
+        assert!(Ticket::take(4322).is_some());
+        held.pop();
+        assert!(Ticket::take(4321).is_some());
+    }
 
     #[test]
     fn bytes_go_to_their_place_in_the_buffer_and_never_beyond_it() {

@@ -1,5 +1,6 @@
 //! Reads and writes the content of files.
 
+use super::buffers::Ticket;
 use super::callers::Caller;
 use super::syncs::Durability;
 use super::{Handle, View, buffers, replies};
@@ -41,13 +42,22 @@ impl View {
             if let Some(Err(error)) = oplock {
                 return reply.error(replies::error(Err(error)));
             }
+            let used = is_uncached.then(|| view.offset_use(caller, handle, false)).flatten();
+            // A read must not fail after it has moved the server's offset.
+            let ticket = used.as_ref().and_then(|_| Ticket::take(caller.user));
+            if used.is_some() && ticket.is_none() {
+                return reply.error(Errno::ENOMEM);
+            }
             let done = |view: &View, result| {
                 if let (true, Ok(FileAnswer::Bytes(bytes))) = (is_uncached, &result) {
+                    let Some(_ticket) = ticket.or_else(|| Ticket::take(caller.user)) else {
+                        return reply.error(Errno::ENOMEM);
+                    };
                     buffers::fill(caller, offset, length, bytes);
                 }
                 replies::data(reply)(view, result);
             };
-            if is_uncached && let Some(used) = view.offset_use(caller, handle, false) {
+            if let Some(used) = used {
                 return view.call_at_offset((caller, None), (used, offset), call, done);
             }
             match shared.read_copy(node, opening, offset, length) {
