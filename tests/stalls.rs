@@ -97,6 +97,13 @@ fn others_move_and_a_drain_ends_while_a_file_server_is_silent() {
     assert_eq!([reader, writer, mapper].map(|pid| it.node_of(pid)), ["n1"; 3]);
     assert_ne!(it.node_of(other), "n1");
 
+    // The start of a tool or a service copies these descriptors, and would wait for the server.
+    let daemon = lab.daemon("n1").expect("it runs").pid;
+    for number in 3..64 {
+        let file = std::fs::read_link(format!("/proc/{daemon}/fd/{number}")).unwrap();
+        assert_eq!(file, Path::new("/dev/null"), "fd {number}");
+    }
+
     lab.daemon("n1").expect("it runs").kill();
     lab.start_daemon("n1");
     assert_eq!(it.node_of(reader), "n1");

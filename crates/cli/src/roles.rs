@@ -44,6 +44,9 @@ pub fn node(args: NodeArgs) -> Outcome {
         rustix::process::setsid().map_err(|e| Failed::new(FAILED, format!("leaving the session: {e}")))?;
     }
     crate::log::start();
+    if let Err(error) = dunlin_sys::stall::reserve_low_descriptors() {
+        tracing::warn!(%error, "a user will be able to hold up the tools and services that this daemon starts");
+    }
     if args.shut_down.is_none()
         && let Err(error) = dunlin_sys::stall::closer::start(report_stalled_end)
     {

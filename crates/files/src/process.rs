@@ -8,7 +8,7 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Resource, Rlimit};
 use std::ffi::CStr;
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -26,10 +26,13 @@ pub fn start(
         .create(true)
         .append(true)
         .open(state_dir.join(LOG_NAME))?;
-    let mut command = Command::new(exe);
-    command.arg(role).args(cgroup).current_dir("/");
-    command.stdin(theirs).stdout(Stdio::null()).stderr(log);
-    match dunlin_sys::spawn::with_stdio_alone(&mut command).status()?.success() {
+    let status = dunlin_sys::stall::apart([theirs.as_fd(), log.as_fd()], |[theirs, log]| {
+        let mut command = Command::new(exe);
+        command.arg(role).args(cgroup).current_dir("/");
+        command.stdin(theirs).stdout(Stdio::null()).stderr(log);
+        dunlin_sys::spawn::with_stdio_alone(&mut command).status()
+    })?;
+    match status.success() {
         true => Ok(()),
         false => Err(io::Error::other(format!(
             "`dunlin {role}` has not started; see {LOG_NAME}"

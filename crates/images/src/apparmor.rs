@@ -27,10 +27,12 @@ pub fn load() -> io::Result<bool> {
         .lines()
         .any(|it| it.strip_suffix(" (enforce)") == Some(PROFILE))
     {
-        let (input, mut text) = io::pipe()?;
-        writeln!(text, "profile {PROFILE} {RULES}")?;
-        drop(text);
-        tools::run(Command::new(PARSER).args(["--replace", "--skip-cache"]).stdin(input))?;
+        dunlin_sys::stall::apart([], |[]| {
+            let (input, mut text) = io::pipe()?;
+            writeln!(text, "profile {PROFILE} {RULES}")?;
+            drop(text);
+            tools::run(Command::new(PARSER).args(["--replace", "--skip-cache"]).stdin(input))
+        })?;
     }
     Ok(true)
 }

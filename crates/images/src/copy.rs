@@ -24,6 +24,10 @@ struct Batch {
 
 /// `to` must not exist.
 pub(crate) fn tree(from: &Path, to: &Path) -> io::Result<()> {
+    dunlin_sys::stall::apart([], |[]| in_batches(from, to))
+}
+
+fn in_batches(from: &Path, to: &Path) -> io::Result<()> {
     let (mut batches, next) = (Vec::new(), AtomicUsize::new(0));
     divide(from, to, &mut batches)?;
     batches.sort_by_key(|it| Reverse(it.weight));

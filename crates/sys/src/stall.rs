@@ -3,10 +3,12 @@
 //! Such work runs on a [`Worker`] thread, which is abandoned when it is late. An abandoned worker goes on when its call
 //! returns. Until then, its [`Task`] is refused for the same [`Subject`]. See docs/design/stalls.md.
 
+mod apart;
 pub mod closer;
 mod sampling;
 mod turns;
 
+pub use apart::{apart, reserve_low_descriptors};
 pub use turns::{Turn, Turns};
 
 use crate::mutex::lock;

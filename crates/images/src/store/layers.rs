@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 const PIECE_BYTES: u64 = 512 << 10;
@@ -101,7 +102,10 @@ impl Store {
                 }
                 fetched += size;
             }
-            let mut image = Some(pull::pull(&format!("oci:{}:image", source.display()), &work, &lock)?)
+            let reference = format!("oci:{}:image", source.display());
+            let pulled =
+                dunlin_sys::stall::apart([lock.as_fd()], |[lock]| pull::pull(&reference, &work, &lock.into()))?;
+            let mut image = Some(pulled)
                 .filter(|it| it.id == id)
                 .ok_or_else(|| io::Error::other("another image has come"))?;
             image.names = packed

@@ -12,7 +12,7 @@ use rustix::net::SocketAddrUnix;
 use rustix::net::sockopt::{self, Timeout};
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -68,14 +68,17 @@ impl Nest {
             .create(true)
             .append(true)
             .open(path.with_file_name(LOG_NAME))?;
-        let mut command = Command::new("/proc/self/exe");
-        command
-            .arg0("dunlin")
-            .args(["init", ROLE])
-            .args(&self.0.cgroup)
-            .current_dir("/");
-        command.stdin(socket).stdout(self.0.init.try_clone()?).stderr(log);
-        let mut deputy = with_stdio_alone(&mut command).spawn()?;
+        let needed = [socket.as_fd(), self.0.init.as_fd(), log.as_fd()];
+        let mut deputy = dunlin_sys::stall::apart(needed, |[socket, init, log]| {
+            let mut command = Command::new("/proc/self/exe");
+            command
+                .arg0("dunlin")
+                .args(["init", ROLE])
+                .args(&self.0.cgroup)
+                .current_dir("/");
+            command.stdin(socket).stdout(init).stderr(log);
+            with_stdio_alone(&mut command).spawn()
+        })?;
         dunlin_sys::threads::spawn("reap deputy", move || deputy.wait()).map(drop)
     }
 

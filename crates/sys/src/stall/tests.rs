@@ -70,3 +70,17 @@ fn a_stalled_holder_keeps_only_its_own_key() {
     holder.join().unwrap();
     assert!(TURNS.try_take(1).is_some());
 }
+
+#[test]
+fn a_program_is_started_from_a_table_with_only_the_needed_descriptors() {
+    use std::os::fd::AsFd;
+    let (pipe, writer) = io::pipe().unwrap();
+    let child = apart([writer.as_fd()], |[output]| {
+        // The standard streams, the copy, and this directory.
+        assert_eq!(std::fs::read_dir("/proc/thread-self/fd")?.count(), 5);
+        std::process::Command::new("echo").arg("started").stdout(output).spawn()
+    });
+    assert!(child.unwrap().wait().unwrap().success());
+    drop(writer);
+    assert_eq!(io::read_to_string(pipe).unwrap(), "started\n");
+}

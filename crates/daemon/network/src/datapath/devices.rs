@@ -303,11 +303,7 @@ fn ip(commands: &str) -> io::Result<()> {
             .map(|line| format!("{}\n", line.trim_start_matches(family).trim_start()))
             .collect();
         if !batch.is_empty() {
-            // The execve(2) of a child would flush each file of FUSE that the daemon has open.
-            dunlin_sys::threads::scoped("ip", || {
-                dunlin_sys::namespace::leave_descriptors()?;
-                run(family, &batch)
-            })?;
+            dunlin_sys::stall::apart([], |[]| run(family, &batch))?;
         }
     }
     Ok(())
