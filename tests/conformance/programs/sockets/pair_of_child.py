@@ -2,7 +2,10 @@
 #
 # expect: moves
 # with: tree
-import os, socket, struct
+import os
+import socket
+import struct
+
 from state import same, turn
 
 ours, its = socket.socketpair()
