@@ -2,6 +2,7 @@
 import ctypes
 import fcntl
 import functools
+import mmap
 import multiprocessing
 import os
 import sys
@@ -51,6 +52,8 @@ def main(path: str, kind: str) -> None:
     others["reaper"] = functools.partial(ctypes.CDLL(None).prctl, 36, 1, 0, 0, 0)
     others["holder"] = functools.partial(fcntl.fcntl, os.open(__file__, os.O_RDONLY), fcntl.F_GETLK, bytes(32))
     others["regroup"] = functools.partial(ctypes.CDLL(None).setpgid, os.getpid(), os.getpgrp())
+    others["death"] = functools.partial(ctypes.CDLL(None).prctl, 1, 15, 0, 0, 0)
+    others["wipe"] = functools.partial(mmap.mmap(-1, 4096, mmap.MAP_PRIVATE).madvise, 18)
     call = others[kind] if kind in others else {"queue": queue, "watch": watch, "copy": copy}[kind]()
     with open(path, "w", buffering=1) as log:
         print("ready", file=log)
