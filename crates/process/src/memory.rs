@@ -10,7 +10,6 @@ pub mod ldt;
 pub mod marks;
 pub mod protection;
 pub mod runs;
-pub mod search;
 pub mod shared;
 pub mod space;
 pub mod system_v;

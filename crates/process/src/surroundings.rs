@@ -1,6 +1,7 @@
 //! Finds out what the moving processes share with processes that stay.
 
 mod descriptors;
+pub mod mappings;
 mod namespaces;
 mod open_files;
 
@@ -13,7 +14,6 @@ use crate::confinement::sharing::Pairs;
 use crate::error::CaptureError;
 use crate::files::{NestFiles, proc_fd};
 use crate::labels;
-use crate::memory::search::{Unread, search};
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::obstacle;
 use crate::relaying::Relaying;
@@ -29,6 +29,7 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::Lock;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::socket::{in_network, unix};
+use mappings::{Unread, search};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::io;

@@ -3,9 +3,9 @@
 use super::{Programs, open_files};
 use crate::nest_shm::{Name, Opened, describe};
 use dunlin_process::hint::Hint;
-use dunlin_process::memory::search::Unread;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::obstacle::{descriptor, obstacle, summary};
+use dunlin_process::surroundings::mappings::Unread;
 use dunlin_process::tracee::shim;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;

@@ -1,7 +1,7 @@
 //! Reads the mappings of many processes. Each user can hold the lock that this needs for its own. See docs/design/stalls.md.
 
+use super::nest_pid;
 use crate::obstacle::{obstacle, passing};
-use crate::surroundings::nest_pid;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::stall::{Subject, Task};
