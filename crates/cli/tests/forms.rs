@@ -515,6 +515,15 @@ fn record(item: &ItemImpl) -> Option<(String, u32, String)> {
         item.items.iter().find_map(|item| match item {
             ImplItem::Const(constant) if constant.ident == name => match &constant.expr {
                 syn::Expr::Lit(literal) => Some(literal.lit.clone()),
+                // Init knows these kinds too, so they are constants.
+                syn::Expr::Path(named) => {
+                    let kind = match named.path.segments.last()?.ident.to_string().as_str() {
+                        "VIEW_KIND" => dunlin_nest::store::VIEW_KIND,
+                        "VOLUME_KIND" => dunlin_nest::store::VOLUME_KIND,
+                        _ => return None,
+                    };
+                    Some(syn::parse_quote!(#kind))
+                }
                 _ => None,
             },
             _ => None,
