@@ -3,7 +3,7 @@
 //! votes and the leases.
 //!
 //! A connection is encrypted, and both ends prove who they are, before anything else is read (the crate `transport`). Then
-//! a greeting says for which [`Purpose`] it is. Only the [members](crate::members) of the cluster may call, and new nodes
+//! a greeting says for which [`Purpose`] it is. Only the [members] of the cluster may call, and new nodes
 //! that bring a [token](tokens).
 //! Requests ([`Request`]) use a small pool of idle connections, and a connection carries one request at a time.
 //!
