@@ -27,10 +27,11 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 from drain import cpu_seconds
 from drive.bench import main
+from drive.criu import move_redis
 from drive.floor import floor
 from drive.lab import Broken, Lab, Workload
 from drive.report import Row, freeze_row, row
-from move import PEER, drain_rate, faults_of_a_move
+from move import drain_rate, faults_of_a_move
 from relay import daemons
 
 SLOW = ["--rate", "1gbit"]
@@ -106,10 +107,7 @@ def lz4_bytes(process: Path, scratch: Path) -> int:
 
 def criu(mode: str, commands: Path, sent: int, took_ms: float) -> Iterator[Row]:
     """dunlin's figures against those of CRIU for the same data."""
-    done = subprocess.run([PEER / "criu-redis", mode, commands], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise Broken(f"CRIU, {mode}: {done.stderr.strip()[-400:]}")
-    its_bytes, its_ms = map(int, done.stdout.split())
+    its_bytes, its_ms = move_redis(mode, commands)
     yield row("text", "sent for redis", "MiB", [sent / 2**20], against=f"CRIU {mode}, MiB", reference=its_bytes / 2**20)
     yield row("text", "its move", "ms", [took_ms], against=f"CRIU {mode}, ms", reference=its_ms)
 

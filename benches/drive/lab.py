@@ -77,7 +77,7 @@ class Lab:
     """Three nodes; `with Lab(dunlin) as lab`. `options` are those of `lab up`, beside its name and nodes."""
 
     made = 0
-    baseline = None  # the path of an earlier build, see `with_baseline`
+    baseline: str | None = None  # the path of an earlier build, see `with_baseline`
 
     def __init__(self, dunlin, nodes=3, options=()):
         self.dunlin, self.nodes, self.options, self.name = dunlin, nodes, options, f"bench-{os.getpid()}-{Lab.made}"

@@ -1,0 +1,1 @@
+"""What the benches share: labs, clients, peers and the report."""
