@@ -3,8 +3,6 @@
 //! A message that cannot be sent is lost, and the next one opens a new connection. The protocol repeats the messages
 //! that matter.
 
-pub(crate) mod speed;
-
 use dunlin_peers::Peers;
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;

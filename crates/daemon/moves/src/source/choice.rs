@@ -4,12 +4,12 @@
 //! costs a round trip, and waits in the link's queue behind the pages of post-copy. If that adds up to a stall, the memory
 //! is sent ahead. So is forked memory, which only then stays shared.
 
-use super::working_set::{self, WATCHED_FOR};
 use crate::asker::Asker;
-use crate::links::speed::Speed;
 use crate::source::Mover;
 use dunlin_cluster::balance::FULL;
+use dunlin_peers::speed::Speed;
 use dunlin_process::memory::forked;
+use dunlin_process::memory::working_set::{self, WATCHED_FOR};
 use dunlin_proto::control::{MoveMode, MoveRequest};
 use dunlin_proto::ids::Modulus;
 use dunlin_sys::procfs::ProcDir;

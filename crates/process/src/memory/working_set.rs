@@ -7,13 +7,13 @@ use dunlin_sys::procfs::{ProcDir, sizes};
 use std::time::Duration;
 
 /// How long the processes are watched.
-pub(super) const WATCHED_FOR: Duration = Duration::from_millis(50);
+pub const WATCHED_FOR: Duration = Duration::from_millis(50);
 /// What a process that has run is taken to have used, at least. Clearing the marks does not flush the TLB, so the hottest
 /// pages may get no new ones.
 const LEAST_PAGES: u64 = 16;
 
 /// The anonymous memory of processes, in bytes. Only such memory can be sent ahead.
-pub(super) fn private_bytes(processes: &[ProcDir]) -> u64 {
+pub fn private_bytes(processes: &[ProcDir]) -> u64 {
     let of = |process: &ProcDir| -> u64 {
         let status = text(process, "status");
         sizes(&status, "RssAnon:").chain(sizes(&status, "VmSwap:")).sum()
@@ -22,7 +22,7 @@ pub(super) fn private_bytes(processes: &[ProcDir]) -> u64 {
 }
 
 /// How many anonymous pages processes read or write within [`WATCHED_FOR`]. A process that ends has none.
-pub(super) fn pages_used(processes: &[ProcDir]) -> u64 {
+pub fn pages_used(processes: &[ProcDir]) -> u64 {
     /// Clears the marks of anonymous mappings.
     const ANONYMOUS: &str = "2";
     let begin = |process: &ProcDir| {

@@ -3,7 +3,7 @@
 //! A device's nominal speed says nothing about switches, tunnels, shapers or virtual devices. So requests of growing size
 //! are timed. A daemon that does not know the request reads all of it before it says so, which serves as well.
 
-use dunlin_peers::{LOOK_WITHIN, Peers, request};
+use crate::{LOOK_WITHIN, Peers, request};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ const LONG_ENOUGH: Duration = Duration::from_millis(4);
 
 /// A request that is only timed.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct LinkProbe {
+pub struct LinkProbe {
     #[serde(with = "dunlin_proto::bytes")]
     padding: Vec<u8>,
 }
@@ -29,25 +29,27 @@ request!(LinkProbe, "link probe", ());
 
 /// What a link achieves between two daemons, with their encryption.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Speed {
-    pub(crate) round_trip: Duration,
-    pub(crate) bytes_per_second: f64,
+pub struct Speed {
+    /// The time for an empty request.
+    pub round_trip: Duration,
+    /// The rate of a large one.
+    pub bytes_per_second: f64,
 }
 
 impl Speed {
     /// The time from a request until so many bytes have come.
-    pub(crate) fn time_for(&self, bytes: u64) -> Duration {
+    pub fn time_for(&self, bytes: u64) -> Duration {
         self.round_trip + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second)
     }
 }
 
 /// The last measurement of each link.
 #[derive(Default)]
-pub(crate) struct Speeds(Mutex<BTreeMap<Slot, (Instant, Speed)>>);
+pub struct Speeds(Mutex<BTreeMap<Slot, (Instant, Speed)>>);
 
 impl Speeds {
     /// The speed of the link to a node. `None` if the node does not answer.
-    pub(crate) fn to(&self, peers: &Peers, node: Slot) -> Option<Speed> {
+    pub fn to(&self, peers: &Peers, node: Slot) -> Option<Speed> {
         let known = lock(&self.0).get(&node).copied();
         if let Some((_, speed)) = known.filter(|(at, _)| at.elapsed() < FRESH) {
             return Some(speed);
