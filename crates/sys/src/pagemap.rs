@@ -13,6 +13,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
 const RANGES_PER_CALL: usize = 256;
+/// How many pages one call protects. The program's mmap(2) waits meanwhile.
+const PROTECTED_PER_CALL: u64 = 16_384;
 
 /// A set of properties of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -227,7 +229,7 @@ fn scan_ioctl(fd: &impl AsFd, start: u64, end: u64, query: Query, known: Kinds) 
         0,
         found.as_mut_ptr() as u64,
         found.len() as u64,
-        0,
+        if query.protect { PROTECTED_PER_CALL } else { 0 },
         query.none_of.0 & known.0,
         (query.all_of.0 | query.none_of.0) & known.0,
         query.any_of.0 & known.0,

@@ -7,16 +7,18 @@
 //! A page that is reported as not written has the same content as when it was last reported. Only pages with content
 //! are protected, so reserved but unused memory costs no page tables.
 
+use super::pinned;
+use super::runs::{Run, both};
 use dunlin_sys::Errno;
 use dunlin_sys::PAGE;
 use dunlin_sys::pagemap::{self, Kinds, Query};
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::maps::{self, Mapping};
 use dunlin_sys::uffd::{Features, Uffd, UffdError, Watch};
-use rustix::fs::OFlags;
 use std::collections::BTreeSet;
 use std::fs::File;
+
+pub use super::pinned::is_direct_reader;
 
 /// A scan found a mapping that is not write-protected.
 const EPERM: Errno = Errno(1);
@@ -121,10 +123,29 @@ impl DirtyTracker {
     /// returns, the program has its descriptor now.
     pub fn collect_running(&mut self, regions: &[(u64, u64)]) -> Result<Vec<Content>, DirtyError> {
         let found = self.collect(regions)?;
-        let info = |number: i32| FdInfo::parse(&self.dir.text(&format!("fdinfo/{number}")).ok()?).ok();
-        let open = self.dir.numbers("fd").unwrap_or_default();
-        self.may_miss_writes |= open.into_iter().filter_map(info).any(|it| is_direct_reader(it.flags));
+        self.may_miss_writes = self.may_miss_writes || pinned::may_be_filled(&self.dir);
         Ok(found)
+    }
+
+    /// The pages with content in these private anonymous regions that were not written since the last collection. This
+    /// changes nothing, and a region may have grown or been split since then.
+    pub fn unwritten(&self, regions: &[Run]) -> Result<Vec<Run>, DirtyError> {
+        // A mapping that is new, or has moved, is not watched. To ask for FILE would cost a cache miss for each page.
+        let query = Query {
+            all_of: Kinds::WATCHED,
+            none_of: Kinds::WRITTEN | Kinds::ZERO | Kinds::GUARD,
+            ..Query::CONTENT
+        };
+        let trusted = both(regions, &Vec::from_iter(self.armed.difference(&self.fresh).copied()));
+        let mut all = Vec::new();
+        for adjacent in trusted.chunk_by(|(start, pages), (next, _)| start + pages * PAGE == *next) {
+            let (start, pages) = (adjacent[0].0, adjacent.iter().map(|(_, pages)| pages).sum::<u64>());
+            for range in pagemap::scan(&self.pagemap, start, start + pages * PAGE, query) {
+                let range = range.map_err(|errno| DirtyError::Changed { start, errno })?;
+                all.push((range.start, (range.end - range.start) / PAGE));
+            }
+        }
+        Ok(all)
     }
 
     /// Whether a direct read may have been under way in a collection.
@@ -192,14 +213,10 @@ impl DirtyTracker {
     }
 }
 
-/// Whether a description with these flags reads with O_DIRECT.
-pub fn is_direct_reader(flags: u32) -> bool {
-    OFlags::from_bits_retain(flags) & (OFlags::DIRECT | OFlags::WRONLY) == OFlags::DIRECT
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rustix::fs::OFlags;
 
     #[test]
     fn a_direct_reader_is_remembered_after_its_close() {
