@@ -9,6 +9,7 @@
 //! forgotten all claims. Such images are [in doubt](ImageStore::doubtful), and the daemon asks the other nodes.
 
 mod image;
+mod outlet;
 mod replies;
 mod session;
 mod shared;
@@ -102,8 +103,7 @@ pub struct ImageStore {
     removed: Arc<Condvar>,
     /// Images of an earlier daemon that are still to be registered. Their clients must not take them for released.
     coming: Arc<Mutex<BTreeSet<ImageId>>>,
-    /// How many bytes were sent for faults. The bulk of all images gives way to them.
-    urgent_bytes: Arc<AtomicU64>,
+    outlets: Arc<outlet::Outlets>,
 }
 
 struct Held {

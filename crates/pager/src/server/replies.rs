@@ -2,12 +2,13 @@
 
 use super::ServeError;
 use super::image::Image;
-use super::uplink::Uplink;
+use super::outlet::{Outlet, Outlets};
 use crate::compression::Compressor;
 use dunlin_proto::pages::{Hello, Lane, PAGE_BYTES, REPLY_BYTES, ReplyHeader};
-use dunlin_sys::socket::tcp;
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
-use std::os::fd::AsFd;
+use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -25,22 +26,22 @@ pub(super) struct Replies<'a> {
     hello: Hello,
     /// How many bytes this node has sent for faults.
     urgent: &'a AtomicU64,
-    uplink: Uplink,
+    outlet: Arc<Outlet>,
     compressor: Compressor,
     out: Vec<u8>,
 }
 
 impl<'a> Replies<'a> {
-    pub(super) fn new(stream: &'a Channel, image: &'a Image, hello: Hello, urgent: &'a AtomicU64) -> Self {
-        Replies {
+    pub(super) fn new(stream: &'a Channel, image: &'a Image, hello: Hello, outlets: &'a Outlets) -> io::Result<Self> {
+        Ok(Replies {
             stream,
             image,
             hello,
-            urgent,
-            uplink: Uplink::new(urgent.load(Ordering::Relaxed)),
+            urgent: &outlets.urgent_bytes,
+            outlet: outlets.to(stream.socket().peer_addr()?.ip()),
             compressor: Compressor::default(),
             out: vec![0; REPLY_BYTES + PIECE as usize * PAGE_BYTES],
-        }
+        })
     }
 
     /// `has_more` tells that another reply follows at once.
@@ -49,16 +50,31 @@ impl<'a> Replies<'a> {
         let (bytes, stream) = (REPLY_BYTES + header.payload_bytes(), self.stream);
         if self.hello.lane == Lane::Faults {
             self.urgent.fetch_add(bytes as u64, Ordering::Relaxed);
-        } else if present != 0 {
-            let (now, urgent) = (Instant::now(), self.urgent.load(Ordering::Relaxed));
-            let backlog = tcp::backlog(stream.socket().as_fd())?;
-            self.uplink.observe(now, backlog, urgent);
-            if self.uplink.is_slow() {
-                let plain_takes = self.uplink.time_for(u64::from(backlog.bytes) + bytes as u64);
-                return self.send_slowly(tag, start, present, plain_takes);
-            }
-            self.uplink.admit(now, bytes, urgent);
         }
+        if self.hello.lane == Lane::Faults || present == 0 {
+            return self.send_plainly(tag, start, present, has_more);
+        }
+        let backlog = self.outlet.begin(stream.socket(), bytes as u32)?;
+        let mut uplink = lock(&self.outlet.uplink);
+        let (now, urgent) = (Instant::now(), self.urgent.load(Ordering::Relaxed));
+        uplink.observe(now, backlog, urgent);
+        let plain_takes = uplink
+            .is_slow()
+            .then(|| uplink.time_for(u64::from(backlog.bytes) + bytes as u64));
+        if plain_takes.is_none() {
+            uplink.admit(now, bytes, urgent);
+        }
+        drop(uplink);
+        match plain_takes {
+            Some(plain_takes) => self.send_slowly(tag, start, present, plain_takes)?,
+            None => self.send_plainly(tag, start, present, has_more)?,
+        }
+        self.outlet.end(stream.socket());
+        Ok(())
+    }
+
+    fn send_plainly(&mut self, tag: u32, start: u64, present: u64, has_more: bool) -> Result<(), ServeError> {
+        let (header, stream) = (ReplyHeader::Pages { tag, start, present }, self.stream);
         // What is encrypted in this process must be copied.
         if present.count_ones() >= WORTH_LENDING
             && stream.is_transparent()
@@ -105,16 +121,20 @@ impl<'a> Replies<'a> {
             );
         }
         self.stream.write_with(&header.encode(), true)?;
-        for piece in payload.chunks(if self.uplink.is_paced() {
-            PACED_BYTES
-        } else {
-            usize::MAX
-        }) {
+        let is_paced = lock(&self.outlet.uplink).is_paced();
+        for piece in payload.chunks(if is_paced { PACED_BYTES } else { usize::MAX }) {
             let urgent = self.urgent.load(Ordering::Relaxed);
-            std::thread::sleep(self.uplink.admit(Instant::now(), piece.len(), urgent));
+            let pause = lock(&self.outlet.uplink).admit(Instant::now(), piece.len(), urgent);
+            std::thread::sleep(pause);
             self.stream.write_with(piece, false)?;
         }
         Ok(())
+    }
+}
+
+impl Drop for Replies<'_> {
+    fn drop(&mut self) {
+        self.outlet.leave(self.stream.socket());
     }
 }
 

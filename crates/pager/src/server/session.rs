@@ -47,7 +47,7 @@ pub(super) fn serve(store: &ImageStore, mut stream: Channel) -> Result<(), Serve
     // This is an optimization. Where the kernel does not support it, faults wait a little longer.
     let _ = dunlin_sys::inspect::set_own_slice(slice);
     let mut requests = Requests::new(&stream);
-    let mut replies = Replies::new(&stream, image, hello, &store.urgent_bytes);
+    let mut replies = Replies::new(&stream, image, hello, &store.outlets)?;
     // This comes last, because a freeze may begin as soon as the client is connected.
     (&stream).write_all(&Welcome::Come.encode())?;
     while let Some(request) = requests.next()? {

@@ -1,4 +1,4 @@
-//! Finds out whether the link limits a bulk connection, and keeps its queue short while programs fault.
+//! Finds out whether the link limits the bulk to a node, and keeps its queue short while programs fault.
 //!
 //! A *probe* sends as fast as it can. The link is the limit if bytes keep waiting in the socket, although the peer has room.
 
@@ -12,7 +12,7 @@ const VALID_FOR: Duration = Duration::from_secs(2);
 /// A backlog above this is more than a delayed acknowledgement explains.
 const QUEUED_BYTES: u32 = 96 << 10;
 /// A peer with a smaller window is the limit itself.
-const OPEN_WINDOW_BYTES: u32 = 32 << 10;
+pub(super) const OPEN_WINDOW_BYTES: u32 = 32 << 10;
 /// Above so many bytes a second, the queue is short anyway, and few CPUs compress as fast.
 const FAST: f64 = 320e6;
 /// The share of the link that is used while programs fault.
@@ -24,7 +24,7 @@ const SLACK: Duration = Duration::from_micros(500);
 /// Faults delay a piece by at most so many times its own duration. So the bulk always ends.
 const MAX_YIELD: u64 = 3;
 
-/// The link as one bulk connection sees it. `urgent` is always the number of bytes that the node has sent for faults.
+/// The link as the bulk connections to one node see it. `urgent` is always the number of bytes that the node has sent for faults.
 pub(super) struct Uplink {
     written: u64,
     state: State,
@@ -121,7 +121,7 @@ impl Uplink {
         let (Some((until, free_at)), State::Slow { until: valid_until, .. }) = (self.paced, &self.state) else {
             return Duration::ZERO;
         };
-        let for_faults = urgent - std::mem::replace(&mut self.urgent, urgent);
+        let for_faults = urgent.saturating_sub(std::mem::replace(&mut self.urgent, urgent));
         let start = free_at.max(now - SLACK) + self.time_for(for_faults.min(MAX_YIELD * bytes as u64));
         let until = if for_faults > 0 { now + CALM_AFTER } else { until };
         self.paced = Some((until, start + self.time_for(bytes as u64)));
