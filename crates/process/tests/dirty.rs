@@ -173,3 +173,20 @@ fn a_mapping_that_has_grown_since_it_was_listed_is_not_split() {
     tracker.disarm();
     hand.remap(BASE, 110 * PAGE, 120 * PAGE, None, false).unwrap();
 }
+
+#[test]
+fn a_region_that_has_changed_keeps_its_unwritten_pages() {
+    let regions = [(BASE, 16), (BASE + 32 * PAGE, 4)];
+    let puppet = filled(&regions);
+    let (hand, mut tracker) = (puppet.hand(0), tracker(&puppet));
+    tracker.collect(&regions).unwrap();
+    hand.poke(BASE + PAGE, 2).unwrap();
+    hand.advise(BASE + 4 * PAGE, PAGE, 4).unwrap();
+    // These pages were not written either, but at another address.
+    hand.remap(BASE + 32 * PAGE, 4 * PAGE, 4 * PAGE, Some(BASE + 8 * PAGE), false)
+        .unwrap();
+    hand.map(BASE + 16 * PAGE, 4 * PAGE).unwrap();
+    hand.poke(BASE + 16 * PAGE, 2).unwrap();
+    let expected = [(0, 1), (2, 2), (5, 3), (12, 4)].map(|(first, pages)| (BASE + first * PAGE, pages));
+    assert_eq!(tracker.unwritten(&[(BASE, 20)]).unwrap(), expected);
+}

@@ -89,8 +89,7 @@ impl Source {
         if self.reads_directly() && self.inherited.is_empty() {
             return Ok(regions.to_vec());
         }
-        let found = self.tracker()?.collect(regions).map_err(untracked)?;
-        let mut clean = runs(found.iter().filter(|c| !c.written));
+        let mut clean = self.tracker()?.unwritten(regions).map_err(untracked)?;
         // A shared page is copied before it is pinned for writing, and the tracking sees that.
         if self.reads_directly() {
             clean = both(&clean, &self.inherited);
@@ -103,12 +102,11 @@ impl Source {
         &self.inherited
     }
 
-    /// Whether the process can read a file with O_DIRECT, or in a view. The device or the file service then writes to pinned
+    /// Whether the process can read a file with O_DIRECT, or by Linux AIO in a view. The kernel then writes to pinned
     /// pages, which the tracking does not see. So only inherited pages are known to be up to date.
     pub fn reads_directly(&self) -> bool {
         let mut all = self.plan.image.files.descriptions.iter();
-        self.is_in_view
-            || matches!(&self.writes, Writes::Watched(tracker) if tracker.may_miss_writes())
+        matches!(&self.writes, Writes::Watched(tracker) if tracker.may_miss_writes())
             || all.any(|description| is_direct_reader(description.flags))
     }
 
