@@ -1,6 +1,7 @@
 //! The result of a move, and how it is reported to the one who asked for the move.
 
-use dunlin_proto::control::{Failure, MoveProgress, MoveReport, Obstacle};
+use dunlin_proto::control::{Failure, MovePhase, MoveProgress, MoveReport, Obstacle};
+use dunlin_proto::ids::Pid;
 use dunlin_proto::relocation::Reason;
 use std::sync::mpsc::Sender;
 
@@ -53,4 +54,17 @@ pub enum Report {
     Progress(MoveProgress),
     /// The move has ended. No report follows.
     Outcome(MoveOutcome),
+}
+
+impl Report {
+    /// So many pages are left of a round of pre-copy.
+    pub(crate) fn ahead(pid: Pid, pages: u64) -> Report {
+        Report::Progress(MoveProgress {
+            pid,
+            phase: MovePhase::Prepare,
+            pages_left: pages,
+            pages_total: pages,
+            bytes_per_second: 0,
+        })
+    }
 }

@@ -11,7 +11,6 @@ use dunlin_checkpoint::capture::Source;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_peers::{Peers, Reached, request};
 use dunlin_process::error::CaptureError;
-use dunlin_proto::control::{MoveMode, MovePhase, MoveProgress};
 use dunlin_proto::ids::{ImageId, MoveId, Pid, Slot};
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
@@ -19,17 +18,19 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// With so few pages left (4 MiB), another round is not worth it: meanwhile the program would write as many again.
-const FEW_PAGES: u64 = 1024;
-/// The same for `--mode auto`, which sends ahead because the link is slow for this program. One request fetches so many.
-const FEW_PAGES_FOR_AUTO: u64 = 64;
-/// If a round leaves more than this share of the pages that the round before has left, it is the last one.
-const SHRINKING: f64 = 0.7;
-const MAX_ROUNDS: u32 = 12;
+/// With so few pages left, another round is not worth it. One request fetches so many.
+const FEW_PAGES: u64 = 64;
+/// If a round has more than this share of the pages of the round before, it is the last one.
+const SHRINKING: f64 = 0.8;
+const MAX_ROUNDS: u32 = 20;
 /// After this time the freeze begins, however much is left.
 const LONGEST: Duration = Duration::from_secs(600);
-/// How often to ask the destination how many pages are left.
-const POLL: Duration = Duration::from_millis(2);
+/// The time for the last rounds. What was looked up for the freeze gets old meanwhile.
+const CATCH_UP_WITHIN: Duration = Duration::from_millis(500);
+/// The first and the longest pause between two questions how many pages are left.
+const POLL: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(5));
+/// So many ranges fit in one request.
+const MAX_RANGES: usize = 100_000;
 
 /// Asks the destination how many pages still have to come of a process whose memory is sent ahead of the freeze. The
 /// reply is `None` if none is sent.
@@ -107,76 +108,84 @@ pub(crate) struct Rounds<'a> {
     pub(crate) peers: &'a Peers,
     pub(crate) by: MoveId,
     pub(crate) to: Slot,
-    pub(crate) mode: MoveMode,
-    /// Whether the source has chosen the mode.
-    pub(crate) is_auto: bool,
+    /// Whether written pages are sent again only once.
+    pub(crate) is_once: bool,
+    /// Gets the number of pages that are left of a long round.
+    pub(crate) tell: &'a dyn Fn(u64),
 }
 
 impl Rounds<'_> {
-    /// Sends memory ahead, and returns when the processes should be frozen. After an error, the pages at the
-    /// destination cannot be used, and the move has to be aborted.
-    pub(crate) fn run(&self, sources: &mut [Source], mut tell: impl FnMut(MoveProgress)) -> Result<(), CaptureError> {
-        let (rounds, few) = match self.mode {
-            MoveMode::Demand => return Ok(()),
-            MoveMode::Hybrid if self.is_auto => (MAX_ROUNDS, FEW_PAGES_FOR_AUTO),
-            // One more round, for the pages that were written during the long first one.
-            MoveMode::Hybrid => (1, FEW_PAGES),
-            MoveMode::Precopy => (MAX_ROUNDS, FEW_PAGES),
-        };
-        let until = Instant::now() + LONGEST;
-        let mut before = u64::MAX;
-        for round in 0..=rounds {
-            if !self.settled(sources, until, &mut tell) || round == rounds {
-                return Ok(());
-            }
-            let mut sent = 0;
-            for source in sources.iter_mut() {
-                let written = source.written()?;
-                sent += written.iter().map(|(_, pages)| pages).sum::<u64>();
-                self.recall(source.pid, written)?;
-            }
-            tracing::debug!(round, sent, "sent ahead again");
-            if sent <= few || sent as f64 > before as f64 * SHRINKING {
-                return Ok(());
-            }
-            before = sent;
-        }
-        Ok(())
+    /// Sends memory ahead while the rounds become shorter. Returns the number of pages of the last one, which is still
+    /// under way. After an error, the pages at the destination cannot be used, and the move has to be aborted.
+    pub(crate) fn run(&self, sources: &mut [Source]) -> Result<Option<u64>, CaptureError> {
+        self.shrink(sources, Instant::now() + LONGEST).map(|(last, _)| last)
     }
 
-    /// Waits until the destination has all pages that it has asked for. Returns `false` if waiting is pointless.
-    fn settled(&self, sources: &[Source], until: Instant, tell: &mut impl FnMut(MoveProgress)) -> bool {
-        let mut told = Instant::now();
-        loop {
-            let mut left = 0;
-            for source in sources {
-                let question = GetPreCopy {
-                    by: self.by,
-                    pid: source.pid,
-                };
-                match self.peers.ask(self.to, &question) {
-                    Ok(Some(pages_left)) => left += pages_left,
-                    Ok(None) | Err(_) => return false,
+    /// Sends what was written since [`Rounds::run`], and leaves the link free for the freeze. Returns the number of pages
+    /// of the last round, or `None` if there was no time for one.
+    pub(crate) fn catch_up(&self, sources: &mut [Source]) -> Result<Option<u64>, CaptureError> {
+        if self.is_once {
+            return Ok(None);
+        }
+        let until = Instant::now() + CATCH_UP_WITHIN;
+        let (last, pending) = self.shrink(sources, until)?;
+        self.settled(sources, &pending, until);
+        Ok(last)
+    }
+
+    /// Returns the size of the last round, and the processes that have pages in it.
+    fn shrink(&self, sources: &mut [Source], until: Instant) -> Result<(Option<u64>, Vec<Pid>), CaptureError> {
+        let (mut last, mut pending) = (None, Vec::from_iter(sources.iter().map(|source| source.pid)));
+        for round in 1..=MAX_ROUNDS {
+            if !self.settled(sources, &pending, until) || Instant::now() > until {
+                break;
+            }
+            pending.clear();
+            let mut pages = 0;
+            for index in 0..sources.len() {
+                let (pid, written) = (sources[index].pid, sources[index].written()?);
+                pages += written.iter().map(|(_, pages)| pages).sum::<u64>();
+                for (part, ranges) in written.chunks(MAX_RANGES).enumerate() {
+                    if part > 0 {
+                        self.settled(sources, &[pid], Instant::now() + LONGEST);
+                    }
+                    self.recall(pid, ranges.to_vec())?;
+                    pending.push(pid);
                 }
             }
-            if left == 0 {
-                return true;
+            tracing::debug!(round, pages, "sent ahead again");
+            let before = last.replace(pages).unwrap_or(u64::MAX);
+            if self.is_once || pages <= FEW_PAGES || pages as f64 > before as f64 * SHRINKING {
+                break;
             }
-            if Instant::now() > until || !sources.iter().all(Source::has_memory) {
-                return false;
-            }
-            if told.elapsed() > Duration::from_millis(100) {
-                told = Instant::now();
-                tell(MoveProgress {
-                    pid: sources[0].pid,
-                    phase: MovePhase::Prepare,
-                    pages_left: left,
-                    pages_total: left,
-                    bytes_per_second: 0,
-                });
-            }
-            std::thread::sleep(POLL);
         }
+        Ok((last, pending))
+    }
+
+    /// Waits until the destination has all pages of these processes. Returns `false` if waiting is pointless.
+    fn settled(&self, sources: &[Source], mut pending: &[Pid], until: Instant) -> bool {
+        let left = |pid: &Pid| {
+            self.peers
+                .ask(self.to, &GetPreCopy { by: self.by, pid: *pid })
+                .ok()
+                .flatten()
+        };
+        let (began, mut told) = (Instant::now(), Instant::now());
+        while let [first, others @ ..] = pending {
+            match left(first) {
+                Some(0) => pending = others,
+                Some(_) if Instant::now() < until => std::thread::sleep((began.elapsed() / 16).clamp(POLL.0, POLL.1)),
+                Some(_) | None => return false,
+            }
+            if told.elapsed() > Duration::from_millis(200) {
+                if !sources.iter().all(Source::has_memory) {
+                    return false;
+                }
+                (self.tell)(pending.iter().map_while(left).sum());
+                told = Instant::now();
+            }
+        }
+        true
     }
 
     /// Makes the destination fetch pages again. The tracker has already forgotten that they were written, so the move
@@ -191,7 +200,7 @@ impl Rounds<'_> {
         loop {
             match self.peers.ask(self.to, &request) {
                 Ok(Reached::Done) => return Ok(()),
-                Ok(Reached::NotYet) if Instant::now() < until => std::thread::sleep(POLL),
+                Ok(Reached::NotYet) if Instant::now() < until => std::thread::sleep(POLL.0),
                 _ => {
                     return Err(CaptureError::Kernel {
                         what: "sending memory ahead",

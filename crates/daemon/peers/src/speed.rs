@@ -43,6 +43,12 @@ impl Speed {
     }
 }
 
+impl std::fmt::Display for Speed {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(to, "{:.0} Mbit/s", self.bytes_per_second * 8.0 / 1e6)
+    }
+}
+
 /// The last measurement of each link.
 #[derive(Default)]
 pub struct Speeds(Mutex<BTreeMap<Slot, (Instant, Speed)>>);

@@ -1,24 +1,58 @@
-//! Finds out how much private memory running processes have, and how much of it they use.
+//! Finds out how much memory running processes have, and how much of it they use.
 //!
 //! The kernel marks a page as referenced when it is read or written. The marks are cleared, and counted a moment later;
 //! see proc_pid_clear_refs(5). The processes are not stopped for that.
 
-use dunlin_sys::procfs::{ProcDir, sizes};
-use std::time::Duration;
+use dunlin_sys::procfs::{ProcDir, maps, sizes};
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, Instant};
 
 /// How long the processes are watched.
 pub const WATCHED_FOR: Duration = Duration::from_millis(50);
 /// What a process that has run is taken to have used, at least. Clearing the marks does not flush the TLB, so the hottest
 /// pages may get no new ones.
-const LEAST_PAGES: u64 = 16;
+pub const LEAST_PAGES: u64 = 16;
 
-/// The anonymous memory of processes, in bytes. Only such memory can be sent ahead.
+/// The anonymous memory of processes, in bytes.
 pub fn private_bytes(processes: &[ProcDir]) -> u64 {
     let of = |process: &ProcDir| -> u64 {
         let status = text(process, "status");
         sizes(&status, "RssAnon:").chain(sizes(&status, "VmSwap:")).sum()
     };
     processes.iter().map(of).sum()
+}
+
+/// The content of the nameless shared memory that processes have mapped, in bytes. Each page counts once, also if no
+/// living process has touched it.
+pub fn shared_bytes(processes: &[ProcDir]) -> u64 {
+    const NAMES: [&[u8]; 4] = [b"/dev/zero", b"/memfd:", b"/SYSV", b"[anon_shmem:"];
+    let mut all = BTreeMap::new();
+    for process in processes {
+        let mappings = maps::parse(&process.bytes("maps").unwrap_or_default()).unwrap_or_default();
+        for it in mappings
+            .iter()
+            .filter(|it| it.shared && NAMES.iter().any(|name| it.name.starts_with(name)))
+        {
+            let file = process.path(&format!("map_files/{:x}-{:x}", it.start, it.end));
+            let bytes = || file.metadata().map_or(0, |found| found.blocks().saturating_mul(512));
+            all.entry((it.device, it.inode)).or_insert_with(bytes);
+        }
+    }
+    all.into_values().fold(0, u64::saturating_add)
+}
+
+/// Whether one of the processes runs within this time. This touches no page table, and returns at the first sign.
+pub fn runs_within(processes: &[ProcDir], patience: Duration) -> bool {
+    let times = || Vec::from_iter(processes.iter().map(cpu_time));
+    let (before, began) = (times(), Instant::now());
+    while !processes.iter().any(is_runnable) && times() == before {
+        if began.elapsed() >= patience {
+            return false;
+        }
+        std::thread::sleep(WATCHED_FOR / 4);
+    }
+    true
 }
 
 /// How many anonymous pages processes read or write within [`WATCHED_FOR`]. A process that ends has none.

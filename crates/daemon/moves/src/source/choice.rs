@@ -9,7 +9,7 @@ use crate::source::Mover;
 use dunlin_cluster::balance::FULL;
 use dunlin_peers::speed::Speed;
 use dunlin_process::memory::forked;
-use dunlin_process::memory::working_set::{self, WATCHED_FOR};
+use dunlin_process::memory::working_set::{self, LEAST_PAGES, WATCHED_FOR};
 use dunlin_proto::control::{MoveMode, MoveRequest};
 use dunlin_proto::ids::Modulus;
 use dunlin_sys::procfs::ProcDir;
@@ -22,6 +22,8 @@ const TOLERATED: Duration = Duration::from_millis(20);
 const SMALL_BYTES: u64 = 1 << 20;
 /// What post-copy has in the link's queue ahead of a page that a program waits for: one request of 64 pages.
 const QUEUED_BYTES: u64 = 256 << 10;
+/// How long a program with much memory may be watched before it counts as idle.
+const LONGEST_WATCH: Duration = Duration::from_secs(1);
 /// How long to wait for the last pages of an earlier move. Until they have come, writes cannot be tracked.
 const ARRIVED_WITHIN: Duration = Duration::from_secs(1);
 
@@ -55,7 +57,8 @@ impl Mover {
             return Some(demand("pages of its last move are still coming"));
         }
         let processes: Vec<ProcDir> = members.iter().map(|(_, host)| ProcDir::process(*host)).collect();
-        let bytes = working_set::private_bytes(&processes);
+        let shared = working_set::shared_bytes(&processes);
+        let bytes = working_set::private_bytes(&processes).saturating_add(shared);
         if bytes <= SMALL_BYTES {
             return Some(demand("it has little private memory"));
         }
@@ -79,17 +82,46 @@ impl Mover {
             });
         }
         let speed = self.speeds.to(&self.tasks.peers, to)?;
-        Some(choose(bytes, speed, || working_set::pages_used(&processes)))
+        // Counting the pages stalls a large program, and misses shared ones.
+        let is_any_use_slow = speed.time_for(shared) > TOLERATED || wait_for(LEAST_PAGES, bytes, speed) > TOLERATED;
+        if !is_any_use_slow {
+            return Some(choose(bytes, speed, || working_set::pages_used(&processes)));
+        }
+        // The longer the pages would take, the likelier is a request meanwhile.
+        let post_copy = speed.time_for(bytes);
+        if !working_set::runs_within(&processes, (post_copy / 16).clamp(WATCHED_FOR, LONGEST_WATCH)) {
+            return Some(demand("it is idle"));
+        }
+        Some(Choice {
+            mode: MoveMode::Hybrid,
+            reason: format!(
+                "it uses its memory, which takes about {} ms at {speed}",
+                post_copy.as_millis()
+            ),
+            is_for_forks: false,
+        })
     }
+}
+
+/// Whether `auto` sends so much memory ahead if the program is busy.
+pub(super) fn is_large(bytes: u64, speed: Option<Speed>) -> bool {
+    bytes > SMALL_BYTES && speed.is_none_or(|speed| speed.time_for(bytes) > TOLERATED)
+}
+
+/// How long a program waits for so many pages while `bytes` follow it.
+pub(super) fn wait_for(pages: u64, bytes: u64, speed: Speed) -> Duration {
+    speed
+        .time_for(QUEUED_BYTES)
+        .mul_f64(pages as f64)
+        .min(speed.time_for(bytes))
 }
 
 /// `pages_used` takes time, so it is called only if the memory is large for this link.
 fn choose(bytes: u64, speed: Speed, pages_used: impl FnOnce() -> u64) -> Choice {
-    let link = format!("{:.0} Mbit/s", speed.bytes_per_second * 8.0 / 1e6);
     let post_copy = speed.time_for(bytes);
     if post_copy <= TOLERATED {
         return demand(format!(
-            "all its memory follows within {} ms at {link}",
+            "all its memory follows within {} ms at {speed}",
             post_copy.as_millis() + 1
         ));
     }
@@ -97,7 +129,7 @@ fn choose(bytes: u64, speed: Speed, pages_used: impl FnOnce() -> u64) -> Choice 
     if pages == 0 {
         return demand("it is idle");
     }
-    let wait = speed.time_for(QUEUED_BYTES).mul_f64(pages as f64).min(post_copy);
+    let wait = wait_for(pages, bytes, speed);
     Choice {
         is_for_forks: false,
         mode: match wait > TOLERATED {
@@ -105,7 +137,7 @@ fn choose(bytes: u64, speed: Speed, pages_used: impl FnOnce() -> u64) -> Choice 
             false => MoveMode::Demand,
         },
         reason: format!(
-            "it uses about {pages} pages in {} ms, which take about {} ms on demand at {link}",
+            "it uses about {pages} pages in {} ms, which take about {} ms on demand at {speed}",
             WATCHED_FOR.as_millis(),
             wait.as_millis()
         ),
