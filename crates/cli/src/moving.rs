@@ -6,7 +6,7 @@ use crate::processes::bytes;
 use crate::progress::ProgressLine;
 use crate::text::plain;
 use crate::{CanMoveArgs, MoveArgs, Target};
-use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, Reply, Request, Side, Step};
+use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, Reply, Request, Side, Step, Waits};
 use dunlin_proto::ids::Pid;
 use serde::Serialize;
 use std::fmt::Write as _;
@@ -29,6 +29,8 @@ pub struct JsonReport<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     mode_reason: Option<&'a str>,
     freeze_ms: f64,
+    page_wait_ms: Option<f64>,
+    file_wait_ms: Option<f64>,
     essence_bytes: u64,
     prepare_ms: f64,
     resumed_ms: f64,
@@ -199,8 +201,9 @@ fn obstacle_lines(obstacles: &[Obstacle]) -> String {
 }
 
 fn sentence(r: &MoveReport) -> String {
+    let waits = Waits::longest(std::slice::from_ref(r)).map_or_else(String::new, |it| format!(", {it}"));
     let mut text = format!(
-        "process {} moved from {} to {} ({}): stopped for {} ms, runs there after {} ms",
+        "process {} moved from {} to {} ({}): stopped for {} ms{waits}, runs there after {} ms",
         r.pid,
         r.from,
         r.to,
@@ -242,6 +245,8 @@ pub fn json_report(r: &MoveReport) -> JsonReport<'_> {
         mode: r.mode.to_string(),
         mode_reason: r.mode_reason.as_deref(),
         freeze_ms: r.freeze_ms,
+        page_wait_ms: r.page_wait_ms,
+        file_wait_ms: r.file_wait_ms,
         essence_bytes: r.essence_bytes,
         prepare_ms: r.prepare_ms,
         resumed_ms: r.resumed_ms,

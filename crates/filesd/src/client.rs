@@ -32,6 +32,7 @@ mod spares;
 mod syncs;
 mod transfers;
 mod upkeep;
+pub(crate) mod waits;
 
 pub(crate) use lanes::Route;
 
@@ -284,7 +285,11 @@ impl View {
                 done.is_none() && !is_needed
             })
         };
+        let is_remote = self.lanes.own_volume().is_none();
         let result = capabilities::ask_with(caller, rights, call, &mut ask);
+        if is_remote {
+            waits::note(thread, began);
+        }
         if let Ok(FileAnswer::Node(found)) = &result {
             self.boundaries.note(found);
         }

@@ -11,12 +11,14 @@ const BUCKETS: usize = 64 << SUB_BITS;
 /// The number of durations in each bucket. The width of a bucket is at most 6 % of its value.
 pub(crate) struct Histogram {
     counts: Box<[AtomicU64; BUCKETS]>,
+    sum_ns: AtomicU64,
 }
 
 impl Default for Histogram {
     fn default() -> Self {
         Histogram {
             counts: Box::new([const { AtomicU64::new(0) }; BUCKETS]),
+            sum_ns: AtomicU64::new(0),
         }
     }
 }
@@ -24,9 +26,14 @@ impl Default for Histogram {
 impl Histogram {
     pub(crate) fn record(&self, took: Duration) {
         let ns = (took.as_nanos() as u64).max(1 << SUB_BITS);
+        self.sum_ns.fetch_add(ns, Ordering::Relaxed);
         let exponent = 63 - ns.leading_zeros();
         let sub = (ns >> (exponent - SUB_BITS)) & ((1 << SUB_BITS) - 1);
         self.counts[((exponent as usize) << SUB_BITS) + sub as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn sum(&self) -> Duration {
+        Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed))
     }
 
     pub(crate) fn quantiles_us(&self) -> Quantiles {
@@ -61,6 +68,7 @@ mod tests {
         let histogram = Histogram::default();
         assert_eq!(histogram.quantiles_us(), Quantiles::default());
         (1..=1000).for_each(|us| histogram.record(Duration::from_micros(us)));
+        assert_eq!(histogram.sum(), Duration::from_micros(500_500));
         let Quantiles { p50, p99 } = histogram.quantiles_us();
         assert!((470.0..530.0).contains(&p50), "{p50}");
         assert!((930.0..1050.0).contains(&p99), "{p99}");

@@ -164,6 +164,9 @@ pub struct PostCopy {
     pub bytes_per_second: u64,
     /// How long a fault made the process wait, in microseconds.
     pub fault_us: crate::control::Quantiles,
+    /// The sum of those waits.
+    #[serde(default)]
+    pub waited_ms: Option<f64>,
     /// The pager has nothing left to do for this process.
     pub finished: bool,
     /// The number of pages that `verify` compared with the original before the process ran; `None` without `verify`.

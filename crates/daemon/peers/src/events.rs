@@ -135,7 +135,7 @@ impl Events {
     fn count(&self, what: &What) {
         let mut counts = lock(&self.counts);
         match what {
-            What::Moved(.., freeze) => {
+            What::Moved(.., freeze, _) => {
                 counts.moves += 1;
                 counts.freeze_us += freeze.as_micros() as u64;
             }

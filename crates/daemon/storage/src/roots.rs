@@ -12,6 +12,7 @@ mod service;
 mod sleepers;
 mod sockets;
 mod volumes;
+pub mod waits;
 
 pub use root::Root;
 
@@ -146,6 +147,7 @@ impl FileRoots {
         self.serve_connections(handlers);
         self.serve_volumes(handlers);
         devices::serve(self, handlers);
+        waits::serve(self, handlers);
     }
 
     /// Whether the nodes share their root directory, so that no files have to follow a program.

@@ -106,6 +106,7 @@ impl Shared {
             pages_zeroed: self.zeroed.load(Ordering::Relaxed),
             bytes_per_second: ((faulted + pushed) * 4096) as f64 / took.as_secs_f64().max(1e-6),
             fault_us: self.waits.quantiles_us(),
+            waited: self.waits.sum(),
             elapsed: took,
             attached: status.attached,
             finished: status.finished.map(|(how, _)| how),

@@ -110,6 +110,12 @@ pub struct MoveReport {
     pub mode_reason: Option<String>,
     /// The time from the stop of the first thread until all threads run again, by the source's clock.
     pub freeze_ms: f64,
+    /// How long its threads have waited for pages between the resume and this report, in sum. `None` if that is not known.
+    #[serde(default)]
+    pub page_wait_ms: Option<f64>,
+    /// The same for the files of other nodes.
+    #[serde(default)]
+    pub file_wait_ms: Option<f64>,
     /// The number of bytes sent during the freeze.
     pub essence_bytes: u64,
     /// The time from the request to the freeze.
@@ -131,6 +137,34 @@ pub struct MoveReport {
     /// What the freeze consisted of. The source's steps end when it starts to wait; the destination's steps fall into
     /// that wait.
     pub steps: Vec<Step>,
+}
+
+/// The waits of a move after its freeze, for people.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Waits {
+    /// For pages.
+    pub page_ms: f64,
+    /// For the files of other nodes.
+    pub file_ms: Option<f64>,
+}
+
+impl Waits {
+    /// The longest of these processes. `None` if they are not known.
+    pub fn longest(reports: &[MoveReport]) -> Option<Waits> {
+        Some(Waits {
+            page_ms: reports.iter().filter_map(|it| it.page_wait_ms).reduce(f64::max)?,
+            file_ms: reports.iter().filter_map(|it| it.file_wait_ms).reduce(f64::max),
+        })
+    }
+}
+
+impl fmt::Display for Waits {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(to, "waited {:.1} ms for pages", self.page_ms)?;
+        self.file_ms
+            .iter()
+            .try_for_each(|ms| write!(to, " and {ms:.1} ms for files"))
+    }
 }
 
 /// One step of a freeze.

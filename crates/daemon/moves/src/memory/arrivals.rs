@@ -163,6 +163,7 @@ impl Arrivals {
             pages_pushed: progress.pages_pushed,
             bytes_per_second: progress.bytes_per_second as u64,
             fault_us: progress.fault_us,
+            waited_ms: Some(progress.waited.as_secs_f64() * 1e3),
             finished: progress.finished.is_some(),
             verified_pages: arrival.verified_pages,
             steps: arrival.steps,

@@ -8,8 +8,10 @@ use dunlin_cluster::relocation::source::WhyNot;
 use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::events::{Program, What};
 use dunlin_peers::failure::failure;
-use dunlin_proto::control::{Failure, FailureKind, MovePhase, MoveProgress, MoveReport, Quantiles, Step};
+use dunlin_proto::control::{Failure, FailureKind, MovePhase, MoveProgress, MoveReport, Quantiles, Step, Waits};
 use dunlin_proto::ids::Pid;
+use dunlin_proto::peer::PostCopy;
+use dunlin_storage::roots::waits::GetFileWaits;
 use std::time::{Duration, Instant};
 
 /// How long a destination may be silent after the commit until the one who asked for the move gets an answer.
@@ -126,29 +128,53 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// Reports that the processes have moved, once.
+    /// Reports that the processes have moved, once. If their pages follow later, an event tells of the waits.
     pub(super) fn report_moved(&mut self, context: &Context, members: &[Pid]) {
-        if !std::mem::replace(&mut self.is_reported, true) {
-            let reports = Vec::from_iter(members.iter().map(|pid| self.report(context, *pid)));
-            if let [first, others @ ..] = &reports[..] {
-                let (program, freeze) = (
-                    self.history.program.clone(),
-                    Duration::from_secs_f64(first.freeze_ms / 1e3),
-                );
-                context
-                    .mover
-                    .tasks
-                    .events
-                    .record(&What::Moved(program, first.to.clone(), others.len(), freeze));
+        /// Shorter waits get no event of their own.
+        const NOTABLE_MS: f64 = 1.0;
+        let (reports, events) = (self.reports(context, members), &context.mover.tasks.events);
+        let (program, to) = (self.history.program.clone(), context.request.to.clone());
+        let waits = self.drained.and_then(|_| Waits::longest(&reports));
+        if std::mem::replace(&mut self.is_reported, true) {
+            if let Some(waits) = waits.filter(|it| it.page_ms + it.file_ms.unwrap_or(0.0) >= NOTABLE_MS) {
+                events.record(&What::Waited(program, to, waits));
             }
-            let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));
+            return;
         }
+        if let [first, others @ ..] = &reports[..] {
+            let freeze = Duration::from_secs_f64(first.freeze_ms / 1e3);
+            events.record(&What::Moved(program, to, others.len(), freeze, waits));
+        }
+        let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));
+    }
+
+    fn reports(&self, context: &Context, members: &[Pid]) -> Vec<MoveReport> {
+        let (peers, to) = (&context.mover.tasks.peers, context.plan.destination);
+        // A silent destination is asked only once.
+        let mut answers = members
+            .iter()
+            .map_while(|pid| peers.ask(to, &GetPostCopy { pid: *pid }).ok())
+            .fuse();
+        let mut all = Vec::from_iter(
+            members
+                .iter()
+                .map(|pid| self.report(context, *pid, answers.next().flatten())),
+        );
+        if let Some(resumed_ms) = all.iter().find(|it| it.page_wait_ms.is_some()).map(|it| it.resumed_ms) {
+            let question = GetFileWaits {
+                pids: members.to_vec(),
+                within_us: (self.history.asked.elapsed().as_secs_f64() * 1e6 - resumed_ms * 1e3) as u64,
+            };
+            for (report, us) in all.iter_mut().zip(peers.ask(to, &question).unwrap_or_default()) {
+                report.file_wait_ms = us.map(|us| us as f64 / 1e3);
+            }
+        }
+        all
     }
 
     /// Makes the report of one process that has moved, with the destination's figures if it answers.
-    fn report(&self, context: &Context, pid: Pid) -> MoveReport {
+    fn report(&self, context: &Context, pid: Pid, post_copy: Option<PostCopy>) -> MoveReport {
         let (mover, to) = (&context.mover, context.plan.destination);
-        let post_copy = mover.tasks.peers.ask(to, &GetPostCopy { pid }).ok().flatten();
         let post_copy = post_copy.as_ref();
         let millis = |from: Option<Instant>, to: Option<Instant>| match (from, to) {
             (Some(from), Some(to)) => to.saturating_duration_since(from).as_nanos() as f64 / 1e6,
@@ -166,6 +192,8 @@ impl<'a> Progress<'a> {
             mode: context.request.mode,
             mode_reason: self.history.mode_reason.clone(),
             freeze_ms: (millis(self.frozen, self.resumed) - told_after_ms).max(0.0),
+            page_wait_ms: post_copy.and_then(|d| d.waited_ms),
+            file_wait_ms: None,
             essence_bytes: self.essence_bytes,
             prepare_ms: millis(Some(self.history.asked), self.frozen),
             resumed_ms: (millis(Some(self.history.asked), self.resumed) - told_after_ms).max(0.0),

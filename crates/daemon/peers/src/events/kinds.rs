@@ -1,7 +1,7 @@
 //! The kinds of events, and how each is told.
 
 use dunlin_cluster::lease::DEAD;
-use dunlin_proto::control::ExitStatus;
+use dunlin_proto::control::{ExitStatus, Waits};
 use dunlin_proto::ids::Pid;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -31,8 +31,11 @@ pub enum What {
     Dead(String),
     /// A node has shut down in order.
     Off(String),
-    /// A process has moved from this node to that one, with so many others, and this freeze.
-    Moved(Program, String, usize, Duration),
+    /// A process has moved from this node to that one, with so many others, and this freeze. It has the waits if all
+    /// pages have followed.
+    Moved(Program, String, usize, Duration, Option<Waits>),
+    /// The pages of a process have followed it to that node, after [`What::Moved`].
+    Waited(Program, String, Waits),
     /// The first process of a detached run has ended here.
     Exited(Program, ExitStatus),
     /// A run, which this node may not know, has reached its limit of so many bytes. The kernel has killed so many processes.
@@ -113,6 +116,7 @@ impl What {
             What::Dead(node) => ("dead", true, Some(node), None),
             What::Off(node) => ("off", false, Some(node), None),
             What::Moved(program, node, ..) => ("moved", false, Some(node), Some(program)),
+            What::Waited(program, node, _) => ("waited", false, Some(node), Some(program)),
             What::Exited(program, _) => ("exited", false, None, Some(program)),
             What::OutOfMemory(program, ..) => ("out-of-memory", false, None, program.as_ref()),
             What::Restarted(program) => ("restarted", false, None, Some(program)),
@@ -173,7 +177,7 @@ impl fmt::Display for What {
             ),
             What::Dead(node) => write!(f, "{node} is dead, by a vote: what ran there is lost"),
             What::Off(node) => write!(f, "{node} has shut down in order"),
-            What::Moved(program, node, others, freeze) => {
+            What::Moved(program, node, others, freeze, waits) => {
                 let others = if *others > 0 {
                     format!(" with {others} more")
                 } else {
@@ -183,8 +187,10 @@ impl fmt::Display for What {
                     f,
                     "{program} has moved to {node}{others}, stopped for {:.1} ms",
                     freeze.as_secs_f64() * 1e3
-                )
+                )?;
+                waits.iter().try_for_each(|waits| write!(f, ", {waits}"))
             }
+            What::Waited(program, node, waits) => write!(f, "{program} has {waits} after its move to {node}"),
             What::Exited(program, ExitStatus::Code(code)) => write!(f, "{program} has exited with {code}"),
             What::Exited(program, ExitStatus::Signal { signal, .. }) => {
                 write!(f, "{program} was killed by signal {signal}")
