@@ -23,6 +23,8 @@ pub struct Manner {
     pub mode: Option<MoveMode>,
     /// Whether those go too that have written files which stay.
     pub leaves_files: bool,
+    /// Those stay whose pause is forecast to be longer.
+    pub max_pause_ms: Option<u32>,
 }
 
 /// Sends the programs of a node to others, or lets it take programs in again.
@@ -49,17 +51,29 @@ pub fn drain(node: &str, undo: bool, manner: Manner, target: &Target) -> Outcome
 pub fn follow(
     node: &str,
     undo: bool,
-    Manner { mode, leaves_files }: Manner,
+    Manner {
+        mode,
+        leaves_files,
+        max_pause_ms,
+    }: Manner,
     target: &Target,
     mut each: impl FnMut(Step) -> Result<(), Failed>,
 ) -> Result<Reply, Failed> {
-    let request = Request::Drain {
-        node: node.into(),
-        undo,
-        mode,
-        takes_notes: true,
-        takes_warnings: true,
-        leaves_files,
+    let request = match max_pause_ms {
+        Some(max_pause_ms) => Request::DrainWithin {
+            node: node.into(),
+            mode,
+            leaves_files,
+            max_pause_ms,
+        },
+        None => Request::Drain {
+            node: node.into(),
+            undo,
+            mode,
+            takes_notes: true,
+            takes_warnings: true,
+            leaves_files,
+        },
     };
     let mut has_warned = leaves_files;
     target.follow(&request, |reply| match reply {

@@ -203,6 +203,9 @@ enum Command {
         /// Also send away the programs that have written files outside volumes; those files stay on the node
         #[arg(long, conflicts_with = "undo")]
         leave_files: bool,
+        /// Leave the programs on the node whose pause is forecast to be longer than so many milliseconds
+        #[arg(long, value_name = "MS", conflicts_with = "undo")]
+        max_pause: Option<u32>,
     },
     /// Show or set whether nodes send programs away by themselves
     Balance {
@@ -309,7 +312,8 @@ pub struct CanMoveArgs {
     /// Also make the move and abort it at its last step, to find what only the freeze shows. The program pauses as in a move
     #[arg(long, requires = "place")]
     trial: bool,
-    /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes, depends_on {node: [what, ...]}}
+    /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes, depends_on {node: [what, ...]},
+    /// forecast {pause_ms, parts [{what, ms}], earlier_moves}}
     #[arg(long)]
     json: bool,
 }
@@ -332,6 +336,9 @@ pub struct MoveArgs {
     /// When its memory is sent; that of a tree that forks all the time is always sent on demand
     #[arg(long, value_enum, default_value_t = Mode::Auto)]
     mode: Mode,
+    /// Leave it where it is if its pause is forecast to be longer than so many milliseconds
+    #[arg(long, value_name = "MS", conflicts_with = "verify")]
+    max_pause: Option<u32>,
     /// Return when this is reached
     #[arg(long, value_enum, default_value_t = Until::Drained)]
     wait: Until,
@@ -438,9 +445,14 @@ fn dispatch(cli: Cli) -> exit::Outcome {
             undo,
             mode,
             leave_files,
+            max_pause,
         } => {
-            let (mode, leaves_files) = (mode.fixed(), leave_files);
-            drain::drain(&name, undo, drain::Manner { mode, leaves_files }, target)
+            let manner = drain::Manner {
+                mode: mode.fixed(),
+                leaves_files: leave_files,
+                max_pause_ms: max_pause,
+            };
+            drain::drain(&name, undo, manner, target)
         }
         Command::Balance { mode } => balance::balance(mode, target),
         Command::Why { about, json } => balance::why(&about, json, target),

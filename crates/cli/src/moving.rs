@@ -6,7 +6,7 @@ use crate::processes::bytes;
 use crate::progress::ProgressLine;
 use crate::text::plain;
 use crate::{CanMoveArgs, MoveArgs, Target};
-use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, Reply, Request, Side, Step, Waits};
+use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, PauseForecast, Reply, Request, Side, Step, Waits};
 use dunlin_proto::ids::Pid;
 use serde::Serialize;
 use std::fmt::Write as _;
@@ -64,6 +64,22 @@ pub struct JsonVerdict<'a> {
     /// Present in the output of `can-move` only, if the process was listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     depends_on: Option<Dependencies<'a>>,
+    /// Present in the output of `can-move` only, if the process can move.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    forecast: Option<JsonForecast<'a>>,
+}
+
+#[derive(Debug, Serialize)]
+struct JsonForecast<'a> {
+    pause_ms: f64,
+    parts: Vec<JsonPart<'a>>,
+    earlier_moves: u32,
+}
+
+#[derive(Debug, Serialize)]
+struct JsonPart<'a> {
+    what: &'a str,
+    ms: f64,
 }
 
 #[derive(Debug, Serialize)]
@@ -87,9 +103,10 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
         wait: args.wait.into(),
         verify: args.verify,
         leaves_files: args.leave_files,
+        max_pause_ms: args.max_pause,
     };
     let mut line = ProgressLine::new();
-    let reply = target.follow(&Request::Move(request), |reply| {
+    let reply = target.follow(&Request::from(request), |reply| {
         if let Reply::Progress(progress) = reply {
             line.show(&progress, &args.to);
         }
@@ -137,8 +154,12 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
             leaves_files: leave_files,
         },
     };
-    let (obstacles, notes) = match target.ask(&request)? {
-        Reply::Verdict { obstacles, notes } => (obstacles, notes),
+    let (obstacles, notes, forecast) = match target.ask(&request)? {
+        Reply::Verdict {
+            obstacles,
+            notes,
+            forecast,
+        } => (obstacles, notes, forecast),
         other => return Err(exit::about(pid, other)),
     };
     // The verdict holds even if the list fails.
@@ -155,6 +176,7 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
         let verdict = JsonVerdict {
             notes: Some(&notes),
             depends_on,
+            forecast: forecast.as_ref().map(json_forecast),
             ..json_verdict(pid, to.as_deref(), &obstacles)
         };
         exit::print_json(&verdict)?;
@@ -166,6 +188,9 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
         exit::print(&format!("yes: process {pid} can move{what}{place}\n"))?;
         for note in notes {
             exit::print(&format!("  note: {}\n", plain(&note)))?;
+        }
+        if let Some(forecast) = forecast {
+            exit::print(&format!("  pause: {}\n", plain(&forecast.to_string())))?;
         }
     } else {
         exit::print(&format!("no: process {pid} cannot move{what}{place}\n"))?;
@@ -263,6 +288,14 @@ pub fn json_report(r: &MoveReport) -> JsonReport<'_> {
     }
 }
 
+fn json_forecast(forecast: &PauseForecast) -> JsonForecast<'_> {
+    JsonForecast {
+        pause_ms: forecast.pause_ms(),
+        parts: Vec::from_iter(forecast.parts.iter().map(|(what, ms)| JsonPart { what, ms: *ms })),
+        earlier_moves: forecast.earlier_moves,
+    }
+}
+
 fn json_step(step: &Step) -> JsonStep<'_> {
     JsonStep {
         side: match step.side {
@@ -290,5 +323,6 @@ pub fn json_verdict<'a>(pid: Pid, to: Option<&'a str>, obstacles: &'a [Obstacle]
         obstacles: obstacles.iter().map(json).collect(),
         notes: None,
         depends_on: None,
+        forecast: None,
     }
 }

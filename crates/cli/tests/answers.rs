@@ -48,7 +48,11 @@ fn row(pid: i32) -> ProcessRow {
 
 fn verdict(obstacles: Vec<Obstacle>) -> Reply {
     let notes = vec!["names are those of the node".into()];
-    Reply::Verdict { obstacles, notes }
+    Reply::Verdict {
+        obstacles,
+        notes,
+        forecast: None,
+    }
 }
 
 fn report(pid: i32) -> MoveReport {
@@ -489,6 +493,7 @@ fn names_that_users_have_chosen_stay_text_in_every_verb() {
             Request::CanMove { .. } => Reply::Verdict {
                 obstacles: vec![],
                 notes: vec![NAME.into()],
+                forecast: None,
             },
             Request::Ps { .. } => Reply::Processes {
                 rows: vec![ProcessRow {

@@ -346,6 +346,7 @@ pub fn request(pid: Pid, to: &str) -> MoveRequest {
         wait: WaitFor::Drained,
         verify: false,
         leaves_files: false,
+        max_pause_ms: None,
     }
 }
 

@@ -21,7 +21,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub use limits::{Limits, Quota};
-pub use moves::{MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, Quantiles, Side, Step, WaitFor, Waits};
+pub use moves::{
+    MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, PauseForecast, Quantiles, Side, Step, WaitFor, Waits,
+};
 pub use network::{OutsideRequest, PathRow};
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
 pub use segments::{SegmentRow, SegmentTraffic};
@@ -93,6 +95,19 @@ pub enum Request {
     },
     /// Moves a process, whichever node it is on. The answers are `Progress`… and then `Moved` or `Refused`.
     Move(MoveRequest),
+    /// `Move` with [`MoveRequest::max_pause_ms`]. A daemon of release 0.2.0 would skip that field, but refuses this request.
+    MoveWithin(MoveRequest),
+    /// The same for `Drain`. The caller takes `Note` and `Warning`.
+    DrainWithin {
+        /// The name of the node.
+        node: String,
+        /// When the pages travel. Without it, the node chooses for each program.
+        mode: Option<MoveMode>,
+        /// Whether a program also goes if it has written files that stay.
+        leaves_files: bool,
+        /// A program stays if the forecast of its pause is longer.
+        max_pause_ms: u32,
+    },
     /// Checks whether a process can move. The answer is `Verdict`.
     CanMove {
         /// The process to check.
@@ -238,6 +253,15 @@ pub struct Labels {
     /// The group of programs that should run on different nodes.
     #[serde(default)]
     pub apart: Option<String>,
+}
+
+impl From<MoveRequest> for Request {
+    fn from(request: MoveRequest) -> Request {
+        match request.max_pause_ms {
+            Some(_) => Request::MoveWithin(request),
+            None => Request::Move(request),
+        }
+    }
 }
 
 /// Rows and columns of a terminal.
@@ -403,6 +427,9 @@ pub enum Reply {
         obstacles: Vec<Obstacle>,
         /// What the user should know about the process after a move, as sentences.
         notes: Vec<String>,
+        /// The pause of a move that is possible.
+        #[serde(default)]
+        forecast: Option<PauseForecast>,
     },
     /// The move was refused before the freeze. The process still runs where it was.
     Refused(Vec<Obstacle>),

@@ -66,6 +66,7 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
                 wait: WaitFor::Drained,
                 verify: false,
                 leaves_files: false,
+                max_pause_ms: None,
             };
             let last = target.follow(&Request::Move(request), |reply| {
                 if let Reply::Progress(progress) = reply {

@@ -275,6 +275,7 @@ async fn start_move(State(shared): State<Arc<Shared>>, Query(dropped): Query<Dro
         wait: WaitFor::Resumed,
         verify: false,
         leaves_files: false,
+        max_pause_ms: None,
     };
     let moved = shared.ask(
         move |target| match target.follow(&Request::Move(request), |_| Ok(()))? {

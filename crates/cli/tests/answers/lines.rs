@@ -74,6 +74,7 @@ fn options_mean_the_same_before_and_after_the_arguments() {
         wait: WaitFor::Resumed,
         verify: false,
         leaves_files: false,
+        max_pause_ms: None,
     });
     let asking = Request::CanMove {
         pid: PID,

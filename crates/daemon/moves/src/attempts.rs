@@ -160,6 +160,7 @@ mod tests {
             wait: dunlin_proto::control::WaitFor::Resumed,
             verify: false,
             leaves_files: false,
+            max_pause_ms: None,
         };
         let mut attempts = Attempts::new(true);
         for n in 0..RUNNING {

@@ -11,6 +11,7 @@ mod frozen;
 mod held;
 mod listeners;
 mod outgoing;
+mod pause;
 mod prepared;
 mod process_set;
 mod progress;
@@ -38,6 +39,7 @@ use dunlin_shm::SharedMemory;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::Tasks;
+use dunlin_tasks::processes::forecast::Forecaster;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -60,6 +62,7 @@ pub struct Mover {
     parts: Arc<Parts>,
     /// How fast the links to other nodes are.
     speeds: Speeds,
+    forecaster: Forecaster,
 }
 
 impl Mover {
@@ -88,6 +91,7 @@ impl Mover {
             upkeep,
             parts,
             speeds: Speeds::default(),
+            forecaster: Forecaster::default(),
         })
     }
 

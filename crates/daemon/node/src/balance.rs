@@ -16,6 +16,7 @@ mod talks;
 mod units;
 mod verdicts;
 
+pub use driver::MoveTerms;
 pub use loads::decisive;
 pub use units::{Unit, first_of};
 

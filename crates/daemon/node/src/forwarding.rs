@@ -1,12 +1,13 @@
 //! Passes commands on to who carries them out, another node or the mover, and their replies back.
 
 use dunlin_moves::{Asker, MoveOutcome, Mover, Report};
-use dunlin_peers::Peers;
 use dunlin_peers::failure::{failure, unreachable};
+use dunlin_peers::{Peers, request};
 use dunlin_proto::control::{Failure, FailureKind, MoveRequest, Reply, Request};
 use dunlin_proto::frame;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Purpose};
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -14,8 +15,17 @@ use std::sync::mpsc::Receiver;
 /// Sends the caller of a command a reply that is not the last one. After an error nobody listens any more.
 pub type Tell<'a> = &'a mut dyn FnMut(Reply) -> io::Result<()>;
 
+/// Makes a daemon of release 0.2.0 say that it lacks `--max-pause`. At such a command, it only closes the connection.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KnowsMaxPause;
+
+request!(KnowsMaxPause, "--max-pause", ());
+
 /// Passes a command on to another node, and its replies back.
 pub fn pass_on(peers: &Peers, to: Slot, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
+    if matches!(request, Request::MoveWithin(_) | Request::DrainWithin { .. }) {
+        peers.ask(to, &KnowsMaxPause).map_err(|e| unreachable(&e))?;
+    }
     let mut stream = peers.open(to, Purpose::Command(caller)).map_err(|e| unreachable(&e))?;
     let mut exchange = || -> io::Result<Reply> {
         frame::write(&mut stream, request)?;

@@ -7,6 +7,7 @@ pub mod capacity;
 pub mod census;
 pub mod exits;
 pub mod fence;
+pub mod forecast;
 pub mod load;
 pub mod quotas;
 

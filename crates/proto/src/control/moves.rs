@@ -3,6 +3,7 @@
 use crate::ids::Pid;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::time::Duration;
 
 /// When the pages travel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -58,6 +59,46 @@ pub struct MoveRequest {
     /// Whether the processes get the files of the destination, in place of those that they have.
     #[serde(default)]
     pub leaves_files: bool,
+    /// The move is refused if the forecast of its pause is longer.
+    #[serde(default)]
+    pub max_pause_ms: Option<u32>,
+}
+
+/// How long a move would pause a program.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PauseForecast {
+    /// What takes time, for people, and how many milliseconds. The longest comes first.
+    pub parts: Vec<(String, f64)>,
+    /// On how many measured moves it rests.
+    pub earlier_moves: u32,
+}
+
+impl PauseForecast {
+    /// Adds a part, unless it takes no time.
+    pub fn add(&mut self, what: impl Into<String>, takes: Duration) {
+        let ms = takes.as_secs_f64() * 1e3;
+        if ms > 0.0 {
+            let place = self.parts.partition_point(|(_, other)| *other > ms);
+            self.parts.insert(place, (what.into(), ms));
+        }
+    }
+
+    /// The whole pause.
+    pub fn pause_ms(&self) -> f64 {
+        self.parts.iter().map(|(_, ms)| ms).sum()
+    }
+}
+
+impl fmt::Display for PauseForecast {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let longest = Vec::from_iter(
+            self.parts
+                .iter()
+                .take(3)
+                .map(|(what, ms)| format!("{ms:.1} for {what}")),
+        );
+        write!(to, "about {:.0} ms ({})", self.pause_ms().ceil(), longest.join(", "))
+    }
 }
 
 /// The phase of a move.

@@ -3,15 +3,20 @@
 use crate::memory::arrivals::GetPostCopy;
 use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::requests::GetClocks;
-use crate::source::prepared::Context;
+use crate::source::pause::dirs;
+use crate::source::prepared::{Context, PreparedMove};
 use dunlin_cluster::relocation::source::WhyNot;
 use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::events::{Program, What};
 use dunlin_peers::failure::failure;
-use dunlin_proto::control::{Failure, FailureKind, MovePhase, MoveProgress, MoveReport, Quantiles, Step, Waits};
+use dunlin_process::error::CaptureError;
+use dunlin_proto::control::{
+    Failure, FailureKind, MoveMode, MovePhase, MoveProgress, MoveReport, Quantiles, Step, Waits,
+};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::PostCopy;
 use dunlin_storage::roots::waits::GetFileWaits;
+use dunlin_tasks::processes::forecast::Extent;
 use std::time::{Duration, Instant};
 
 /// How long a destination may be silent after the commit until the one who asked for the move gets an answer.
@@ -68,6 +73,8 @@ pub(super) struct Progress<'a> {
     /// The outcome has been reported.
     pub(super) is_reported: bool,
     progress_at: Instant,
+    /// What the freeze handles, if later forecasts can learn from it.
+    extent: Option<Extent>,
     /// When the destination last answered, after the commit.
     pub(super) answered_at: Instant,
 }
@@ -84,8 +91,24 @@ impl<'a> Progress<'a> {
             steps: Vec::new(),
             is_reported: false,
             progress_at: Instant::now(),
+            extent: None,
             answered_at: Instant::now(),
         }
+    }
+
+    /// Sends memory ahead. Fails if the pause would then be longer than the request allows.
+    pub(super) fn approach(&mut self, context: &Context, prepared: &mut PreparedMove) -> Result<(), CaptureError> {
+        let (request, processes) = (&context.request, dirs(&prepared.process_set.members));
+        let are_running = !prepared.process_set.is_stopped_first;
+        let extent = are_running.then(|| Extent::of(&processes, request.mode != MoveMode::Demand));
+        let left = prepared.send_ahead(context, self.reporter)?;
+        self.extent = extent.filter(|_| !request.verify && request.mode != MoveMode::Precopy);
+        let Some(extent) = extent.filter(|_| request.max_pause_ms.is_some()) else {
+            return Ok(());
+        };
+        let left = left.filter(|_| !prepared.process_set.examined().any(|source| source.reads_directly()));
+        let checked = context.mover.check_pause(request, (&processes, &extent), left, false);
+        checked.map_err(CaptureError::Obstacles)
     }
 
     /// Asks the destination how many pages have come, and reports that. If the destination has been silent for
@@ -143,6 +166,9 @@ impl<'a> Progress<'a> {
         }
         if let [first, others @ ..] = &reports[..] {
             let freeze = Duration::from_secs_f64(first.freeze_ms / 1e3);
+            if let Some(extent) = &self.extent {
+                context.mover.forecaster.learn(extent, context.plan.destination, freeze);
+            }
             events.record(&What::Moved(program, to, others.len(), freeze, waits));
         }
         let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));

@@ -45,6 +45,15 @@ fn yes() -> bool {
 
 request!(Settled, "settled", ());
 
+/// How the balancer or a drain moves a program.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MoveTerms {
+    /// When the pages travel. Without it, a mode is chosen for each program.
+    pub mode: Option<MoveMode>,
+    /// See [`MoveRequest::max_pause_ms`].
+    pub max_pause_ms: Option<u32>,
+}
+
 impl Balance {
     /// Starts to decide, once a second, unless balancing is off.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
@@ -173,7 +182,11 @@ impl Balance {
         } else {
             // While its memory is sent ahead, a program would go on growing here.
             let is_urgent = lock(&self.machine).reason(pid) == Some(Reason::Memory);
-            let (what, why) = match self.move_unit(pid, &name, is_urgent.then_some(MoveMode::Demand)) {
+            let terms = MoveTerms {
+                mode: is_urgent.then_some(MoveMode::Demand),
+                max_pause_ms: None,
+            };
+            let (what, why) = match self.move_unit(pid, &name, terms) {
                 Ok(MoveReport { mode, mode_reason, .. }) => {
                     has_gone = true;
                     let reason = mode_reason.unwrap_or_else(|| need(Reason::Memory));
@@ -192,8 +205,9 @@ impl Balance {
     }
 
     /// Moves a process, or its tree if it is known that it cannot go alone. Returns when it runs on the other node. After a
-    /// refusal, [`Balance::unit_of`] tells more. Without `mode`, one is chosen.
-    pub fn move_unit(&self, pid: Pid, to: &str, mode: Option<MoveMode>) -> Result<MoveReport, Vec<Obstacle>> {
+    /// refusal, [`Balance::unit_of`] tells more.
+    pub fn move_unit(&self, pid: Pid, to: &str, terms: MoveTerms) -> Result<MoveReport, Vec<Obstacle>> {
+        let MoveTerms { mode, max_pause_ms } = terms;
         let (pid, tree) = match self.unit_of(pid) {
             Unit::Alone => (pid, false),
             Unit::Tree(root) => (root, true),
@@ -208,6 +222,7 @@ impl Balance {
             wait: WaitFor::Resumed,
             verify: false,
             leaves_files: false,
+            max_pause_ms,
         };
         let failed = |why: String, hint: Option<String>| {
             vec![Obstacle {

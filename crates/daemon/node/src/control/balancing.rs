@@ -1,5 +1,6 @@
 //! `dunlin balance`, `dunlin why` and `dunlin drain`.
 
+use crate::balance::MoveTerms;
 use crate::drain::Progress;
 use crate::forwarding::{Tell, pass_on};
 use crate::node::Node;
@@ -7,6 +8,9 @@ use dunlin_peers::failure::{failure, named_node, no_process};
 use dunlin_proto::control::{Failure, FailureKind, Reply, Request};
 use dunlin_proto::peer::Caller;
 use dunlin_runs::locator::Place;
+
+/// Why only root may drain.
+const FOR_ALL: &str = "a node is drained for all users";
 
 /// Carries out a command from this node's control socket. A command about another node is passed on to it.
 pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
@@ -29,7 +33,9 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
             }
             Place::Nowhere => Err(no_process(*pid)),
         },
-        Request::WhyNode { node: name } | Request::Drain { node: name, .. } => {
+        Request::WhyNode { node: name }
+        | Request::Drain { node: name, .. }
+        | Request::DrainWithin { node: name, .. } => {
             let slot = named_node(&node.tasks.peers, name)?;
             match slot == node.slot() {
                 true => here(node, caller, request, tell),
@@ -53,41 +59,60 @@ pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> R
             verdicts.retain(|verdict| caller.privileged || verdict.pid.is_none());
             Ok(Reply::Verdicts(verdicts))
         }
-        Request::Drain {
-            undo,
+        Request::Drain { undo: true, .. } => {
+            only_root(caller, FOR_ALL)?;
+            node.drain.undo().map(|()| Reply::Done)
+        }
+        &Request::Drain {
             mode,
             takes_notes,
             takes_warnings,
             leaves_files,
             ..
         } => {
-            only_root(caller, "a node is drained for all users")?;
-            if *undo {
-                return node.drain.undo().map(|()| Reply::Done);
-            }
-            // The node is emptied even if the caller goes away.
-            let obstacles = node
-                .drain
-                .on_request(*mode, *leaves_files, &mut |progress| match progress {
-                    Progress::Left(leaver) => drop(tell(Reply::Left {
-                        pid: leaver.pid,
-                        to: leaver.to,
-                        remaining: leaver.remaining,
-                        mode: leaver.mode,
-                    })),
-                    Progress::Warning(warning) if *takes_warnings => drop(tell(Reply::Warning(warning))),
-                    Progress::Warning(warning) => {
-                        drop(takes_notes.then(|| tell(Reply::Note(format!("warning: {warning:#}")))))
-                    }
-                    Progress::Note(note) => drop(takes_notes.then(|| tell(Reply::Note(note)))),
-                })?;
-            Ok(match obstacles.is_empty() {
-                true => Reply::Done,
-                false => Reply::Refused(obstacles),
+            let terms = MoveTerms {
+                mode,
+                max_pause_ms: None,
+            };
+            drain(node, caller, terms, leaves_files, &mut |reply| match reply {
+                Reply::Warning(_) if takes_warnings => tell(reply),
+                Reply::Warning(_) | Reply::Note(_) if !takes_notes => Ok(()),
+                Reply::Warning(warning) => tell(Reply::Note(format!("warning: {warning:#}"))),
+                _ => tell(reply),
             })
+        }
+        &Request::DrainWithin {
+            mode,
+            leaves_files,
+            max_pause_ms,
+            ..
+        } => {
+            let max_pause_ms = Some(max_pause_ms);
+            drain(node, caller, MoveTerms { mode, max_pause_ms }, leaves_files, tell)
         }
         _ => Err(failure(FailureKind::Invalid, "not about this node", None)),
     }
+}
+
+fn drain(node: &Node, caller: Caller, terms: MoveTerms, leaves_files: bool, tell: Tell<'_>) -> Result<Reply, Failure> {
+    only_root(caller, FOR_ALL)?;
+    let obstacles = node.drain.on_request(terms, leaves_files, &mut |progress| {
+        // The node is emptied even if the caller goes away.
+        let _ = tell(match progress {
+            Progress::Left(leaver) => Reply::Left {
+                pid: leaver.pid,
+                to: leaver.to,
+                remaining: leaver.remaining,
+                mode: leaver.mode,
+            },
+            Progress::Warning(warning) => Reply::Warning(warning),
+            Progress::Note(note) => Reply::Note(note),
+        });
+    })?;
+    Ok(match obstacles.is_empty() {
+        true => Reply::Done,
+        false => Reply::Refused(obstacles),
+    })
 }
 
 pub(super) fn only_root(caller: Caller, why: &str) -> Result<(), Failure> {

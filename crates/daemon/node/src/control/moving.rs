@@ -13,6 +13,10 @@ pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: boo
     let examined = node.moves.preflight.examine_here(pid, to, tree, asker, &mut notes);
     let obstacles = examined.map_err(|e| not_begun(pid, &e))??;
     Ok(Reply::Verdict {
+        forecast: obstacles
+            .is_empty()
+            .then(|| node.moves.mover.forecast(pid, to, tree, asker))
+            .flatten(),
         obstacles,
         notes: node
             .moves
@@ -29,7 +33,9 @@ pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: boo
 /// Like [`can_move`]. A trial of the move then finds the obstacles that only its later steps show.
 pub fn try_move(node: &Node, asker: Asker, pid: Pid, to: Slot, tree: bool) -> Result<Reply, Failure> {
     let mut verdict = can_move(node, asker, pid, Some(to), tree)?;
-    if let Reply::Verdict { obstacles, .. } = &mut verdict
+    if let Reply::Verdict {
+        obstacles, forecast, ..
+    } = &mut verdict
         && obstacles.is_empty()
     {
         let request = MoveRequest {
@@ -41,6 +47,7 @@ pub fn try_move(node: &Node, asker: Asker, pid: Pid, to: Slot, tree: bool) -> Re
             wait: WaitFor::Resumed,
             verify: false,
             leaves_files: !asker.keeps_files(true),
+            max_pause_ms: None,
         };
         let reports = node
             .moves
@@ -48,7 +55,7 @@ pub fn try_move(node: &Node, asker: Asker, pid: Pid, to: Slot, tree: bool) -> Re
             .try_move(request, asker)
             .map_err(|e| not_begun(pid, &e))?;
         if let Reply::Refused(found) = follow(reports, pid, &mut |_| Ok(()))? {
-            *obstacles = found;
+            (*obstacles, *forecast) = (found, None);
         }
     }
     Ok(verdict)

@@ -4,11 +4,11 @@
 //! back later. That makes a new relay or segment, without the drained node. Each step is an ordinary move.
 
 use super::{Drain, Progress};
-use crate::balance::first_of;
+use crate::balance::{MoveTerms, first_of};
 use crate::forwarding::{move_out, pass_on};
 use dunlin_moves::Asker;
 use dunlin_peers::failure::nest_failure;
-use dunlin_proto::control::{MoveMode, MoveRequest, Reply, Request, WaitFor};
+use dunlin_proto::control::{MoveRequest, Reply, Request, WaitFor};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Caller;
 use dunlin_tasks::lifecycle::Dependency;
@@ -26,7 +26,7 @@ const BYTES_PER_SECOND: u64 = 100 << 20;
 #[must_use]
 pub(super) struct Recalled {
     returns: Vec<Trip>,
-    mode: Option<MoveMode>,
+    terms: MoveTerms,
 }
 
 struct Trip {
@@ -40,13 +40,13 @@ impl Recalled {
     /// It leaves out those that are not expected to be here `within` that time.
     pub(super) fn for_relays(
         drain: &Drain,
-        mode: Option<MoveMode>,
+        terms: MoveTerms,
         within: Option<Duration>,
         tell: &mut dyn FnMut(Progress),
     ) -> Recalled {
         let mut recalled = Recalled {
             returns: Vec::new(),
-            mode,
+            terms,
         };
         let has_none = |within| RELAYED.iter().all(|it| drain.rules_out(*it, within).unwrap_or(false));
         if !has_none(Duration::ZERO) {
@@ -71,10 +71,10 @@ impl Recalled {
     }
 
     /// Brings the processes whose shared memory this node manages to the node that has most of them.
-    pub(super) fn for_segments(drain: &Drain, mode: Option<MoveMode>, tell: &mut dyn FnMut(Progress)) -> Recalled {
+    pub(super) fn for_segments(drain: &Drain, terms: MoveTerms, tell: &mut dyn FnMut(Progress)) -> Recalled {
         let mut recalled = Recalled {
             returns: Vec::new(),
-            mode,
+            terms,
         };
         let users = users(drain, &[Dependency::Segments], tell);
         let nodes = || users.iter().map(|(_, at, _)| *at);
@@ -93,7 +93,7 @@ impl Recalled {
     /// A process that cannot come goes on depending on this node, and the drain names it.
     fn fetch(&mut self, drain: &Drain, trip: Trip, from: Slot, what: &str, tell: &mut dyn FnMut(Progress)) {
         let (pid, there) = (trip.pid, drain.tasks.peers.name(trip.to));
-        match trip.make(drain, self.mode) {
+        match trip.make(drain, self.terms) {
             Ok(0) => {}
             Ok(count) => {
                 tell(Progress::Note(format!(
@@ -112,7 +112,7 @@ impl Recalled {
     pub(super) fn send_back(self, drain: &Drain, tell: &mut dyn FnMut(Progress)) {
         for trip in self.returns {
             let (pid, there) = (trip.pid, drain.tasks.peers.name(trip.to));
-            match trip.make(drain, self.mode) {
+            match trip.make(drain, self.terms) {
                 Ok(0) => {}
                 Ok(_) => tell(Progress::Note(format!("{pid} runs on {there} again"))),
                 Err(why) => tell(Progress::Warning(
@@ -159,7 +159,7 @@ fn users(drain: &Drain, kinds: &[Dependency], tell: &mut dyn FnMut(Progress)) ->
 
 impl Trip {
     /// Returns how many processes have moved: none if this one is there already, or has ended.
-    fn make(&self, drain: &Drain, mode: Option<MoveMode>) -> Result<usize, String> {
+    fn make(&self, drain: &Drain, MoveTerms { mode, max_pause_ms }: MoveTerms) -> Result<usize, String> {
         let found = drain.balance.node_of(self.pid).map_err(|why| why.message)?;
         let Some(at) = found.filter(|at| *at != self.to) else {
             return Ok(0);
@@ -174,6 +174,7 @@ impl Trip {
             wait: WaitFor::Drained,
             verify: false,
             leaves_files,
+            max_pause_ms,
         };
         let reply = match at == drain.tasks.peers.own() {
             true => move_out(
@@ -182,7 +183,7 @@ impl Trip {
                 &request,
                 quiet,
             ),
-            false => pass_on(&drain.tasks.peers, at, caller, &Request::Move(request), quiet),
+            false => pass_on(&drain.tasks.peers, at, caller, &Request::from(request), quiet),
         };
         match reply {
             Ok(Reply::Moved(reports)) => Ok(reports.len()),

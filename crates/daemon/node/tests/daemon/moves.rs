@@ -33,6 +33,7 @@ impl Node {
             wait: WaitFor::Drained,
             verify: false,
             leaves_files: false,
+            max_pause_ms: None,
         };
         let last = self.ask(&Request::Move(request)).last();
         assert!(matches!(last, Reply::Moved(_)), "{last:?}");

@@ -208,6 +208,7 @@ impl Node {
             wait,
             verify,
             leaves_files: false,
+            max_pause_ms: None,
         };
         let asker = Asker::User {
             caller: dunlin_proto::peer::Caller::SYSTEM,

@@ -1,0 +1,177 @@
+//! Forecasts the freeze of a move, without stopping the processes.
+//!
+//! A freeze is mostly system calls, and their number grows with what the processes have. So its work is counted in *units*,
+//! each as dear as one reading of a status in /proc. The time of a unit comes from recent moves of a similar size. Without
+//! those, such readings are timed now, and the link's time is added.
+
+use dunlin_peers::speed::Speed;
+use dunlin_proto::control::PauseForecast;
+use dunlin_proto::ids::Slot;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::{ProcDir, sizes, socket_inode};
+use std::collections::{BTreeSet, VecDeque};
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// How many moves are remembered, and for how long.
+const REMEMBERED: (usize, Duration) = (64, Duration::from_secs(600));
+/// The median of so many of them counts.
+const LATEST: usize = 5;
+/// Moves are similar if their work differs by less than this factor.
+const SIMILAR: f64 = 2.0;
+/// The essence, the commit and the steering of packets each wait for another node.
+const ROUND_TRIPS: u32 = 3;
+
+/// What processes have that a freeze must handle.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Extent {
+    processes: u64,
+    threads: u64,
+    descriptors: u64,
+    sockets: u64,
+    mappings: u64,
+    /// The memory whose page tables are scanned, because it was sent ahead.
+    tracked_bytes: u64,
+}
+
+impl Extent {
+    /// A process that ends meanwhile has nothing.
+    pub fn of(processes: &[ProcDir], is_sent_ahead: bool) -> Extent {
+        let (mut all, mut sockets) = (Extent::default(), BTreeSet::new());
+        for process in processes {
+            let bytes = |name| process.bytes(name).unwrap_or_default();
+            let numbers = process.numbers("fd").unwrap_or_default();
+            if let Ok(table) = process.descriptors() {
+                let links = numbers.iter().filter_map(|number| table.link(*number).ok());
+                sockets.extend(links.filter_map(|link| socket_inode(link.as_os_str().as_bytes())));
+            }
+            all.processes += 1;
+            all.threads += process.threads().map_or(0, |it| it.len() as u64);
+            all.descriptors += numbers.len() as u64;
+            all.mappings += bytes("maps").split_inclusive(|byte| *byte == b'\n').count() as u64;
+            if is_sent_ahead {
+                let status = String::from_utf8_lossy(&bytes("status")).into_owned();
+                all.tracked_bytes += sizes(&status, "RssAnon:")
+                    .chain(sizes(&status, "RssShmem:"))
+                    .sum::<u64>();
+            }
+        }
+        all.sockets = sockets.len() as u64;
+        all
+    }
+
+    /// The kinds of work, with their units. The weights are fitted to measured freezes.
+    fn work(&self) -> [(String, f64); 7] {
+        let part = |count: u64, one: &str, more: &str, units: f64| {
+            (
+                format!("{count} {}", if count == 1 { one } else { more }),
+                count as f64 * units,
+            )
+        };
+        [
+            ("the commit".into(), 120.0),
+            part(self.processes, "process", "processes", 70.0),
+            part(self.threads, "thread", "threads", 12.0),
+            part(self.descriptors, "descriptor", "descriptors", 0.5),
+            part(self.sockets, "socket", "sockets", 3.5),
+            part(self.mappings, "mapping", "mappings", 0.2),
+            part(self.tracked_bytes >> 20, "MiB of memory", "MiB of memory", 0.3),
+        ]
+    }
+
+    fn units(&self) -> f64 {
+        self.work().iter().map(|(_, units)| units).sum()
+    }
+
+    /// About so much is sent in the freeze.
+    fn essence_bytes(&self) -> u64 {
+        self.processes * (16 << 10) + self.threads * (4 << 10) + self.sockets * 512
+    }
+}
+
+struct Measured {
+    at: Instant,
+    to: Slot,
+    units: f64,
+    freeze: Duration,
+}
+
+/// Knows the latest freezes of this node.
+#[derive(Default)]
+pub struct Forecaster(Mutex<VecDeque<Measured>>);
+
+impl Forecaster {
+    /// Notes a move whose freeze has waited for no pages.
+    pub fn learn(&self, extent: &Extent, to: Slot, freeze: Duration) {
+        let (mut all, at, units) = (lock(&self.0), Instant::now(), extent.units());
+        all.push_front(Measured { at, to, units, freeze });
+        all.truncate(REMEMBERED.0);
+    }
+
+    /// The freeze of a move over this link, or to any node.
+    pub fn freeze(&self, extent: &Extent, link: Option<(Slot, Speed)>) -> PauseForecast {
+        let units = extent.units();
+        let is_similar = |it: &&Measured| {
+            it.at.elapsed() < REMEMBERED.1
+                && link.is_none_or(|(to, _)| to == it.to)
+                && (1.0 / SIMILAR..SIMILAR).contains(&(it.units / units))
+        };
+        let unit_of = |it: &Measured| it.freeze.div_f64(it.units);
+        let earlier = Vec::from_iter(lock(&self.0).iter().filter(is_similar).take(LATEST).map(unit_of));
+        let mut forecast = PauseForecast {
+            parts: Vec::new(),
+            earlier_moves: earlier.len() as u32,
+        };
+        if let Some((_, speed)) = link.filter(|_| earlier.is_empty()) {
+            let took = speed.round_trip * (ROUND_TRIPS - 1) + speed.time_for(extent.essence_bytes());
+            forecast.add("the link", took);
+        }
+        let unit = median(earlier).or_else(time_unit).unwrap_or_default();
+        for (what, units) in extent.work() {
+            forecast.add(what, unit.mul_f64(units));
+        }
+        forecast
+    }
+}
+
+/// The time of a unit on this machine. A batch is long enough to wait for a busy CPU, as a freeze would.
+fn time_unit() -> Option<Duration> {
+    const READINGS: u32 = 200;
+    let batch = |_| {
+        let began = Instant::now();
+        (0..READINGS).for_each(|_| drop(ProcDir::own().status()));
+        began.elapsed() / READINGS
+    };
+    median((0..3).map(batch).collect())
+}
+
+fn median(mut all: Vec<Duration>) -> Option<Duration> {
+    all.sort_unstable();
+    all.get(all.len() / 2).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn similar_moves_to_the_same_node_decide_and_an_outlier_does_not() {
+        let tree = |processes| Extent {
+            processes,
+            ..Extent::default()
+        };
+        let forecaster = Forecaster::default();
+        for (processes, to, ms) in [(50, 2, 80), (50, 2, 900), (50, 2, 70), (50, 3, 5000), (1, 2, 3000)] {
+            forecaster.learn(&tree(processes), Slot(to), Duration::from_millis(ms));
+        }
+        let speed = Speed {
+            round_trip: Duration::from_secs(100),
+            bytes_per_second: 1e8,
+        };
+        let of = |processes| forecaster.freeze(&tree(processes), Some((Slot(2), speed)));
+        assert_eq!((of(50).pause_ms().round(), of(50).earlier_moves), (80.0, 3));
+        assert!((110.0..121.0).contains(&of(75).pause_ms()));
+        assert_eq!((&*of(500).parts[0].0, of(500).earlier_moves), ("the link", 0));
+    }
+}
