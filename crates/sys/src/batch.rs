@@ -4,10 +4,11 @@
 //! together share the CPUs and the tracer's waits. They also share one arena: each has a *lane*, with records of its
 //! own and a word that says that it is done. What [`crate::script`] promises holds here, too. Even after an error,
 //! every thread that still lives is stopped and has its own registers again.
+//!
+//! The batches of several processes run side by side if all are [started](Batch::start) before [`finish_all`].
 
 use crate::ptrace::{Event, Registers, Running, Stop, Stopped, TraceError, nap};
 use crate::script::{Answers, Arena, Buffer, Script, ScriptError};
-use std::cell::Cell;
 
 /// A batch of scripts, each for another thread.
 #[derive(Debug)]
@@ -17,7 +18,7 @@ pub struct Batch<'a> {
     lanes: Vec<Lane>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 struct Lane {
     tid: i32,
     first: usize,
@@ -25,12 +26,20 @@ struct Lane {
 }
 
 /// A lane whose thread has been pointed at its records.
-struct StartedLane<'l> {
-    lane: &'l Lane,
+struct StartedLane {
+    lane: Lane,
     before: Registers,
     count: u64,
-    /// Whether the thread was resumed.
-    runs: Cell<bool>,
+    /// Whether the thread still has to be stopped.
+    runs: bool,
+}
+
+/// A batch whose threads run. Dropping it waits for them, too.
+pub struct StartedBatch<'a> {
+    batch: Batch<'a>,
+    lanes: Vec<StartedLane>,
+    is_interrupted: bool,
+    first_error: Option<ScriptError>,
 }
 
 impl<'a> Batch<'a> {
@@ -57,33 +66,39 @@ impl<'a> Batch<'a> {
         self.script.has_room()
     }
 
+    /// The script of the thread whose lane was begun last.
+    pub fn script(&mut self) -> &mut Script<'a> {
+        &mut self.script
+    }
+
     /// Runs all scripts, and `work` in the calling thread meanwhile.
     pub fn run_beside<T>(self, work: impl FnOnce() -> T) -> (Result<Answers<'a>, ScriptError>, T) {
-        let mut started = Vec::with_capacity(self.lanes.len());
-        let begun = self.point_threads(&mut started).and_then(|()| resume_all(&started));
+        let started = self.start();
         let made = work();
-        // The threads that were resumed must be stopped again, even if others failed.
-        let ended = self.end(&started);
-        let ended = begun
-            .and(ended)
-            .and_then(|stopped_by| self.check_answers(&started).map(|()| stopped_by));
-        for entry in &started {
-            // If the thread has died, there is nothing to restore.
-            let _ = Stopped::assume(entry.lane.tid).set_registers(&entry.before);
-        }
-        (ended.map(|stopped_by| self.script.answers(stopped_by)), made)
+        (started.finish(), made)
     }
 
     /// Runs all scripts and waits for them.
     pub fn run(self) -> Result<Answers<'a>, ScriptError> {
-        self.run_beside(|| ()).0
+        self.start().finish()
     }
 
-    /// Points each thread at its records.
-    fn point_threads<'l>(&'l self, started: &mut Vec<StartedLane<'l>>) -> Result<(), ScriptError> {
+    /// Lets the threads run, and returns at once. An error shows when the batch is finished.
+    pub fn start(self) -> StartedBatch<'a> {
+        let mut lanes = Vec::with_capacity(self.lanes.len());
+        StartedBatch {
+            first_error: self.resume_threads(&mut lanes).err(),
+            batch: self,
+            lanes,
+            is_interrupted: false,
+        }
+    }
+
+    /// Points each thread at its records, and resumes it.
+    fn resume_threads(&self, started: &mut Vec<StartedLane>) -> Result<(), ScriptError> {
         self.script.write_records()?;
         let ends = self.lanes.iter().skip(1).map(|lane| lane.first);
-        for (lane, end) in self.lanes.iter().zip(ends.chain([self.script.len()])) {
+        for (&lane, end) in self.lanes.iter().zip(ends.chain([self.script.len()])) {
             let count = (end - lane.first) as u64;
             if count == 0 {
                 continue;
@@ -91,42 +106,20 @@ impl<'a> Batch<'a> {
             let thread = Stopped::assume(lane.tid);
             let before = thread.registers()?;
             thread.set_registers(&self.script.entry(&before, lane.first, count, lane.done.address))?;
+            let resumed = thread.resume(0);
             started.push(StartedLane {
                 lane,
                 before,
                 count,
-                runs: Cell::new(false),
+                runs: resumed.is_ok(),
             });
+            resumed?;
         }
         Ok(())
     }
 
-    /// Waits until all threads are done, and stops them. Also returns the signal of the group-stop that the process is
-    /// in. Not every thread knows it: one that was interrupted before the group-stop took effect does not.
-    fn end(&self, started: &[StartedLane<'_>]) -> Result<Option<i32>, ScriptError> {
-        let mut first_error = Ok(());
-        let mut stopped_by = None;
-        let mut asked = Vec::with_capacity(started.len());
-        for entry in started.iter().filter(|entry| entry.runs.get()) {
-            let running = self.await_done(entry.lane).and_then(|running| {
-                running.interrupt()?;
-                Ok(running)
-            });
-            match running {
-                Ok(running) => asked.push(running),
-                Err(error) => first_error = first_error.and(Err(error)),
-            }
-        }
-        for running in asked {
-            match await_stop(running) {
-                Ok(by) => stopped_by = by.or(stopped_by),
-                Err(error) => first_error = first_error.and(Err(error)),
-            }
-        }
-        first_error.map(|()| stopped_by)
-    }
-
-    fn await_done(&self, lane: &Lane) -> Result<Running, ScriptError> {
+    /// Waits until a thread is done, and asks it to stop.
+    fn interrupt_when_done(&self, lane: &Lane) -> Result<(), ScriptError> {
         let mut running = Running::announced(lane.tid);
         while !self.arena.is_set(lane.done.offset) {
             nap();
@@ -135,29 +128,72 @@ impl<'a> Batch<'a> {
                 Ok(event) => resume_after(lane.tid, event)?,
             };
         }
-        Ok(running)
+        Ok(running.interrupt()?)
     }
 
-    /// Whether all threads have made all their calls.
-    fn check_answers(&self, started: &[StartedLane<'_>]) -> Result<(), ScriptError> {
-        for entry in started {
-            let left = Stopped::assume(entry.lane.tid).registers()?.r12;
-            if left != 0 {
-                return Err(self
-                    .script
-                    .failed_at(entry.lane.first + (entry.count - left.min(entry.count)) as usize));
-            }
+    /// Whether a stopped thread has made all its calls.
+    fn check_answers(&self, entry: &StartedLane) -> Result<(), ScriptError> {
+        match Stopped::assume(entry.lane.tid).registers()?.r12 {
+            0 => Ok(()),
+            left => Err(self
+                .script
+                .failed_at(entry.lane.first + (entry.count - left.min(entry.count)) as usize)),
         }
-        Ok(())
     }
 }
 
-fn resume_all(started: &[StartedLane<'_>]) -> Result<(), ScriptError> {
-    for entry in started {
-        Stopped::assume(entry.lane.tid).resume(0)?;
-        entry.runs.set(true);
+impl<'a> StartedBatch<'a> {
+    /// Waits until all threads are done, and stops them.
+    pub fn finish(mut self) -> Result<Answers<'a>, ScriptError> {
+        let stopped_by = self.stop();
+        match self.first_error.take() {
+            Some(error) => Err(error),
+            None => Ok(self.batch.script.answers(stopped_by)),
+        }
     }
-    Ok(())
+
+    fn interrupt(&mut self) {
+        if std::mem::replace(&mut self.is_interrupted, true) {
+            return;
+        }
+        for entry in self.lanes.iter_mut().filter(|entry| entry.runs) {
+            if let Err(error) = self.batch.interrupt_when_done(&entry.lane) {
+                entry.runs = false;
+                self.first_error.get_or_insert(error);
+            }
+        }
+    }
+
+    /// Returns the signal of the group-stop that the process is in. Not every thread knows it: one that was interrupted
+    /// before the group-stop took effect does not.
+    fn stop(&mut self) -> Option<i32> {
+        self.interrupt();
+        let mut stopped_by = None;
+        for entry in std::mem::take(&mut self.lanes) {
+            if entry.runs {
+                let stopped = await_stop(Running::announced(entry.lane.tid));
+                match stopped.and_then(|by| self.batch.check_answers(&entry).map(|()| by)) {
+                    Ok(by) => stopped_by = by.or(stopped_by),
+                    Err(error) => self.first_error = self.first_error.take().or(Some(error)),
+                }
+            }
+            // If the thread has died, there is nothing to restore.
+            let _ = Stopped::assume(entry.lane.tid).set_registers(&entry.before);
+        }
+        stopped_by
+    }
+}
+
+impl Drop for StartedBatch<'_> {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Finishes the batches of several processes. All threads are asked to stop before the first is waited for.
+pub fn finish_all(mut all: Vec<StartedBatch<'_>>) -> Vec<Result<Answers<'_>, ScriptError>> {
+    all.iter_mut().for_each(StartedBatch::interrupt);
+    all.into_iter().map(StartedBatch::finish).collect()
 }
 
 /// Lets a thread run on after a stop that is not the awaited one.

@@ -6,6 +6,7 @@
 
 use crate::PAGE;
 use crate::procfs::{ProcDir, maps};
+use crate::ptrace::together::{ThreadCall, inject_all};
 use crate::ptrace::{Stopped, TraceError};
 use crate::script::{ARENA_BYTES, Arena};
 use crate::{Errno, inspect, refuge};
@@ -158,6 +159,18 @@ impl Foothold {
         unmap(thread, self.syscall_at, self.arena.base())
     }
 
+    /// Does that in many targets at the same time, each through the thread with this TID.
+    pub fn uproot_all<'a>(all: impl Iterator<Item = (&'a Foothold, i32)>) -> Vec<Result<(), FootholdError>> {
+        let calls = all.map(|(foothold, tid)| ThreadCall {
+            tid,
+            instruction: foothold.syscall_at,
+            number: libc::SYS_munmap,
+            arguments: [foothold.arena.base(), ARENA_BYTES, 0, 0, 0, 0],
+        });
+        let answers = inject_all(&Vec::from_iter(calls)).into_iter();
+        answers.map(|answer| succeeded("munmap", answer?).map(drop)).collect()
+    }
+
     /// The addresses of the loop and the arena in the target, from the first to one past the last.
     pub fn range(&self) -> (u64, u64) {
         (self.arena.base(), self.arena.base() + ARENA_BYTES)
@@ -210,7 +223,11 @@ pub fn inject(
     number: i64,
     arguments: [u64; 6],
 ) -> Result<u64, FootholdError> {
-    match thread.inject(at, number, arguments)? {
+    succeeded(call, thread.inject(at, number, arguments)?)
+}
+
+fn succeeded(call: &'static str, answer: i64) -> Result<u64, FootholdError> {
+    match answer {
         answer @ -4095..=-1 => Err(FootholdError::Forbidden {
             call,
             errno: Errno(-answer as i32),

@@ -10,6 +10,7 @@ pub mod escort;
 pub mod registers;
 mod running;
 mod stopped;
+pub mod together;
 
 pub use stopped::Rseq;
 

@@ -1,10 +1,11 @@
 //! Footholds, scripts and refuges in real programs.
 
 use dunlin_sys::PAGE;
-use dunlin_sys::batch::Batch;
+use dunlin_sys::batch::{Batch, finish_all};
 use dunlin_sys::foothold::{Foothold, FootholdError};
 use dunlin_sys::inspect::set_limit;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::ptrace::together::{ThreadCall, interrupt_all};
 use dunlin_sys::ptrace::{Options, Registers, Running, Stop, Stopped, TraceError};
 use dunlin_sys::refuge::{Others, Refuge};
 use dunlin_sys::script::{Held, NOTE_WORDS, Script, ScriptError};
@@ -346,4 +347,42 @@ fn after_one_thread_fails_all_are_stopped_with_their_registers() {
     for tid in &tids {
         assert!(Stopped::find(*tid).is_ok(), "thread {tid} is not stopped");
     }
+}
+
+#[test]
+fn processes_run_side_by_side_and_a_failure_stays_with_its_own() {
+    let targets = [stopped_threads().0, stopped_threads().0];
+    let pids = targets.each_ref().map(Target::pid);
+    let footholds = pids.map(|pid| Foothold::plant(&Stopped::find(pid).unwrap(), pid, &[]).unwrap());
+    let [mut failing, mut good] = footholds.each_ref().map(|it| Batch::new(&it.arena));
+    failing.lane(pids[0]).call("close", libc::SYS_close, &[998]);
+    let asked = good.lane(pids[1]).call("getpid", libc::SYS_getpid, &[]);
+    let done = finish_all(vec![failing.start(), good.start()]);
+    assert!(matches!(done[0], Err(ScriptError::Call { name: "close", .. })));
+    assert_eq!(done[1].as_ref().unwrap().of(asked), i64::from(pids[1]));
+
+    let untraced = (&footholds[0], std::process::id() as i32);
+    let done = Foothold::uproot_all([untraced].into_iter().chain(footholds.iter().zip(pids)));
+    assert_eq!(Vec::from_iter(done.iter().map(Result::is_ok)), [false, true, true]);
+    assert!(footholds.iter().zip(pids).all(|(it, pid)| !it.is_planted(pid)));
+}
+
+#[test]
+fn an_interrupted_call_leaves_its_restart_block() {
+    let (target, tids) = stopped_threads();
+    let instruction = dunlin_sys::foothold::syscall_instruction(&ProcDir::process(target.pid())).unwrap();
+    let poll = |tid, ms| ThreadCall {
+        tid,
+        instruction,
+        number: libc::SYS_poll,
+        arguments: [0, 0, ms, 0, 0, 0],
+    };
+    for answer in interrupt_all(&[poll(tids[0], 3_600_000), poll(tids[1], 1)], in_ten_seconds()) {
+        assert_eq!(answer.unwrap(), dunlin_sys::restart::ERESTART_RESTARTBLOCK);
+    }
+    // Without a restart block, the answer would be EINTR.
+    let restarted = Stopped::find(tids[1])
+        .unwrap()
+        .inject(instruction, libc::SYS_restart_syscall, [0; 6]);
+    assert_eq!(restarted.unwrap(), 0);
 }

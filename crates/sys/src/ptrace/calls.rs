@@ -6,6 +6,7 @@
 use super::{Event, Registers, Running, Stop, Stopped, TraceError, request};
 use crate::Errno;
 use crate::restart::{ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS};
+use std::time::Instant;
 
 impl Stopped {
     /// Makes the thread do one system call through the `syscall` instruction at `instruction`. Returns the raw answer: a
@@ -87,7 +88,12 @@ impl Stopped {
     }
 
     /// Sets the registers for a call. Returns those of before.
-    fn begin_call(&self, instruction: u64, number: i64, arguments: [u64; 6]) -> Result<Registers, TraceError> {
+    pub(super) fn begin_call(
+        &self,
+        instruction: u64,
+        number: i64,
+        arguments: [u64; 6],
+    ) -> Result<Registers, TraceError> {
         let before = self.registers()?;
         let [rdi, rsi, rdx, r10, r8, r9] = arguments;
         let call = Registers {
@@ -141,11 +147,17 @@ impl Stopped {
 
     /// Runs to the next syscall-stop. Returns the task that was made on the way.
     fn run_to_syscall_stop(&self) -> Result<Option<i32>, TraceError> {
-        let mut child = None;
-        let mut running = self.another().resume_to_syscall(0)?;
+        self.another().resume_to_syscall(0)?.await_syscall_stop(None)
+    }
+}
+
+impl Running {
+    /// Waits for a thread that runs to its next syscall-stop. Returns the task that was made on the way.
+    pub(super) fn await_syscall_stop(self, deadline: Option<Instant>) -> Result<Option<i32>, TraceError> {
+        let (mut running, mut child) = (self, None);
         loop {
             let tid = running.tid;
-            running = match running.wait()? {
+            running = match running.wait_until(deadline)? {
                 Event::Ended(_) => return Err(TraceError::Gone { tid }),
                 Event::Stopped(_, Stop::Syscall) => return Ok(child),
                 // An earlier interrupt, or the group-stop, which is reported again when the thread is released.
@@ -164,6 +176,6 @@ impl Stopped {
 
 /// Whether the call did nothing, because a signal interrupted it. The kernel repeats such a call by itself if the program
 /// made it. Only SIGSTOP and SIGCONT interrupt a call here, because they cannot be blocked.
-fn is_to_be_made_again(answer: i64) -> bool {
+pub(super) fn is_to_be_made_again(answer: i64) -> bool {
     matches!(answer, ERESTARTSYS | ERESTARTNOINTR | ERESTARTNOHAND)
 }
