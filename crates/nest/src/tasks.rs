@@ -39,6 +39,16 @@ pub fn children_of(host: i32) -> Vec<(Pid, i32)> {
     children_that(host, |_| true)
 }
 
+/// Like [`children_of`], for a process whose other threads have made no child. The kernel gives orphans to the first thread.
+pub fn children_of_leader(host: i32) -> Vec<(Pid, i32)> {
+    with_nest_pids(
+        ProcDir::process(host)
+            .children_of_thread(host)
+            .unwrap_or_default()
+            .into_iter(),
+    )
+}
+
 /// The members of the session that a process leads whose parents have ended. All PIDs are as in [`children_of`].
 pub fn orphans_of(leader: i32, init: i32) -> Vec<(Pid, i32)> {
     let is_member = |host| dunlin_sys::inspect::session(host).is_ok_and(|session| session == leader);
@@ -50,11 +60,13 @@ pub fn orphans_of(leader: i32, init: i32) -> Vec<(Pid, i32)> {
 
 fn children_that(host: i32, is_wanted: impl Fn(i32) -> bool) -> Vec<(Pid, i32)> {
     let all = ProcDir::process(host).children().unwrap_or_default().into_iter();
+    with_nest_pids(all.filter(|child| is_wanted(*child)))
+}
+
+fn with_nest_pids(all: impl Iterator<Item = i32>) -> Vec<(Pid, i32)> {
     // `ns_pids` has the PID on this machine, then the one in the nest, then those in any inner namespaces.
     let in_nest = |child: i32| ProcDir::process(child).status().ok()?.ns_pids.get(1).copied();
-    all.filter(|child| is_wanted(*child))
-        .filter_map(|child| Some((Pid(in_nest(child)?), child)))
-        .collect()
+    all.filter_map(|child| Some((Pid(in_nest(child)?), child))).collect()
 }
 
 /// All descendants of a process, each by its PID in the nest and on this machine. Parents come before their children.

@@ -8,7 +8,7 @@ use crate::surrogates::job_control::{self, kill, lives, own_sigcont, wait_until_
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group};
 use crate::surrogates::tasks::{INIT, Surrogates, TASK_TIMEOUT, impossible, inject, other, succeeded};
-use dunlin_nest::tasks::{children_of, has_ended, task};
+use dunlin_nest::tasks::{children_of_leader, has_ended, task};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Child, Lineage, Relative};
 use dunlin_process::namespaces::InnerPids;
@@ -121,7 +121,7 @@ impl Surrogates {
                 lineage.ppid, now.parent
             ));
         }
-        let mut here: BTreeMap<Pid, i32> = children_of(blank).into_iter().collect();
+        let mut here: BTreeMap<Pid, i32> = children_of_leader(blank).into_iter().collect();
         if let Some(child) = lineage.children.iter().find(|child| here.remove(&child.pid).is_none()) {
             return wrong(format!("its child {} is not its child at the destination", child.pid));
         }
