@@ -371,6 +371,15 @@ impl Nest {
         self.done(Request::UnregisterSurrogate(pid))
     }
 
+    /// Does that for many in one request.
+    pub fn unregister_surrogates(&self, pids: Vec<Pid>) -> io::Result<()> {
+        const SINCE_VERSION: u32 = 10;
+        match self.0.version >= SINCE_VERSION {
+            true => self.done(Request::UnregisterSurrogates(pids)),
+            false => pids.into_iter().try_for_each(|pid| self.unregister_surrogate(pid)),
+        }
+    }
+
     /// Requests the events of all reports that surrogates have sent so far, and of the states of these surrogates.
     /// [`NestEvent::Told`] with this number follows them.
     pub fn tell(&self, surrogates: Vec<Pid>, number: u64) -> io::Result<()> {

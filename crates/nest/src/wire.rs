@@ -98,6 +98,8 @@ pub enum Request {
     RegisterSurrogate(Pid),
     /// Ignores further reports of this process. The answer is `Done`.
     UnregisterSurrogate(Pid),
+    /// The same for many. Version 9 does not know it.
+    UnregisterSurrogates(Vec<Pid>),
     /// Sends events for all reports that surrogates have sent so far and for the states of these surrogates, and then
     /// [`Event::Told`]. The answer is `Done`.
     Tell {

@@ -42,6 +42,13 @@ impl Server {
                 self.surrogates.unregister(pid);
                 Answer::Done.into()
             }
+            Request::UnregisterSurrogates(pids) => {
+                self.receive_reports();
+                for pid in pids {
+                    self.surrogates.unregister(pid);
+                }
+                Answer::Done.into()
+            }
             Request::Tell {
                 surrogates,
                 number,
