@@ -1,6 +1,7 @@
-//! Prefetches the mapped code of a container on the destination, before the freeze.
+//! Maps the code that a process uses into its blank, before the freeze.
 //!
-//! The container's files are still on another node when it resumes. Each page fault in its code would take a round trip.
+//! Otherwise each process of a tree would begin with hundreds of page faults. In a container each would take a round trip,
+//! because its files are still on another node.
 
 use crate::space::{MappingKind, Space};
 use dunlin_sys::pagemap::{self, Query};
@@ -15,6 +16,8 @@ const WINDOW: u64 = 64 << 10;
 const MAX_WINDOWS: usize = 1024;
 /// For all processes of a move. The rest comes on demand.
 const FETCH_FOR: Duration = Duration::from_millis(500);
+/// Each process gets this time beyond that. It suffices for pages that an earlier one has fetched.
+const MAP_FOR: Duration = Duration::from_millis(10);
 
 /// An address in each window of its programs and libraries that a process has mapped.
 pub fn in_use(pagemap: &File, space: &Space) -> Vec<u64> {
@@ -39,8 +42,8 @@ pub fn in_use(pagemap: &File, space: &Space) -> Vec<u64> {
 
 /// Touches those addresses in a blank, and adds its time to `spent`.
 pub fn fetch(memory: &File, addresses: &[u64], spent: &mut Duration) {
-    let began = Instant::now();
-    for address in addresses.iter().take_while(|_| *spent + began.elapsed() < FETCH_FOR) {
+    let (began, patience) = (Instant::now(), FETCH_FOR.saturating_sub(*spent) + MAP_FOR);
+    for address in addresses.iter().take_while(|_| began.elapsed() < patience) {
         // The program gets the error itself, if it uses that page again.
         let _ = memory.read_at(&mut [0], *address);
     }
