@@ -12,13 +12,16 @@ use dunlin_process::space::MappingKind;
 use dunlin_process::tracee::clocks;
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
 const O_ACCMODE: u32 = 0o3;
 
-/// Returns the obstacles that the files and the kernel of this node show.
-pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
+/// Returns the obstacles that the files and the kernel of this node show. `readable` collects the mapped files that were
+/// opened, with the rights for that, so that the processes of a move look for each only once.
+pub fn examine(plan: &Plan, files: &NestFiles<'_>, readable: &mut BTreeMap<FileRef, Rights>) -> Vec<Obstacle> {
     let pid = plan.image.lineage.pid;
     let space = &plan.image.space;
     let mut obstacles = Vec::new();
@@ -43,12 +46,19 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>) -> Vec<Obstacle> {
             if !obstacles.contains(&obstacle) {
                 obstacles.push(obstacle);
             }
+            return false;
         }
+        true
     };
     for directory in [&plan.image.traits.root, &plan.image.traits.cwd] {
         say(directory, &|| files.enter(directory, &rights));
     }
-    let mut look = |file: &FileRef, flags: OFlags, how: Use| say(file, &|| files.open(file, flags, how, &rights));
+    let mut look = |file: &FileRef, flags: OFlags, how: Use| {
+        let is_known = how == Use::Content && readable.get(file) == Some(&rights);
+        if !is_known && say(file, &|| files.open(file, flags, how, &rights)) {
+            readable.insert(file.clone(), rights.clone());
+        }
+    };
     look(&space.exe, OFlags::RDONLY, Use::Content);
     for mapping in &space.mappings {
         match mapping.kind {

@@ -43,11 +43,12 @@ impl Destination {
                 format!("dunlin drain {} --undo", self.tasks.config.name),
             ));
         }
+        let mut readable = Default::default();
         for plan in plans {
             plan.image
                 .held_files()
                 .for_each(|file| self.segments.fetch_directory(&file.path));
-            obstacles.extend(dunlin_checkpoint::restore::examine(plan, &files));
+            obstacles.extend(dunlin_checkpoint::restore::examine(plan, &files, &mut readable));
             let pid = plan.image.lineage.pid;
             let Some(host) = self.tasks.nest.host_pid(pid)? else {
                 continue;
