@@ -3,8 +3,8 @@
 //! A *blank* is a process of the nest that already has the right PID, parent, group and session. It runs the surrogate
 //! program.
 //! - [`Blank::prepare`] does everything that can be done before the freeze.
-//! - [`Blank::load`] corrects what has changed since the plan. What cannot be corrected is an error.
-//! - Nothing of the program runs before [`Blank::resume`].
+//! - [`Blank::load_all`] corrects what has changed since the plan. What cannot be corrected is an error.
+//! - Nothing of the program runs before [`Blank::resume_all`].
 //! - Dropping a blank does not end its task. The caller decides about it, because it may have been a surrogate.
 
 mod anew;
@@ -17,6 +17,8 @@ mod mappings;
 mod namespaces;
 mod paths;
 mod rehearsal;
+mod resume;
+mod scripts;
 mod signals;
 mod sleeper;
 mod stops;
@@ -67,6 +69,16 @@ use std::os::unix::fs::FileExt;
 
 /// The descriptor that has the program's file, by which the kernel names the process. No other descriptor is open then.
 const EXE: i32 = 3;
+
+/// What the freeze brings for one blank.
+pub struct Load<'a> {
+    /// The state of its process.
+    pub essence: &'a Essence,
+    /// The pages (first address, number of pages) that were sent before the freeze and then written again.
+    pub stale: Vec<(u64, u64)>,
+    /// Whether it will be compared with the original.
+    pub is_compared: bool,
+}
 
 impl Blank {
     /// Does everything that can be done before the freeze. `host` is the PID on this machine of the surrogate or new
@@ -135,6 +147,7 @@ impl Blank {
         thread
             .set_registers(&parked(&foothold, &registers))
             .during(pid, "parking the blank")?;
+        steps::mark("starting blanks anew");
         let mut missing = plan.image.space.mappings.clone();
         let inherited = mappings::inherit(pid, &thread, &foothold, &missing, forked)?;
         missing.retain(|m| !inherited.overlaps(m.start, m.end));
@@ -177,10 +190,13 @@ impl Blank {
             translation: Translation::default(),
         };
         blank.refuge = Refuge::find(host, blank.tracee.foothold.syscall_at).during(pid, "looking for a refuge")?;
+        steps::mark("mappings");
         for run in &plan.file_pages {
             blank.write_file_pages(run)?;
         }
+        steps::mark("pages of file mappings");
         code::fetch(&blank.memory, &plan.code, &mut kit.common.fetched_for);
+        steps::mark("page tables of code");
         let number = exe.is_some().then_some(EXE);
         if let Some(fd) = exe {
             let wanted = Wanted {
@@ -192,16 +208,20 @@ impl Blank {
         }
         mappings::describe(&blank, &plan.image.space, number)?;
         descriptors::install_all(&mut blank, &plan.image.files, kit)?;
+        steps::mark("descriptors");
         signals::set_actions(&blank, None, &plan.image.signals.actions)?;
         signals::skip_timer_ids_early(&blank, &plan.image.signals)?;
         traits::set(&blank, &plan.image.traits, &plan.image.seccomp, kit)?;
+        threads::prepare(&blank)?;
         threads::make(&mut blank, plan.image.threads.iter().map(|t| t.tid), kit)?;
+        steps::mark("traits and threads");
         blank.translation = Translation::prepare(&blank.arriving(), &plan.numbering)?;
+        steps::mark("the numbers of files");
         Ok(blank)
     }
 
     /// Updates the descriptors of all processes of a move to the state in the freeze, and connects them with each
-    /// other. Call this before any [`Blank::load`].
+    /// other. Call this before [`Blank::load_all`].
     pub fn load_descriptors<'a>(
         blanks: &mut [Blank],
         essences: impl Iterator<Item = &'a Essence>,
@@ -241,23 +261,34 @@ impl Blank {
 
     /// Connects the descriptors of all prepared processes with each other.
     pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+        kit.common.mapped.clear();
         namespaces::limit_users(blanks, &kit.common)?;
         descriptors::connect(blanks, kit)
     }
 
-    /// Applies everything that travelled during the freeze, and verifies it. `stale` are the pages (first address,
-    /// number of pages) that were sent before the freeze and then written again.
-    pub fn load(&mut self, essence: &Essence, stale: &[(u64, u64)], kit: &mut Kit<'_>) -> Result<Remade, RestoreError> {
+    /// Applies everything that travelled during the freeze to all processes of a move, and verifies it. Each step is done
+    /// for all of them, so that their scripts run side by side. The pager must not serve their memory meanwhile.
+    pub fn load_all(blanks: &mut [Blank], loads: &[Load<'_>], kit: &mut Kit<'_>) -> Result<Vec<Remade>, RestoreError> {
+        for (blank, load) in blanks.iter_mut().zip(loads) {
+            let mut translation = std::mem::take(&mut blank.translation);
+            translation.review(&blank.arriving(), load.essence, load.is_compared)?;
+            blank.translation = translation;
+        }
+        let changes = Vec::from_iter(loads.iter().map(|load| (load.essence.space.as_ref(), &load.stale[..])));
+        let remade = mappings::correct_all(blanks, &changes, kit)?;
+        steps::mark("correcting mappings");
+        let essences = Vec::from_iter(loads.iter().map(|load| load.essence));
+        for (blank, essence) in blanks.iter_mut().zip(&essences) {
+            blank.correct(essence, kit)?;
+        }
+        threads::load_all(blanks, &essences)?;
+        Ok(remade)
+    }
+
+    /// Writes the pages of the essence, and corrects what seldom changes. Usually no script runs.
+    fn correct(&mut self, essence: &Essence, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
         kit.options = self.tracee.options;
         self.image.lineage.inner.clone_from(&essence.lineage.inner);
-        let mut remade = Remade::default();
-        if let Some(space) = &essence.space {
-            remade = mappings::correct(self, space, kit)?;
-        }
-        steps::mark("correcting mappings");
-        if !stale.is_empty() {
-            mappings::drop_stale(self, stale)?;
-        }
         if essence.traits != self.image.traits || essence.seccomp != self.image.seccomp {
             traits::correct(self, essence, kit)?;
         }
@@ -300,9 +331,7 @@ impl Blank {
         traits::thread::set_all(self, essence, kit)?;
         protection::apply(&self.tracee, &essence.keyed)?;
         ldt::write(&self.tracee.leader, &self.tracee.foothold.arena, &essence.ldt)
-            .during(self.tracee.pid, "filling its local descriptor table")?;
-        threads::load(self, essence)?;
-        Ok(remade)
+            .during(self.tracee.pid, "filling its local descriptor table")
     }
 
     /// Does what may need pages from other nodes. The pager must already serve [`Blank::userfaultfd`]. The blank may be
@@ -361,12 +390,6 @@ impl Blank {
     pub fn adjuster(&self) -> Adjuster<'_> {
         let (thread, foothold) = (&self.tracee.leader, &self.tracee.foothold);
         Adjuster { thread, foothold }
-    }
-
-    /// Lets the program run. It must have its locks, and the pager must already serve [`Blank::userfaultfd`].
-    /// Afterwards the blank may only be dropped.
-    pub fn resume(&self, essence: &Essence) -> Result<(), RestoreError> {
-        threads::resume(self, essence)
     }
 
     /// A copy of the userfaultfd that reports missing pages.

@@ -216,6 +216,16 @@ impl Settings {
         }
     }
 
+    /// Like [`Settings::give`], only for membarrier(2). No program can undo such a registration, so it may be made early.
+    /// In a process with several threads, it waits for a grace period of RCU.
+    pub fn give_barriers(&self, script: &mut Script<'_>, values: &[i64]) {
+        let each = |(setting, value): (&Setting, &i64)| match setting.give {
+            Give::Barriers => *value,
+            _ => setting.default,
+        };
+        self.give(script, &Vec::from_iter(self.0.iter().zip(values).map(each)));
+    }
+
     /// Adds the calls that undo the speculation controls which a blank `has` from its maker. Linux keeps forced ones.
     pub fn reset_inherited(&self, script: &mut Script<'_>, wanted: &[i64], has: &[i64]) {
         for (setting, (&wanted, &has)) in self.0.iter().zip(wanted.iter().zip(has)) {

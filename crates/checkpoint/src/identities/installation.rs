@@ -1,4 +1,4 @@
-//! Plans the mappings and the patches that lead the stat calls of a blank to its shim, and makes them in the freeze.
+//! Plans the mappings and the patches that lead the stat calls of a blank to its shim, makes them, and takes them back.
 
 use super::calls::{Code, Search, code};
 use dunlin_process::error::{During, RestoreError};
@@ -6,12 +6,13 @@ use dunlin_process::image::ProcessImage;
 use dunlin_process::space::Space;
 use dunlin_process::tracee::Tracee;
 use dunlin_process::tracee::code::{free_places, mmap_arguments};
+use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::script::Script;
 use dunlin_sys::stat_shim::sites::CallSites;
 use dunlin_sys::stat_shim::stubs::{self, Detour, Stubs};
 use dunlin_sys::stat_shim::{self, table};
-use dunlin_sys::{PAGE, nr, vmcopy};
+use dunlin_sys::{PAGE, PAGE_BYTES, nr, vmcopy};
 use rustix::mm::ProtFlags;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -63,6 +64,8 @@ struct Area {
 #[derive(Default)]
 pub(super) struct Installation {
     areas: Vec<Area>,
+    /// If it was made ahead of the freeze: the patched pages, with their content unless that was the file's.
+    replaced: Option<BTreeMap<u64, Option<Vec<u8>>>>,
     /// The address of the table afterwards.
     pub table: Option<u64>,
     /// Why some call will show the kernel's numbers.
@@ -153,16 +156,97 @@ impl Installation {
 
     /// Makes all but the table's content. No call is patched if the process may not map that much.
     pub fn make(&mut self, tracee: &Tracee, memory: &File) -> Result<(), RestoreError> {
-        let Some(first) = self.areas.first() else { return Ok(()) };
-        let new_shim = (first.start != first.stubs_at).then_some(first.start);
+        if self.replaced.is_some() {
+            return Ok(());
+        }
+        let new_shim = self.new_shim();
         if let Err(error) = self.map(tracee, new_shim) {
             self.flaw = Some(format!("its shim cannot be mapped: {error}"));
             self.table.take_if(|_| new_shim.is_some());
             self.areas.clear();
             return Ok(());
         }
+        self.write(tracee, memory)
+    }
+
+    /// Like [`Installation::make`], but it can be [taken back](Installation::take_back). If the process may not map that
+    /// much, the freeze tries again.
+    pub fn make_ahead(&mut self, tracee: &Tracee, memory: &File) -> Result<(), RestoreError> {
+        if self.map(tracee, self.new_shim()).is_err() {
+            return self.unmap(tracee);
+        }
+        let pagemap = vmcopy::open_pagemap(tracee.host).during(tracee.pid, DOING)?;
+        let content = |page: u64| -> io::Result<(u64, Option<Vec<u8>>)> {
+            let mut bytes = vec![0; PAGE_BYTES];
+            vmcopy::read(memory, page, &mut bytes)?;
+            let private = pagemap::scan(&pagemap, page, page + PAGE, Query::CONTENT)
+                .next()
+                .transpose()?;
+            Ok((page, private.map(|_| bytes)))
+        };
+        let replaced: io::Result<_> = self.patched_pages().into_iter().map(content).collect();
+        self.replaced = Some(replaced.during(tracee.pid, DOING)?);
+        // The freeze then finds the first page of the table.
+        if let Some(shim) = self.new_shim() {
+            vmcopy::write(memory, shim + PAGE, &[0]).during(tracee.pid, DOING)?;
+        }
+        self.write(tracee, memory)
+    }
+
+    /// Leaves the blank as it was before [`Installation::make_ahead`].
+    pub fn take_back(self, tracee: &Tracee, memory: &File) -> Result<(), RestoreError> {
+        const MADV_DONTNEED_LOCKED: u64 = 24;
+        let Some(replaced) = &self.replaced else { return Ok(()) };
+        let mut script = Script::new(&tracee.foothold.arena);
+        for (&page, content) in replaced {
+            match content {
+                Some(bytes) => vmcopy::write(memory, page, bytes).during(tracee.pid, DOING)?,
+                None => drop(script.call("madvise", nr::MADVISE, &[page, PAGE, MADV_DONTNEED_LOCKED])),
+            }
+        }
+        tracee.run(tracee.host, script, DOING)?;
+        self.unmap(tracee)
+    }
+
+    /// Whether its areas are still free in this space, and out of the heap's way.
+    pub fn has_room_in(&self, space: &Space) -> bool {
+        let [.., brk, _, _, _, _, _] = space.layout;
+        let is_free = |area: &Area| {
+            space
+                .mappings
+                .iter()
+                .all(|it| it.end <= area.start || area.end <= it.start)
+        };
+        self.areas
+            .iter()
+            .all(|area| is_free(area) && area.start.wrapping_sub(brk) >= SPAN)
+    }
+
+    /// The pages of the program that its patches lie in.
+    pub fn patched_pages(&self) -> BTreeSet<u64> {
+        let patches = self.areas.iter().flat_map(|area| &area.stubs.patches);
+        let ends = patches.flat_map(|(address, bytes)| [*address, address + bytes.len() as u64 - 1]);
+        ends.map(|address| address - address % PAGE).collect()
+    }
+
+    fn new_shim(&self) -> Option<u64> {
+        self.areas
+            .first()
+            .filter(|it| it.start != it.stubs_at)
+            .map(|it| it.start)
+    }
+
+    fn unmap(&self, tracee: &Tracee) -> Result<(), RestoreError> {
+        let mut script = Script::new(&tracee.foothold.arena);
+        for area in &self.areas {
+            script.call("munmap", nr::MUNMAP, &[area.start, area.end - area.start]);
+        }
+        tracee.run(tracee.host, script, DOING)
+    }
+
+    fn write(&self, tracee: &Tracee, memory: &File) -> Result<(), RestoreError> {
         let write = |address, bytes: &[u8]| vmcopy::write(memory, address, bytes).during(tracee.pid, DOING);
-        if let Some(shim) = new_shim {
+        if let Some(shim) = self.new_shim() {
             write(shim, stat_shim::code())?;
         }
         for Area { stubs_at, stubs, .. } in &self.areas {

@@ -2,12 +2,13 @@
 
 use super::devices::Pairing;
 use super::installation::{Calls, DOING, Installation};
-use super::subject::{Subject, tables};
+use super::subject::{Subject, is_code, tables};
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::files::FileId;
 use dunlin_process::image::{Essence, ProcessImage};
 use dunlin_process::numbering::FileNumbering;
 use dunlin_process::obstacle::{obstacle, passing};
+use dunlin_process::space::{MappingKind, Space};
 use dunlin_process::tracee::Tracee;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
@@ -39,7 +40,7 @@ pub(crate) struct Translation {
 }
 
 impl Translation {
-    /// The blank must have its mappings and its directories. Nothing in it changes.
+    /// The blank must have its mappings and its directories. It gets its first shim now, if it is sure to need one.
     pub fn prepare(blank: &Arriving<'_>, source: &FileNumbering) -> Result<Translation, RestoreError> {
         let here = super::devices::read(&ProcDir::process(blank.tracee.host)).during(blank.tracee.pid, DOING)?;
         let mut prepared = Translation {
@@ -53,9 +54,36 @@ impl Translation {
         let is_likely =
             table.is_some() || prepared.pairing.changes_numbers() || prepared.subject(blank).may_use_sqlite();
         if is_likely && !prepared.is_switched_off {
-            prepared.planned = Some((table, prepared.plan(blank, table)?));
+            let mut installation = prepared.plan(blank, table)?;
+            // Without an earlier shim, the rules for devices depend on nothing that the freeze brings.
+            let is_first = table.is_none() && prepared.subject(blank).legacy_shims().is_empty();
+            if is_first && prepared.pairing.changes_numbers() && !prepared.pairing.rules(&[]).is_empty() {
+                installation.make_ahead(blank.tracee, blank.memory)?;
+            }
+            prepared.planned = Some((table, installation));
         }
         Ok(prepared)
+    }
+
+    /// Drops what was prepared if the freeze has outdated it, or if the blank must equal the original first. The blank
+    /// must have nothing of the essence yet.
+    pub fn review(&mut self, blank: &Arriving<'_>, essence: &Essence, is_compared: bool) -> Result<(), RestoreError> {
+        let old = &blank.image.space;
+        let holds = |installation: &Installation| {
+            let patched = installation.patched_pages();
+            let fits = |new: &Space| {
+                installation.has_room_in(new) && tables(old).eq(tables(new)) && executed(old).eq(executed(new))
+            };
+            let mut written = essence
+                .file_pages
+                .iter()
+                .map(|it| it.address..it.address.saturating_add(it.bytes.len() as u64));
+            essence.space.as_ref().is_none_or(fits)
+                && written.all(|range| patched.range(range).next().is_none())
+                && essence.file_pages_dropped.iter().all(|page| !patched.contains(page))
+        };
+        let outdated = self.planned.take_if(|(_, it)| is_compared || !holds(it));
+        outdated.map_or(Ok(()), |(_, it)| it.take_back(blank.tracee, blank.memory))
     }
 
     /// Makes the blank see the numbers that the process saw. The pager must serve its memory.
@@ -83,7 +111,7 @@ impl Translation {
             );
         }
         let mut installation = match planned {
-            Some((assumed, planned)) if assumed == table && essence.space.is_none() => planned,
+            Some((assumed, planned)) if assumed == table => planned,
             _ => self.plan(blank, table)?,
         };
         installation.make(blank.tracee, blank.memory)?;
@@ -158,6 +186,17 @@ impl Translation {
             had_database: self.had_database,
         }
     }
+}
+
+/// All that describes the executable mappings of files. The freeze makes none of them anew while this stays equal.
+fn executed(space: &Space) -> impl Iterator<Item = impl PartialEq> {
+    space.mappings.iter().filter(|it| is_code(it)).filter_map(|it| {
+        let MappingKind::PrivateFile { file, offset } = it.kind else {
+            return None;
+        };
+        let file = space.files.get(file as usize).map(|it| (&it.path, it.inode));
+        Some((it.start, it.end, it.protection, &it.flags, &it.name, file, offset))
+    })
 }
 
 /// The rules of a shim of release 0.2.0. That gets no new ones, so no thread may be in it.

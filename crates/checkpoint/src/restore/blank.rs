@@ -8,7 +8,7 @@ use dunlin_process::machine::xsave::{self, Misfit};
 use dunlin_process::memory::forked::Inherited;
 use dunlin_process::memory::runs::Run;
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::tracee::{Tracee, parked};
+use dunlin_process::tracee::{Tracee, clocks, parked};
 use dunlin_proto::ids::{Pid, SegmentId};
 use dunlin_sys::cpu::Component;
 use dunlin_sys::ptrace::registers::to_words;
@@ -67,6 +67,20 @@ impl Blank {
             image: &self.image,
             file_pages: &self.file_pages,
         }
+    }
+
+    /// The TID of a thread on this machine.
+    pub(super) fn host_of(&self, thread: &ThreadImage) -> Result<i32, RestoreError> {
+        self.threads.get(&thread.tid).copied().ok_or(RestoreError::Unsound {
+            pid: self.tracee.pid,
+            why: "a thread that was never made",
+        })
+    }
+
+    /// The time since the process's monotonic clock showed `then_ns`. It passes while the process is frozen, too.
+    pub(super) fn ns_since(&self, then_ns: i64) -> u64 {
+        let [now, _] = clocks::clocks(self.clock_offsets);
+        u64::try_from(now.saturating_sub(then_ns)).unwrap_or(0)
     }
 
     /// Makes a thread wait in the loop if its tracer disappears.

@@ -1,7 +1,7 @@
 //! Builds the address space of a blank.
 //!
 //! [`clear()`] removes the old mappings, [`map`] makes the new ones, and [`demand()`] registers them for missing pages.
-//! [`correct()`] brings them to the state in the freeze, and the functions of [`properties`] set what the mappings
+//! [`correct_all`] brings them to the state in the freeze, and the functions of [`properties`] set what the mappings
 //! themselves do not say.
 
 mod clear;
@@ -13,7 +13,7 @@ mod properties;
 mod segments;
 
 pub use clear::clear;
-pub use correct::{Remade, correct, drop_pages, drop_stale};
+pub use correct::{Remade, correct_all, drop_pages};
 pub use demand::{demand, demanded, registered, userfaultfds};
 pub use forked::{Forked, inherit};
 pub use origin::map_origin;
@@ -21,7 +21,7 @@ pub use properties::{describe, guard, lock_later_ones, seal};
 
 use dunlin_process::descriptors::Kit;
 use dunlin_process::error::{During, RestoreError};
-use dunlin_process::files::{FileId, Use};
+use dunlin_process::files::{FileError, FileId, FileRef, Use};
 use dunlin_process::memory::aio;
 use dunlin_process::space::{Mapping, MappingKind, Space};
 use dunlin_process::tracee::install::Wanted;
@@ -141,7 +141,11 @@ pub fn map(
         let is_uncached =
             is_served && how == Use::Identity && kit.files.view().is_some() && space.mappings.iter().any(writes);
         let flags = if is_uncached { flags | OFlags::DIRECT } else { flags };
-        match kit.files.open(&space.files[file as usize], flags, how, rights) {
+        let opened = match how {
+            Use::Content => open_once(&space.files[file as usize], rights, kit),
+            Use::Identity | Use::Name => kit.files.open(&space.files[file as usize], flags, how, rights),
+        };
+        match opened {
             Ok(fd) => drop(numbers.insert(key, want(fd))),
             Err(error) => {
                 obstacles.push(dunlin_process::descriptors::file::missing(
@@ -170,6 +174,21 @@ pub fn map(
     script.attempt("close_range", nr::CLOSE_RANGE, &[first as u64, u64::from(u32::MAX), 0]);
     script.run(thread).during(pid, "mapping")?;
     segments::open(host, mappings, kit).during(pid, "opening System V shared memory")
+}
+
+/// Opens a file for reading. Processes with the same rights share its description, as the mappings of a fork do.
+fn open_once(file: &FileRef, rights: &Rights, kit: &mut Kit<'_>) -> Result<OwnedFd, FileError> {
+    const MAX_KEPT: usize = 256;
+    if let Some((_, fd)) = kit.common.mapped.get(file).filter(|(opener, _)| opener == rights) {
+        return fd.try_clone().map_err(FileError::Open);
+    }
+    let fd = kit.files.open(file, OFlags::RDONLY, Use::Content, rights)?;
+    if kit.common.mapped.len() < MAX_KEPT
+        && let Ok(copy) = fd.try_clone()
+    {
+        kit.common.mapped.insert(file.clone(), (rights.clone(), copy));
+    }
+    Ok(fd)
 }
 
 /// What a mapping shows. Each needs one descriptor.

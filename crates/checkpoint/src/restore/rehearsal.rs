@@ -2,7 +2,7 @@
 
 use dunlin_sys::nr;
 use dunlin_sys::ptrace::Registers;
-use dunlin_sys::restart::ERESTARTNOHAND;
+use dunlin_sys::restart::{ERESTART_RESTARTBLOCK, ERESTARTNOHAND, ERESTARTNOINTR, ERESTARTSYS};
 
 /// The outcome of that call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,16 +11,18 @@ pub(crate) enum Rehearsal {
     Asleep,
     /// The program gets this result.
     Ended(i64),
-    /// poll(2) has found events, and is repeated when the program runs. Some descriptors are not complete before that: a
-    /// socket shows POLLHUP until it listens or connects.
-    Premature,
+    /// The kernel repeats the call with this number when the program runs, unless a signal handler ends it.
+    Repeated(i64),
 }
 
 impl Rehearsal {
-    /// The outcome of a call that has returned.
+    /// The outcome of a call with this raw answer.
     pub(super) fn of(number: i64, result: i64) -> Rehearsal {
         match (number, result) {
-            (nr::POLL, 1..) => Rehearsal::Premature,
+            (_, ERESTART_RESTARTBLOCK) => Rehearsal::Asleep,
+            (_, ERESTARTSYS | ERESTARTNOINTR | ERESTARTNOHAND) => Rehearsal::Repeated(number),
+            // Some descriptors are not complete yet: a socket shows POLLHUP until it listens or connects.
+            (nr::POLL, 1..) => Rehearsal::Repeated(number),
             _ => Rehearsal::Ended(result),
         }
     }
@@ -30,7 +32,7 @@ impl Rehearsal {
         (registers.rax, registers.orig_rax) = match self {
             Rehearsal::Asleep => return,
             Rehearsal::Ended(result) => (result as u64, u64::MAX),
-            Rehearsal::Premature => (ERESTARTNOHAND as u64, nr::POLL as u64),
+            Rehearsal::Repeated(number) => (ERESTARTNOHAND as u64, number as u64),
         };
     }
 }

@@ -1,11 +1,11 @@
 //! Restores signal actions and timers. All signals are blocked meanwhile, so pending signals stay pending.
 
-use crate::restore::Blank;
+use crate::restore::{Blank, scripts};
 use dunlin_process::descriptors::timer::phases::{Period, Stopwatch, is_cpu_clock};
 use dunlin_process::error::{During, RestoreError};
-use dunlin_process::image::{Signals, Timer};
+use dunlin_process::image::{Essence, Signals, Timer};
 use dunlin_sys::nr;
-use dunlin_sys::script::{Call, Script};
+use dunlin_sys::script::{Answers, Script};
 
 const SIGKILL: u64 = 9;
 const SIGSTOP: u64 = 19;
@@ -38,66 +38,113 @@ pub fn set_actions(blank: &Blank, before: Option<&[[u64; 4]]>, actions: &[[u64; 
     blank.tracee.run(blank.tracee.host, script, "setting signal actions")
 }
 
-/// Makes the timers. The first thread runs the scripts. Their state was read at `read_ns` of the process's clock, which
-/// was `late_ns` ago.
-pub fn set_timers(blank: &Blank, signals: &Signals, read_ns: i64, late_ns: u64) -> Result<(), RestoreError> {
-    let mut timers: Vec<&Timer> = signals.timers.iter().collect();
-    // If ids must be skipped, the lower ones must come first.
-    timers.sort_by_key(|timer| timer.id);
-    let times = (read_ns, late_ns);
-    for timer in timers {
-        make_timer(blank, timer)?;
-        let value = [timer.interval_ns, timer.remaining_ns];
-        arm(
-            blank,
-            (value, 1),
-            (!is_cpu_clock(timer.clock)).then_some(times),
-            |script, value| script.call("timer_settime", nr::TIMER_SETTIME, &[timer.id as u64, 0, value, 0]),
-        )?;
+/// Makes the timers of all blanks, and arms them. The first threads run the scripts.
+pub fn set_timers(blanks: &[Blank], essences: &[&Essence]) -> Result<(), RestoreError> {
+    let mut jobs = Vec::new();
+    for (blank, essence) in blanks.iter().zip(essences) {
+        let mut arm = |timer, [interval, left]: [u64; 2], has_run_on: bool| {
+            let read_ns = (has_run_on && left > 0).then_some(essence.clocks_ns[0]);
+            jobs.push((
+                blank,
+                blank.tracee.host,
+                Arming {
+                    timer,
+                    interval,
+                    left,
+                    read_ns,
+                },
+            ));
+        };
+        let mut timers: Vec<&Timer> = essence.signals.timers.iter().collect();
+        // If ids must be skipped, the lower ones must come first.
+        timers.sort_by_key(|timer| timer.id);
+        for timer in timers {
+            make_timer(blank, timer)?;
+            arm(
+                TimerId::Posix(timer.id),
+                [timer.interval_ns, timer.remaining_ns],
+                !is_cpu_clock(timer.clock),
+            );
+        }
+        for (which, [interval, left]) in (0u64..)
+            .zip(essence.signals.interval_timers)
+            .filter(|it| it.1 != [0, 0])
+        {
+            // While the signal of a periodic ITIMER_REAL is pending, the kernel shows no remaining time. It starts the
+            // timer again when the signal is taken. Here, a remaining time of 0 would turn the timer off.
+            let value = [interval, if (which, left) == (0, 0) { interval } else { left }];
+            arm(TimerId::Interval(which), value, which == 0);
+        }
     }
-    for (which, [interval, left]) in (0u64..).zip(signals.interval_timers).filter(|it| it.1 != [0, 0]) {
-        // While the signal of a periodic ITIMER_REAL is pending, the kernel shows no remaining time. It starts the
-        // timer again when the signal is taken. Here, a remaining time of 0 would turn the timer off.
-        let value = [interval, if (which, left) == (0, 0) { interval } else { left }];
-        arm(blank, (value, 1000), (which == 0).then_some(times), |script, value| {
-            script.call("setitimer", nr::SETITIMER, &[which, value, 0])
-        })?;
-    }
-    Ok(())
+    scripts::run_all(
+        jobs,
+        "setting a timer",
+        |script, blank, arming| (arming.add(script, blank), arming),
+        |answers, blank, (added, arming)| {
+            arming.remember_phase(answers, blank, added);
+            Ok(())
+        },
+    )
 }
 
-/// Gives a timer its interval and remaining time, which count in units of `unit_ns`. `times` has those of [`set_timers`],
-/// unless the timer's clock has stood still. `set` adds the call, and gets the address of the value.
-fn arm(
-    blank: &Blank,
-    ([interval, left], unit_ns): ([u64; 2], u64),
-    times: Option<(i64, u64)>,
-    set: impl FnOnce(&mut Script<'_>, u64) -> Call,
-) -> Result<(), RestoreError> {
-    let (tracee, times, per_second) = (&blank.tracee, times.filter(|_| left > 0), 1_000_000_000 / unit_ns);
-    let still_left = times.map_or(left, |(_, late_ns)| left.saturating_sub(late_ns / unit_ns).max(1));
-    let words = [
-        interval / per_second,
-        interval % per_second,
-        still_left / per_second,
-        still_left % per_second,
-    ];
-    let mut script = Script::new(&tracee.foothold.arena);
-    let value = script.bytes(&words.map(u64::to_le_bytes).concat());
-    let (stopwatch, _) = Stopwatch::around(&mut script, |script| set(script, value.address));
-    let answers = script.run(&tracee.leader).during(tracee.pid, "setting a timer")?;
-    tracee.stopped.set(answers.stopped_by());
-    let (offset_ns, in_ns) = (blank.clock_offsets[0], |time: u64| time.saturating_mul(unit_ns));
-    if let Some((read_ns, _)) = times
-        && let Some(period) = Period::monotonic(tracee.host, in_ns(interval))
-        && let Some(real_ns) = stopwatch.expiration(&answers, offset_ns, in_ns(still_left))
-    {
-        period.remember_between(
-            real_ns,
-            read_ns.saturating_sub(offset_ns).saturating_add_unsigned(in_ns(left)),
-        );
+#[derive(Clone, Copy)]
+enum TimerId {
+    /// Of timer_create(2). It counts nanoseconds.
+    Posix(i32),
+    /// Of setitimer(2). It counts microseconds.
+    Interval(u64),
+}
+
+/// The interval and the remaining time that a timer gets.
+struct Arming {
+    timer: TimerId,
+    interval: u64,
+    left: u64,
+    /// When they were read, by the process's clock. `None` if the timer has stood still since.
+    read_ns: Option<i64>,
+}
+
+impl Arming {
+    fn unit_ns(&self) -> u64 {
+        match self.timer {
+            TimerId::Posix(_) => 1,
+            TimerId::Interval(_) => 1000,
+        }
     }
-    Ok(())
+
+    /// Adds the call. Also returns the time that is left by now.
+    fn add(&self, script: &mut Script<'_>, blank: &Blank) -> (Stopwatch, u64) {
+        let per_second = 1_000_000_000 / self.unit_ns();
+        let late = self.read_ns.map(|then| blank.ns_since(then) / self.unit_ns());
+        let left = late.map_or(self.left, |late| self.left.saturating_sub(late).max(1));
+        let words = [
+            self.interval / per_second,
+            self.interval % per_second,
+            left / per_second,
+            left % per_second,
+        ];
+        let value = script.bytes(&words.map(u64::to_le_bytes).concat()).address;
+        let (stopwatch, _) = Stopwatch::around(script, |script| match self.timer {
+            TimerId::Posix(id) => script.call("timer_settime", nr::TIMER_SETTIME, &[id as u64, 0, value, 0]),
+            TimerId::Interval(which) => script.call("setitimer", nr::SETITIMER, &[which, value, 0]),
+        });
+        (stopwatch, left)
+    }
+
+    fn remember_phase(&self, answers: &Answers<'_>, blank: &Blank, (stopwatch, still_left): (Stopwatch, u64)) {
+        let (offset_ns, in_ns) = (blank.clock_offsets[0], |time: u64| time.saturating_mul(self.unit_ns()));
+        if let Some(read_ns) = self.read_ns
+            && let Some(period) = Period::monotonic(blank.tracee.host, in_ns(self.interval))
+            && let Some(real_ns) = stopwatch.expiration(answers, offset_ns, in_ns(still_left))
+        {
+            period.remember_between(
+                real_ns,
+                read_ns
+                    .saturating_sub(offset_ns)
+                    .saturating_add_unsigned(in_ns(self.left)),
+            );
+        }
+    }
 }
 
 /// Skips ids up to that of the first timer. This is done before the freeze, because it may take long on older kernels.

@@ -1,30 +1,23 @@
-//! Makes the threads of a blank, restores their state, and finally releases them all.
+//! Makes the threads of a blank, and restores their state.
 //!
-//! Each thread gets its old TID. Until [`resume`], all threads are stopped and traced by this OS thread.
+//! Each thread gets its old TID. Until [`Blank::resume_all`], all threads are stopped and traced by this OS thread.
 
 pub(super) mod attributes;
 
-use crate::restore::rehearsal::Rehearsal;
-use crate::restore::{Blank, mappings, signals, sleeper};
-use attributes::{add_settings, is_here, not_given, set_attributes};
+use crate::restore::{Blank, mappings, scripts, signals, sleeper};
+use attributes::{add_settings, not_given, set_attributes};
 use dunlin_process::descriptors::Kit;
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::image::{Essence, ThreadImage};
 use dunlin_process::settings;
 use dunlin_process::steps;
-use dunlin_process::tracee::borrowed::Borrowed;
-use dunlin_process::tracee::known_sleeps::{monotonic_ns, remember};
-use dunlin_process::tracee::sleep::{Sleep, let_go, select_limit, select_unit_ns};
-use dunlin_process::tracee::trap::Trap;
-use dunlin_process::tracee::{SCRIPT_MASK, clocks, restart};
+use dunlin_process::tracee::{SCRIPT_MASK, clocks};
 use dunlin_proto::ids::Pid;
-use dunlin_sys::batch::Batch;
 use dunlin_sys::nr;
+use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::ptrace::registers::from_words;
-use dunlin_sys::ptrace::{Stopped, TraceError};
-use dunlin_sys::refuge::Others;
 use dunlin_sys::script::{Held, Script};
-use std::os::unix::fs::FileExt;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 pub use attributes::{register_rest, reserve_time};
@@ -35,6 +28,19 @@ const SS_DISABLE: u64 = 2;
 /// The flags of pthread_create(3): CLONE_VM, FS, FILES, SIGHAND, THREAD and SYSVSEM.
 const THREAD: u64 = 0x100 | 0x200 | 0x400 | 0x800 | 0x10000 | 0x40000;
 const MAX_THREADS: usize = 32_768;
+
+/// Does ahead what would grow with the threads. The blank should have only one so far.
+pub fn prepare(blank: &Blank) -> Result<(), RestoreError> {
+    const SCRIPT_BYTES_OF_THREAD: u64 = 1 << 10;
+    let tracee = &blank.tracee;
+    tracee
+        .foothold
+        .arena
+        .warm(blank.image.threads.len() as u64 * SCRIPT_BYTES_OF_THREAD);
+    let mut script = Script::new(&tracee.foothold.arena);
+    settings::PROCESS.give_barriers(&mut script, &blank.image.traits.settings);
+    tracee.run(tracee.host, script, "registering for memory barriers")
+}
 
 /// Makes the threads that do not exist yet.
 pub fn make(blank: &mut Blank, tids: impl Iterator<Item = Pid>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
@@ -77,10 +83,11 @@ pub fn make(blank: &mut Blank, tids: impl Iterator<Item = Pid>, kit: &mut Kit<'_
 
 /// Ends the threads that have ended on the source since the plan.
 pub fn end_others(blank: &mut Blank, wanted: &[ThreadImage]) -> Result<(), RestoreError> {
+    let wanted = BTreeSet::from_iter(wanted.iter().map(|thread| thread.tid));
     let gone: Vec<(Pid, i32)> = blank
         .threads
         .iter()
-        .filter(|(tid, _)| !wanted.iter().any(|t| t.tid == **tid))
+        .filter(|(tid, _)| !wanted.contains(*tid))
         .map(|(tid, host)| (*tid, *host))
         .collect();
     for (tid, host) in gone {
@@ -92,84 +99,80 @@ pub fn end_others(blank: &mut Blank, wanted: &[ThreadImage]) -> Result<(), Resto
     Ok(())
 }
 
-/// Restores the state of all threads, but for registers and signal masks, which [`resume`] sets.
-pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
-    let pid = blank.tracee.pid;
-    let mut loaded = 0;
-    while loaded < essence.threads.len() {
-        let mut batch = Batch::new(&blank.tracee.foothold.arena);
-        let mut asked = Vec::new();
-        for thread in &essence.threads[loaded..] {
-            if !batch.has_room() {
-                break;
-            }
-            let script = batch.lane(host_of(blank, thread)?);
-            add_settings(script, pid, thread, essence);
-            let of_process = (thread.tid == pid).then_some((settings::PROCESS, &essence.traits.settings));
-            for (list, wanted) in [(settings::THREAD, &thread.settings)].into_iter().chain(of_process) {
-                list.give(script, wanted);
-                asked.push((thread, list, wanted, list.ask(script)));
-            }
-            loaded += 1;
-        }
-        let answers = batch.run().during(pid, "loading threads")?;
-        blank.tracee.stopped.set(answers.stopped_by());
-        let mut differing = Vec::new();
-        for (thread, list, wanted, asked) in asked {
-            let has = asked.read(&answers);
-            list.wrong(wanted, &has)
-                .map_or(Ok(()), |name| Err(not_given(pid, thread.tid, name)))?;
-            differing.extend((has != *wanted).then_some((thread, list, wanted, has)));
-        }
-        for (thread, list, wanted, has) in differing {
-            let mut script = Script::new(&blank.tracee.foothold.arena);
-            list.reset_inherited(&mut script, wanted, &has);
-            blank
-                .tracee
-                .run(host_of(blank, thread)?, script, "resetting speculation controls")?;
+/// Restores the state of all threads, but for registers and signal masks, which [`Blank::resume_all`] sets.
+pub fn load_all(blanks: &mut [Blank], essences: &[&Essence]) -> Result<(), RestoreError> {
+    let mut threads = Vec::new();
+    for (blank, &essence) in blanks.iter().zip(essences) {
+        for thread in &essence.threads {
+            threads.push((blank, blank.host_of(thread)?, (thread, essence)));
         }
     }
+    give_settings(&threads)?;
     steps::mark("scripts of threads");
-    for thread in &essence.threads {
-        set_attributes(blank, host_of(blank, thread)?, thread)?;
+    for (blank, host, (thread, _)) in threads {
+        set_attributes(blank, host, thread)?;
     }
     steps::mark("manners of threads");
-    // Time passes for the process while it is frozen, so less is left of its timers by now.
-    let late_ns = late_ns(blank, essence);
-    signals::set_timers(blank, &essence.signals, essence.clocks_ns[0], late_ns)?;
+    signals::set_timers(blanks, essences)?;
     steps::mark("timers");
-    for thread in &essence.threads {
-        if let Some(sleep) = thread.sleep {
-            let sleep = &Sleep {
-                remaining_ns: sleep.remaining_ns.saturating_sub(late_ns),
-                ..sleep
-            };
-            let host = host_of(blank, thread)?;
-            let ends_ns = monotonic_ns() + sleep.remaining_ns;
-            if let Some(address) = select_limit(sleep.number, sleep.arguments) {
-                blank.limits.push((address, sleep.number, ends_ns));
-                continue;
-            }
-            let rehearsal = sleeper::fall_asleep(blank, host, sleep)?;
-            blank.slept.insert(host, rehearsal);
-            if let Some(mut registers) = from_words(&thread.registers)
-                && !matches!(rehearsal, Rehearsal::Ended(_))
-            {
-                rehearsal.apply(&mut registers);
-                let registers = restart::again(&registers).unwrap_or(registers);
-                remember(host, &registers, sleep.number, ends_ns);
-            }
-        }
-    }
+    sleeper::fall_asleep(blanks, essences)?;
     steps::mark("sleepers");
-    mappings::lock_later_ones(blank)?;
-    mappings::seal(blank)?;
+    for (blank, essence) in blanks.iter_mut().zip(essences) {
+        mappings::lock_later_ones(blank)?;
+        mappings::seal(blank)?;
+        hold_registers(blank, essence)?;
+    }
+    steps::mark("extended state");
+    Ok(())
+}
+
+/// Has each thread set what only it can set. The first thread does that for its process, too.
+fn give_settings(threads: &[(&Blank, i32, (&ThreadImage, &Essence))]) -> Result<(), RestoreError> {
+    let mut differing = Vec::new();
+    scripts::run_all(
+        threads.iter().copied(),
+        "loading threads",
+        |script, blank, (thread, essence)| {
+            let pid = blank.tracee.pid;
+            add_settings(script, pid, thread, essence);
+            let of_process = (thread.tid == pid).then_some((settings::PROCESS, &essence.traits.settings));
+            let lists = [(settings::THREAD, &thread.settings)].into_iter().chain(of_process);
+            let asked = lists.map(|(list, wanted)| {
+                list.give(script, wanted);
+                (list, wanted, list.ask(script))
+            });
+            (thread, Vec::from_iter(asked))
+        },
+        |answers, blank, (thread, lists)| {
+            for (list, wanted, asked) in lists {
+                let has = asked.read(answers);
+                if let Some(name) = list.wrong(wanted, &has) {
+                    return Err(not_given(blank.tracee.pid, thread.tid, name));
+                }
+                differing.extend((has != *wanted).then_some((blank, thread, list, wanted, has)));
+            }
+            Ok(())
+        },
+    )?;
+    for (blank, thread, list, wanted, has) in differing {
+        let mut script = Script::new(&blank.tracee.foothold.arena);
+        list.reset_inherited(&mut script, wanted, &has);
+        blank
+            .tracee
+            .run(blank.host_of(thread)?, script, "resetting speculation controls")?;
+    }
+    Ok(())
+}
+
+/// Sets the extended state, and notes the other registers.
+fn hold_registers(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
+    let pid = blank.tracee.pid;
     for (slot, thread) in essence.threads.iter().enumerate() {
         let mut registers = from_words(&thread.registers).ok_or(RestoreError::Unsound {
             pid,
             why: "registers are missing",
         })?;
-        let stopped = Stopped::find(host_of(blank, thread)?).during(pid, "loading threads")?;
+        let stopped = Stopped::find(blank.host_of(thread)?).during(pid, "loading threads")?;
         if let Some(rehearsal) = blank.slept.get(&stopped.tid()) {
             rehearsal.apply(&mut registers);
         }
@@ -185,14 +188,7 @@ pub fn load(blank: &mut Blank, essence: &Essence) -> Result<(), RestoreError> {
             .set_xstate(&blank.xstate_of(thread)?)
             .during(pid, "setting the extended state")?;
     }
-    steps::mark("extended state");
     Ok(())
-}
-
-/// The time since the essence was made, by the process's own clock.
-fn late_ns(blank: &Blank, essence: &Essence) -> u64 {
-    let [now, _] = clocks::clocks(blank.clock_offsets);
-    u64::try_from(now - essence.clocks_ns[0]).unwrap_or(0)
 }
 
 /// Waits until the process's clocks have reached the values that it saw last, because they must not go backwards. The
@@ -213,97 +209,4 @@ pub fn wait_for_clocks(blank: &Blank, essence: &Essence) -> Result<(), RestoreEr
         }
     }
     Ok(())
-}
-
-/// Sets the registers and signal masks and releases all threads. If the process was stopped by a signal, the blank
-/// already is, because its parent may run by now and continue it. After an error, the threads run on too, but may keep a
-/// part of the foothold.
-pub fn resume(blank: &Blank, essence: &Essence) -> Result<(), RestoreError> {
-    let pid = blank.tracee.pid;
-    let actions = &essence.signals.actions;
-    let states = essence.threads.iter().map(|thread| state_of(blank, thread));
-    let states = states.collect::<Result<Vec<Held>, RestoreError>>()?;
-    let threads = states
-        .into_iter()
-        .map(|own| Ok(Borrowed::with_state(Stopped::find(own.tid)?, own)));
-    let threads: Result<Vec<Borrowed>, TraceError> = threads.collect();
-    let mut threads = threads.during(pid, "setting registers")?;
-    let first = threads.iter().position(|thread| thread.tid() == blank.tracee.host);
-    let mut leader = threads.swap_remove(first.ok_or(RestoreError::Unsound {
-        pid,
-        why: "it has no first thread",
-    })?);
-    shorten_timeouts(blank, essence);
-    // Remove the loop only when no thread but the first is in it.
-    for thread in &mut threads {
-        thread.finish().during(pid, "setting registers")?;
-    }
-    steps::mark("last stores");
-    Trap::of(actions)
-        .put_back(&leader, &blank.tracee.foothold, actions)
-        .during(pid, "setting the action of SIGTRAP")?;
-    // If this daemon dies before the thread has its registers, the next one finds the thread in its refuge.
-    if let Some(refuge) = &blank.refuge {
-        leader
-            .enter_refuge(refuge, Others::Stopped)
-            .during(pid, "entering its refuge")?;
-    }
-    blank
-        .tracee
-        .foothold
-        .uproot(&leader)
-        .during(pid, "taking the loop out")?;
-    steps::mark("taking the loop out");
-    leader.finish().during(pid, "setting registers")?;
-    for thread in essence.threads.iter().filter(|thread| thread.sleep.is_some()) {
-        let_go(blank.tracee.host, host_of(blank, thread)?);
-    }
-    leader.release().during(pid, "letting it run")?;
-    for thread in threads {
-        match thread.release() {
-            // The program runs already, so the thread may have ended.
-            Err(TraceError::Gone { .. }) => {}
-            done => done.during(pid, "letting it run")?,
-        }
-    }
-    steps::mark("letting it run");
-    Ok(())
-}
-
-/// The state with which a thread of the program continues.
-fn state_of(blank: &Blank, thread: &ThreadImage) -> Result<Held, RestoreError> {
-    let tid = host_of(blank, thread)?;
-    let registers = blank.loaded.get(&tid).copied().ok_or(RestoreError::Unsound {
-        pid: blank.tracee.pid,
-        why: "a thread that was never loaded",
-    })?;
-    Ok(Held {
-        tid,
-        mask: thread.mask,
-        registers,
-    })
-}
-
-/// Shortens the timeouts of select(2) and similar calls. They continue with the timeout that the kernel wrote when they
-/// were stopped, and time has passed since.
-fn shorten_timeouts(blank: &Blank, essence: &Essence) {
-    let now = monotonic_ns();
-    for (address, number, ends_ns) in &blank.limits {
-        let left = ends_ns.saturating_sub(now);
-        let (seconds, nanos) = (left / 1_000_000_000, left % 1_000_000_000);
-        let words = [seconds, nanos / select_unit_ns(*number)].map(u64::to_le_bytes);
-        // If the page is on another node, writing to it would keep all threads waiting.
-        if is_here(essence, [*address, 16, 0])
-            && let Err(error) = blank.memory.write_all_at(&words.concat(), *address)
-        {
-            tracing::debug!(%error, "a select(2) takes longer by the length of the freeze");
-        }
-    }
-}
-
-fn host_of(blank: &Blank, thread: &ThreadImage) -> Result<i32, RestoreError> {
-    blank.threads.get(&thread.tid).copied().ok_or(RestoreError::Unsound {
-        pid: blank.tracee.pid,
-        why: "a thread that was never made",
-    })
 }

@@ -2,12 +2,14 @@
 //!
 //! Mappings that are the same in the plan and in the freeze are not touched, because they may already hold pages.
 
-use crate::restore::Blank;
 use crate::restore::mappings::origin::aside;
-use crate::restore::mappings::{MADV_DONTNEED, demanded, describe, map, registered};
+use crate::restore::mappings::properties::add_description;
+use crate::restore::mappings::{MADV_DONTNEED, add_mapping, demanded, map, registered};
+use crate::restore::{Blank, scripts};
 use dunlin_process::descriptors::Kit;
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::memory::forked::Inherited;
+use dunlin_process::memory::runs::Run;
 use dunlin_process::space::{Mapping, MappingKind, Space};
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::Watch;
@@ -24,90 +26,183 @@ pub struct Remade {
     pub come: Vec<(u64, u64)>,
 }
 
-/// Updates the address space to the state in the freeze.
-pub fn correct(blank: &mut Blank, space: &Space, kit: &mut Kit<'_>) -> Result<Remade, RestoreError> {
-    let pid = blank.tracee.pid;
-    if let Some(why) = space.unsound() {
-        return Err(RestoreError::Unsound { pid, why });
+/// Updates the address spaces to the state in the freeze, by one script for each blank. `changes` has its new space,
+/// unless that is the plan's, and the pages of anonymous memory that were sent before the program wrote to them again.
+pub fn correct_all(
+    blanks: &mut [Blank],
+    changes: &[(Option<&Space>, &[Run])],
+    kit: &mut Kit<'_>,
+) -> Result<Vec<Remade>, RestoreError> {
+    let all = blanks
+        .iter()
+        .zip(changes)
+        .map(|(blank, (space, stale))| Correction::begin(blank, *space, stale));
+    let all = all.collect::<Result<Vec<_>, _>>()?;
+    let jobs = blanks
+        .iter()
+        .zip(&all)
+        .flat_map(|(blank, it)| it.steps().map(move |step| (blank, blank.tracee.host, step)));
+    scripts::run_all(
+        jobs,
+        "correcting mappings",
+        |script, _, step| step.add(script),
+        |_, _, ()| Ok(()),
+    )?;
+    blanks
+        .iter_mut()
+        .zip(all)
+        .map(|(blank, it)| it.end(blank, kit))
+        .collect()
+}
+
+/// What differs in one blank.
+struct Correction<'a> {
+    space: Option<&'a Space>,
+    gone: Vec<Mapping>,
+    come: Vec<Mapping>,
+    stale: Vec<Run>,
+    /// The ranges that are not registered with the userfaultfd meanwhile.
+    unregistered: Vec<(u64, u64)>,
+}
+
+/// A part of its script.
+enum Step<'a> {
+    Unmap(&'a Mapping),
+    MapAnonymous(&'a Mapping),
+    Drop(Run),
+    Describe(&'a Space),
+}
+
+impl Step<'_> {
+    fn add(self, script: &mut Script<'_>) {
+        match self {
+            Step::Unmap(m) => drop(script.call("munmap", nr::MUNMAP, &[m.start, m.end - m.start])),
+            Step::MapAnonymous(m) => add_mapping(script, m, |_| -1),
+            Step::Drop((start, pages)) => {
+                script.call("madvise", nr::MADVISE, &[start, pages * PAGE, MADV_DONTNEED]);
+            }
+            Step::Describe(space) => add_description(script, space, None),
+        }
     }
-    let old_space = blank.image.space.clone();
-    let (gone, come) = differences(&old_space, space, &blank.inherited);
-    let ranges = |all: &mut dyn Iterator<Item = &Mapping>| {
-        let anonymous = all.filter(|m| m.kind == MappingKind::Anonymous);
-        anonymous.map(|m| (m.start, m.end)).collect()
-    };
-    let remade = Remade {
-        gone: ranges(&mut gone.iter()),
-        come: ranges(&mut come.iter()),
-    };
+}
+
+impl<'a> Correction<'a> {
+    fn begin(blank: &Blank, space: Option<&'a Space>, stale: &[Run]) -> Result<Correction<'a>, RestoreError> {
+        let old = &blank.image.space;
+        let space = space.filter(|new| *new != old);
+        space.map_or(Ok(()), |new| check(blank, new))?;
+        let (gone, come) = space
+            .map(|new| differences(old, new, &blank.inherited))
+            .unwrap_or_default();
+        let regions = demanded(&space.unwrap_or(old).mappings);
+        let is_inside = |&(start, pages): &Run| {
+            let region = regions.get(regions.partition_point(|region| region.1 <= start));
+            region.is_some_and(|region| region.0 <= start && pages <= (region.1 - start) / PAGE)
+        };
+        let stale = Vec::from_iter(stale.iter().copied().filter(is_inside));
+        // A change of registered memory would wait until somebody reads its event from the userfaultfd. And the kernel
+        // joins a new mapping only with an unregistered neighbour.
+        let changed = gone.iter().chain(&come).map(|m| (m.start, m.end));
+        let changed = changed.chain(stale.iter().map(|&(start, pages)| (start, start + pages * PAGE)));
+        let mut unregistered = touched(&registered(&old.mappings), changed);
+        for &(start, end) in &unregistered {
+            blank
+                .uffd
+                .unregister(start, end - start)
+                .during(blank.tracee.pid, "unregistering")?;
+        }
+        unregistered.extend(come.iter().map(|m| (m.start, m.end)));
+        Ok(Correction {
+            space,
+            gone,
+            come,
+            stale,
+            unregistered,
+        })
+    }
+
+    fn steps(&self) -> impl Iterator<Item = Step<'_>> {
+        (self.gone.iter().map(Step::Unmap))
+            .chain(anonymous(&self.come).map(Step::MapAnonymous))
+            .chain(self.stale.iter().copied().map(Step::Drop))
+            .chain(self.space.map(Step::Describe))
+    }
+
+    /// Does the rest, after the script.
+    fn end(mut self, blank: &mut Blank, kit: &mut Kit<'_>) -> Result<Remade, RestoreError> {
+        let [gone, come] = [&self.gone, &self.come].map(|all| Vec::from_iter(anonymous(all).map(|m| (m.start, m.end))));
+        if let Some(space) = self.space {
+            blank.image.space = space.clone();
+        }
+        self.come.retain(|m| m.kind != MappingKind::Anonymous);
+        if !self.come.is_empty() {
+            map_anew(blank, &self.come, kit)?;
+        }
+        for (start, end) in touched(&registered(&blank.image.space.mappings), self.unregistered) {
+            blank
+                .uffd
+                .register(start, end - start, Watch::MISSING)
+                .during(blank.tracee.pid, "registering its memory")?;
+        }
+        Ok(Remade { gone, come })
+    }
+}
+
+fn anonymous(all: &[Mapping]) -> impl Iterator<Item = &Mapping> {
+    all.iter().filter(|m| m.kind == MappingKind::Anonymous)
+}
+
+/// Those of the ascending `ranges` that overlap or border one of `others`.
+fn touched(ranges: &[(u64, u64)], others: impl IntoIterator<Item = (u64, u64)>) -> Vec<(u64, u64)> {
+    let mut is_touched = vec![false; ranges.len()];
+    for (start, end) in others {
+        is_touched[ranges.partition_point(|it| it.1 < start)..ranges.partition_point(|it| it.0 <= end)].fill(true);
+    }
+    ranges
+        .iter()
+        .zip(is_touched)
+        .filter(|it| it.1)
+        .map(|it| *it.0)
+        .collect()
+}
+
+fn check(blank: &Blank, space: &Space) -> Result<(), RestoreError> {
     let ours = (blank.tracee.foothold.range().0, aside(&blank.tracee.foothold).1);
-    let is_of_program = |m: &&Mapping| !matches!(m.kind, MappingKind::Kernel(_));
-    if space
+    let collides = |m: &Mapping| !matches!(m.kind, MappingKind::Kernel(_)) && m.start < ours.1 && ours.0 < m.end;
+    let collision = space
         .mappings
         .iter()
-        .filter(is_of_program)
-        .any(|m| m.start < ours.1 && ours.0 < m.end)
-    {
-        return Err(RestoreError::Unsound {
-            pid,
-            why: "a mapping came where the loop is; try again",
-        });
-    }
-    // An unmapping of registered memory would wait until somebody reads its event from the userfaultfd. So unregister
-    // the memory first.
-    for range in registered(&old_space.mappings) {
-        blank
-            .uffd
-            .unregister(range.0, range.1 - range.0)
-            .during(pid, "unregistering")?;
-    }
-    let mut script = Script::new(&blank.tracee.foothold.arena);
-    for m in &gone {
-        script.call("munmap", nr::MUNMAP, &[m.start, m.end - m.start]);
-    }
-    blank.tracee.run(blank.tracee.host, script, "unmapping")?;
-    let rights = blank.image.traits.rights();
+        .any(collides)
+        .then_some("a mapping came where the loop is; try again");
+    let pid = blank.tracee.pid;
+    space
+        .unsound()
+        .or(collision)
+        .map_or(Ok(()), |why| Err(RestoreError::Unsound { pid, why }))
+}
+
+/// Makes mappings that need descriptors, and writes their pages of the plan again.
+fn map_anew(blank: &Blank, come: &[Mapping], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    let (tracee, rights) = (&blank.tracee, blank.image.traits.rights());
+    kit.options = tracee.options;
     map(
-        pid,
-        blank.tracee.host,
-        &blank.tracee.leader,
-        &blank.tracee.foothold,
-        space,
-        &come,
+        tracee.pid,
+        tracee.host,
+        &tracee.leader,
+        &tracee.foothold,
+        &blank.image.space,
+        come,
         &rights,
         kit,
     )?;
-    blank.image.space = space.clone();
-    for (start, end) in registered(&space.mappings) {
+    let copied = come.iter().filter(|m| m.kind.is_copied());
+    for (address, bytes) in copied.flat_map(|m| blank.file_pages.range(m.start..m.end)) {
         blank
-            .uffd
-            .register(start, end - start, Watch::MISSING)
-            .during(pid, "registering its memory")?;
+            .memory
+            .write_all_at(bytes, *address)
+            .during(tracee.pid, "writing pages of file mappings")?;
     }
-    // Write the pages of private file mappings again, where the mapping had to be made anew.
-    let inside = |address: u64| come.iter().any(|m| address >= m.start && address < m.end);
-    let pages: Vec<(u64, Vec<u8>)> = blank
-        .file_pages
-        .iter()
-        .filter(|(a, _)| inside(**a))
-        .map(|(a, b)| (*a, b.clone()))
-        .collect();
-    let mapped: Vec<(u64, u64)> = space
-        .mappings
-        .iter()
-        .filter(|m| m.kind.is_copied())
-        .map(|m| (m.start, m.end))
-        .collect();
-    for (address, bytes) in pages {
-        if mapped.iter().any(|(start, end)| address >= *start && address < *end) {
-            blank
-                .memory
-                .write_all_at(&bytes, address)
-                .during(pid, "writing pages of file mappings")?;
-        }
-    }
-    describe(blank, space, None)?;
-    Ok(remade)
+    Ok(())
 }
 
 /// The mappings that are only in `old`, and those that are only in `new`, without the kernel's. Where anonymous memory
@@ -174,39 +269,6 @@ fn cut_at(mappings: &[Mapping], other: &[Mapping], stays_whole: impl Fn(&Mapping
     cut
 }
 
-/// Drops pages of anonymous memory (first address, number of pages) that were sent before the program wrote to them
-/// again. The pager must not serve the memory meanwhile.
-pub fn drop_stale(blank: &Blank, stale: &[(u64, u64)]) -> Result<(), RestoreError> {
-    let regions = demanded(&blank.image.space.mappings);
-    // Dropping registered pages would wait until somebody reads the event from the userfaultfd. So unregister the
-    // memory first.
-    for (start, end) in &regions {
-        blank
-            .uffd
-            .unregister(*start, end - start)
-            .during(blank.tracee.pid, "unregistering")?;
-    }
-    let mut script = Script::new(&blank.tracee.foothold.arena);
-    for (start, pages) in stale {
-        if !script.has_room() {
-            blank.tracee.run(blank.tracee.host, script, "dropping stale pages")?;
-            script = Script::new(&blank.tracee.foothold.arena);
-        }
-        let inside = regions.iter().any(|(s, e)| s <= start && start + pages * PAGE <= *e);
-        if inside {
-            script.call("madvise", nr::MADVISE, &[*start, pages * PAGE, MADV_DONTNEED]);
-        }
-    }
-    blank.tracee.run(blank.tracee.host, script, "dropping stale pages")?;
-    for (start, end) in &regions {
-        blank
-            .uffd
-            .register(*start, end - start, Watch::MISSING)
-            .during(blank.tracee.pid, "registering its memory")?;
-    }
-    Ok(())
-}
-
 /// Drops written pages of private file mappings, so that the file's content shows again. A huge page is dropped when
 /// its first 4 KiB are.
 pub fn drop_pages(blank: &mut Blank, pages: &[u64]) -> Result<(), RestoreError> {
@@ -269,6 +331,13 @@ mod tests {
 
     fn ranges(mappings: &[Mapping]) -> Vec<(u64, u64)> {
         mappings.iter().map(|m| (m.start, m.end)).collect()
+    }
+
+    #[test]
+    fn only_the_ranges_at_a_change_are_unregistered() {
+        let all = [(10, 20), (30, 40), (50, 60), (70, 80)];
+        assert_eq!(touched(&all, [(72, 73), (20, 30), (75, 90)]), [all[0], all[1], all[3]]);
+        assert_eq!(touched(&all, [(0, 9), (41, 49), (81, 90)]), []);
     }
 
     #[test]

@@ -12,26 +12,31 @@ use dunlin_sys::{PAGE, nr};
 /// `exe` is the blank's descriptor of its program's file, which is closed afterwards. `None` if the blank has its
 /// program already.
 pub fn describe(blank: &Blank, space: &Space, exe: Option<i32>) -> Result<(), RestoreError> {
-    const PR_SET_MM: u64 = 35;
-    const PR_SET_MM_MAP: u64 = 14;
     // The kernel checks that the caller may execute the file.
     blank.run_with_access(&space.exe, "describing its address space", |script| {
-        let auxv = script.bytes(&space.auxv);
-        let mut map: Vec<u8> = space.layout.iter().flat_map(|word| word.to_le_bytes()).collect();
-        map.extend(auxv.address.to_le_bytes());
-        map.extend((space.auxv.len() as u32).to_le_bytes());
-        map.extend(exe.unwrap_or(-1).to_le_bytes());
-        let map_length = map.len() as u64;
-        let map = script.bytes(&map);
-        script.call(
-            "prctl",
-            nr::PRCTL,
-            &[PR_SET_MM, PR_SET_MM_MAP, map.address, map_length, 0],
-        );
+        add_description(script, space, exe);
         if let Some(exe) = exe {
             script.call("close", nr::CLOSE, &[exe as u64]);
         }
     })
+}
+
+/// Adds the call of [`describe`].
+pub(super) fn add_description(script: &mut Script<'_>, space: &Space, exe: Option<i32>) {
+    const PR_SET_MM: u64 = 35;
+    const PR_SET_MM_MAP: u64 = 14;
+    let auxv = script.bytes(&space.auxv);
+    let mut map: Vec<u8> = space.layout.iter().flat_map(|word| word.to_le_bytes()).collect();
+    map.extend(auxv.address.to_le_bytes());
+    map.extend((space.auxv.len() as u32).to_le_bytes());
+    map.extend(exe.unwrap_or(-1).to_le_bytes());
+    let map_length = map.len() as u64;
+    let map = script.bytes(&map);
+    script.call(
+        "prctl",
+        nr::PRCTL,
+        &[PR_SET_MM, PR_SET_MM_MAP, map.address, map_length, 0],
+    );
 }
 
 /// Makes guard pages (first address, number of pages), whatever these pages hold.

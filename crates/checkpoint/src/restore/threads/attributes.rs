@@ -1,6 +1,6 @@
 //! The settings of single threads: names, affinity, signal stacks, robust lists and restartable sequences.
 
-use super::{PR_SET_NAME, PR_SET_PDEATHSIG, SS_DISABLE, host_of};
+use super::{PR_SET_NAME, PR_SET_PDEATHSIG, SS_DISABLE};
 use crate::restore::Blank;
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::image::{Essence, ThreadImage};
@@ -61,7 +61,7 @@ pub(super) fn add_settings(script: &mut Script<'_>, pid: Pid, thread: &ThreadIma
 pub fn register_rest(blank: &Blank, essence: &Essence) -> Result<(), RestoreError> {
     for thread in &essence.threads {
         if let Some(dispatch) = thread.dispatch {
-            Stopped::find(host_of(blank, thread)?)
+            Stopped::find(blank.host_of(thread)?)
                 .and_then(|it| it.set_dispatch(dispatch))
                 .during(blank.tracee.pid, "letting it answer its system calls")?;
         }
@@ -71,13 +71,13 @@ pub fn register_rest(blank: &Blank, essence: &Essence) -> Result<(), RestoreErro
             add_rseq(&mut script, thread);
             blank
                 .tracee
-                .run(host_of(blank, thread)?, script, "registering its rseq area")?;
+                .run(blank.host_of(thread)?, script, "registering its rseq area")?;
         }
     }
     Ok(())
 }
 
-pub(super) fn is_here(essence: &Essence, [area, length, _]: [u64; 3]) -> bool {
+pub(in crate::restore) fn is_here(essence: &Essence, [area, length, _]: [u64; 3]) -> bool {
     let holds = |address: u64| {
         // The runs are in ascending order.
         [&essence.hot_pages, &essence.file_pages].iter().any(|runs| {
@@ -128,7 +128,7 @@ pub(super) fn set_attributes(blank: &Blank, host: i32, thread: &ThreadImage) -> 
 /// Sets SCHED_DEADLINE. Such a thread can make no task afterwards.
 pub fn reserve_time(blank: &Blank, essence: &Essence) -> Result<(), RestoreError> {
     for (thread, reservation) in essence.threads.iter().filter_map(|it| Some((it, it.reservation?))) {
-        if let Err(error) = inspect::reserve(host_of(blank, thread)?, thread.schedule, reservation) {
+        if let Err(error) = inspect::reserve(blank.host_of(thread)?, thread.schedule, reservation) {
             let why = format!("the destination does not reserve its processor time (SCHED_DEADLINE): {error}");
             let hint = "choose another node, or give it another scheduling policy (chrt)";
             return Err(RestoreError::Obstacles(vec![obstacle(

@@ -4,6 +4,7 @@ use crate::destination::Destination;
 use crate::destination::rebuild::{RebuiltArrival, RebuiltProcess};
 use crate::destination::site::Site;
 use crate::memory::arrivals::{Arrival, elsewhere};
+use dunlin_checkpoint::restore::Blank;
 use dunlin_peers::failure::log;
 use dunlin_process::descriptors::Common;
 use dunlin_process::error::RestoreError;
@@ -31,35 +32,32 @@ impl RebuiltArrival {
         for process in &mut self.processes {
             process.enter(destination, id);
         }
+        steps::mark("entering the processes");
         let blanks = std::mem::take(&mut site.blanks);
         site.parts.iter_mut().for_each(|part| part.commit(&blanks));
         site.parts
             .iter_mut()
             .for_each(|part| part.committed(site.file_root.as_ref()));
-        for (blank, process) in blanks.iter().zip(&self.processes) {
-            let pid = blank.tracee.pid;
-            match blank.resume(&process.frozen.essence) {
-                Ok(()) => {}
-                // It was killed. Its end is reported like any other.
-                Err(RestoreError::Died(_)) => tracing::debug!(%pid, "a granted process has ended before it ran"),
-                Err(error) => tracing::error!(%pid, %error, "a granted process could not be resumed"),
-            }
-        }
+        let essences = self.processes.iter().map(|process| &process.frozen.essence);
+        Blank::resume_all(blanks.iter().zip(essences), |pid, error| match error {
+            // It was killed. Its end is reported like any other.
+            RestoreError::Died(_) => tracing::debug!(%pid, "a granted process has ended before it ran"),
+            error => tracing::error!(%pid, %error, "a granted process could not be resumed"),
+        });
         let resumed = Instant::now();
         let steps = steps::take(Side::Destination);
         site.common = Common::default();
         site.parts.iter_mut().for_each(|part| part.running());
         // A new blank has begun as a surrogate, too.
-        for target in &site.targets {
-            log(
-                "unregistering a surrogate",
-                destination.tasks.nest.unregister_surrogate(target.pid),
-            );
-        }
+        let pids = site.targets.iter().map(|target| target.pid).collect();
+        log(
+            "unregistering surrogates",
+            destination.tasks.nest.unregister_surrogates(pids),
+        );
         if !site.parts.iter().any(|part| part.is_awaited()) {
             std::thread::sleep(QUIET.saturating_sub(resumed.elapsed()));
         }
-        drop(blanks);
+        site.resumed = blanks;
         for process in &self.processes {
             process.space.post_copy_from(resumed + QUIET);
         }

@@ -15,7 +15,7 @@ use dunlin_cluster::relocation::destination::{DestinationAction, DestinationEven
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_peers::failure::log;
 use dunlin_process::steps;
-use dunlin_proto::control::ExitStatus;
+use dunlin_proto::control::{ExitStatus, Side};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Ending, Member, Reason};
 use dunlin_sys::mutex::lock;
@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 impl Destination {
     /// Starts the thread of a move to this node.
@@ -155,6 +155,7 @@ impl Incoming {
                     return;
                 }
             }
+            this.site.resumed.clear();
             if machine.is_ended() {
                 return;
             }
@@ -247,7 +248,12 @@ impl Incoming {
     }
 
     fn prepare(&mut self, payload: &[u8]) -> Result<DestinationEvent, ArrivalError> {
+        steps::begin(Instant::now());
         self.stage = Stage::Prepared(PreparedArrival::prepare(&mut self.site, payload)?);
+        let steps = steps::take(Side::Destination)
+            .into_iter()
+            .map(|it| (it.name, it.us as u64));
+        tracing::debug!(steps_us = ?Vec::from_iter(steps), "prepared");
         Ok(DestinationEvent::Prepared(Vec::new()))
     }
 

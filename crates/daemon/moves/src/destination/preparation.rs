@@ -19,6 +19,7 @@ use dunlin_process::error::RestoreError;
 use dunlin_process::files::FileRoot;
 use dunlin_process::image::{Lineage, Plan};
 use dunlin_process::obstacle::{obstacle, passing};
+use dunlin_process::steps;
 use dunlin_process::tracee::clocks;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
 use dunlin_proto::relocation::MAX_MEMBERS;
@@ -115,15 +116,18 @@ impl Site {
             }
             places.push(place);
         }
+        steps::mark("making tasks");
         let (mut findable, mut processes) = (Findable::default(), Vec::new());
         for (target, pidfd, relatives) in places {
             let mut process: Prepared = state.read()?;
+            steps::mark("reading plans");
             if process.plan.image.lineage.pid != target.pid {
                 return Err(ArrivalError::Protocol(
                     "the plans are not of the processes that were announced",
                 ));
             }
             self.prepare_one(&target, &mut process, &forks, &mut findable, &ahead)?;
+            steps::mark("beginning the pre-copy");
             let Prepared { plan, image, parts, .. } = process;
             for _ in 0..parts {
                 let written = state
@@ -150,10 +154,12 @@ impl Site {
         self.parts
             .iter_mut()
             .try_for_each(|part| part.connected(&self.blanks))?;
+        steps::mark("connecting descriptors");
         let all = self.blanks.iter().zip(processes.iter().map(|process| process.image));
         self.paging
             .prepare(&self.destination, all)
             .map_err(during("preparing the pager"))?;
+        steps::mark("connecting the pager");
         Ok(())
     }
 
@@ -297,6 +303,7 @@ impl Site {
         for part in &mut self.parts {
             part.prepare(&process.plan, &mut self.common)?;
         }
+        steps::mark("groups, roots and parts");
         let forked = Forked {
             areas: forks.areas_of(pid),
             inherited: &process.inherited,

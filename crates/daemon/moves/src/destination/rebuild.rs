@@ -12,7 +12,7 @@ use crate::memory::arrivals::ArrivalRecord;
 use crate::parts::{Rebuilt, Sent};
 use crate::payload::{self, Frozen, FrozenProcess};
 use crate::records::WaitingProcess;
-use dunlin_checkpoint::restore::Blank;
+use dunlin_checkpoint::restore::{Blank, Load};
 use dunlin_checkpoint::verify;
 use dunlin_cluster::relocation::Limits;
 use dunlin_pager::spaces::SpaceHandle;
@@ -143,7 +143,8 @@ impl Site {
         self.paging
             .join(destination, &self.blanks, &sharing)
             .map_err(during(UNSERVED))?;
-        for (blank, (process, frozen)) in self.blanks.iter_mut().zip(all) {
+        let (mut loads, mut ahead) = (Vec::new(), Vec::new());
+        for (blank, (_, frozen)) in self.blanks.iter().zip(&*all) {
             let pid = blank.tracee.pid;
             let came = stop_filling(destination, self.id, pid, frozen)?;
             let mut stale = frozen.ahead.as_ref().map_or(Vec::new(), |ahead| ahead.stale.clone());
@@ -152,9 +153,21 @@ impl Site {
             stale.extend(awaited.map(|(_, start, pages)| (start, pages)));
             let known = destination.tasks.hidden.job(pid).is_some_and(|job| lock(&job).stopped);
             blank.settle_stop(&frozen.essence, known)?;
-            let remade = with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
-                blank.load(&frozen.essence, &stale, kit)
-            })?;
+            loads.push(Load {
+                essence: &frozen.essence,
+                stale,
+                is_compared: frozen.digest.is_some(),
+            });
+            ahead.push(came);
+        }
+        steps::mark("ending the pre-copy");
+        let remade = with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
+            Blank::load_all(&mut self.blanks, &loads, kit)
+        })?;
+        for ((blank, (process, frozen)), (came, remade)) in
+            self.blanks.iter().zip(all).zip(ahead.into_iter().zip(remade))
+        {
+            let pid = blank.tracee.pid;
             make_children(destination, blank, process, frozen)?;
             steps::mark("children");
             let paged = page_map(blank, frozen, process.image, came.map(|came| (came, remade))).map_err(other)?;

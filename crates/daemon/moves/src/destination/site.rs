@@ -35,6 +35,8 @@ pub(super) struct Site {
     pub(super) arriving: Arriving,
     /// The blanks that the first of them have become. They are together because the restore connects their descriptors.
     pub(super) blanks: Vec<Blank>,
+    /// The blanks after the resume. They are freed when the source has been told, because that takes time.
+    pub(super) resumed: Vec<Blank>,
     pub(super) paging: Paging,
     pub(super) parts: Vec<Box<dyn DestinationPart>>,
 }
@@ -60,6 +62,7 @@ impl Site {
             inner_inits: Vec::new(),
             arriving: Arriving::default(),
             blanks: Vec::new(),
+            resumed: Vec::new(),
             paging: Paging::default(),
         }
     }
