@@ -1,8 +1,11 @@
-//! `--mode auto` chooses by the link and by the program. These tests check the choice; `scripts/bench move` has the times.
+//! `--mode auto` and `--max-pause` go by the link and the program. These tests check the choices; `scripts/bench move` has the times.
 
+use crate::support::commands::{events, start};
 use dunlin_lab::harness::{Run, request};
+use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{ExitStatus, MoveMode, MoveRequest};
+use serde_json::Value;
 
 fn slow_lab(name: &str) -> Lab {
     let options = Options {
@@ -71,6 +74,98 @@ fn only_a_busy_program_with_memory_sends_it_ahead() {
 }
 
 #[test]
+fn memory_goes_ahead_beside_a_volume_and_in_a_view() {
+    let options = Options {
+        nodes: 2,
+        rate_bits: Some(200_000_000),
+        files: Files::Own(Vec::new()),
+        ..Options::default()
+    };
+    let lab = Lab::up("auto-volume", &options);
+    assert_eq!(lab.node("n1").run(&["mkdir", "/var/tmp/volume"]).wait().stderr, "");
+    start(
+        &lab,
+        "n1",
+        &["--volume", "/var/tmp/volume", "--cwd", "/"],
+        "exec sleep 1000",
+    );
+    let work = "fd = os.open('/var/tmp/file', os.O_RDWR | os.O_CREAT); os.write(fd, data[:9000]); ready()\n\
+                while os.pread(fd, 9000, 0) == data[:9000]: pass\nos._exit(2)";
+    let busy = program(&lab, work);
+    let moved = |words: &[&str]| -> Value {
+        serde_json::from_str(&said(
+            &lab,
+            &[&["move", "--json", &busy.pid.to_string()], words].concat(),
+        ))
+        .unwrap()
+    };
+    for to in ["n2", "n1"] {
+        let report = moved(&[to]);
+        assert_eq!(report["mode"], "hybrid", "{report}");
+        assert!(
+            report["pages_pushed"].as_u64().unwrap() < 2048,
+            "of more than 4,096: {report}"
+        );
+    }
+    let report = moved(&["n2", "--mode", "demand"]);
+    for field in ["page_wait_ms", "file_wait_ms"] {
+        assert!(report[field].as_f64().unwrap() > 0.0, "{report}");
+    }
+    let told = events(&lab, "moved");
+    assert!(told.last().unwrap().ends_with("ms for files"), "{told:?}");
+    is_intact(&lab, busy);
+}
+
+#[test]
+fn a_program_that_writes_faster_than_the_link_moves_unless_its_pause_is_limited() {
+    let lab = slow_lab("auto-writer");
+    let writer = program(
+        &lab,
+        "del data[6 << 20:]; known = zlib.crc32(data); ready()\nwhile True: data[::4096] = data[::4096]",
+    );
+    let pid = writer.pid.to_string();
+    let refused = |words: &[&str], why: &str| {
+        let output = lab.dunlin(words);
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(4) && text.contains(why) && text.contains("hint: give a --max-pause"),
+            "{output:?}"
+        );
+    };
+    let forecast = || {
+        let verdict: Value = serde_json::from_str(&said(&lab, &["can-move", &pid, "n2", "--json"])).unwrap();
+        assert!(verdict["forecast"]["pause_ms"].as_f64().unwrap() > 0.0, "{verdict}");
+        verdict["forecast"]["earlier_moves"].clone()
+    };
+    assert!(said(&lab, &["can-move", &pid]).contains("pause: about"));
+    assert_eq!(forecast(), 0);
+    refused(
+        &["--node", "n2", "move", &pid, "n2", "--max-pause", "0"],
+        "the forecast is about",
+    );
+    refused(
+        &["--node", "n2", "drain", "n1", "--max-pause", "0"],
+        "the forecast is about",
+    );
+    said(&lab, &["drain", "n1", "--undo"]);
+    // Its pages take 250 ms on this link. Only a round shows that it writes them all.
+    refused(
+        &["move", &pid, "n2", "--mode", "hybrid", "--max-pause", "150"],
+        "pause of at most 150 ms",
+    );
+    assert_eq!(events(&lab, "moved"), [""; 0]);
+
+    for (to, mode) in [("n2", "auto"), ("n1", "precopy"), ("n2", "hybrid"), ("n1", "demand")] {
+        let before = lab.received_bytes(to);
+        said(&lab, &["move", &pid, to, "--mode", mode, "--max-pause", "600000"]);
+        let sent = lab.received_bytes(to) - before;
+        assert!(sent < 8 * (10 << 20), "{mode}: {sent} bytes for 10 MiB");
+    }
+    assert_eq!(forecast(), 2);
+    is_intact(&lab, writer);
+}
+
+#[test]
 fn a_drain_chooses_unless_it_is_told_a_mode() {
     let lab = slow_lab("auto-drain");
     let busy = program(&lab, BUSY);
@@ -131,7 +226,7 @@ fn text_crosses_a_slow_link_compressed_and_intact() {
         ],
     );
     let device = lab.node("n1").exec(&["ip", "-json", "-stats", "link", "show", "eth0"]);
-    let device: serde_json::Value = serde_json::from_slice(&device.stdout).unwrap();
+    let device: Value = serde_json::from_slice(&device.stdout).unwrap();
     let sent = device[0]["stats64"]["tx"]["bytes"].as_u64().unwrap();
     assert!(sent < 24 << 20, "{sent} bytes for more than 34 MiB");
     is_intact(&lab, run);

@@ -3,7 +3,7 @@
 use crate::segments::{are_exact, sweeps};
 use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
-use crate::support::commands::{must, rows};
+use crate::support::commands::{must, rows, start};
 use crate::support::disks::Disks;
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
@@ -25,6 +25,23 @@ pub fn other_build(variable: &str) -> PathBuf {
 #[test]
 fn a_program_moves_while_the_nodes_are_upgraded_from_the_last_release() {
     upgrade(other_build("DUNLIN_RELEASED_BIN"), binary_under_test());
+}
+
+#[test]
+fn the_last_release_refuses_a_limit_of_the_pause() {
+    let lab = Lab::up("upgrade-pause", &Options::new(other_build("DUNLIN_RELEASED_BIN")));
+    let pid = start(&lab, "n1", &[], "exec sleep 1000").to_string();
+    lab.upgrade_daemon("n2", &binary_under_test());
+    for asked in ["n1", "n2"] {
+        for words in [&["move", &pid, "n2"][..], &["drain", "n1"]] {
+            let mut command = Command::new(binary_under_test());
+            command.arg("--socket").arg(lab.layout().control_socket(asked));
+            let output = command.args(words).args(["--max-pause", "9999"]).output().unwrap();
+            let names_version = String::from_utf8_lossy(&output.stderr).contains("version");
+            assert!(!output.status.success() && names_version, "{output:?}");
+        }
+    }
+    assert_eq!(rows(&lab, &["ps"])[0]["node"], "n1");
 }
 
 fn upgrade(old: PathBuf, next: PathBuf) {
