@@ -8,7 +8,7 @@ use crate::upgrade::other_build;
 use dunlin_lab::harness::{binary_under_test, request};
 use dunlin_lab::up::Files;
 use dunlin_lab::{Lab, Options};
-use dunlin_proto::control::RunSpec;
+use dunlin_proto::control::{MoveMode, MoveRequest, RunSpec};
 use std::process::Command;
 
 const CONNECT: &str = "import sqlite3; connect = lambda name: sqlite3.connect(name, timeout=0, isolation_level=None)";
@@ -103,6 +103,44 @@ fn programs_of_each_c_library_and_of_go_are_moved_within_their_calls() {
         }
         std::fs::write(end, "").unwrap();
         until_it_says(&it.lab, pid, "the same");
+    }
+}
+
+/// The destination makes the shim before it fetches any memory.
+#[test]
+fn a_shim_from_before_the_freeze_gives_way_to_what_the_program_does_meanwhile() {
+    const HELPERS: [&str; 4] = [
+        "libc, word = ctypes.CDLL(None), ctypes.c_ulong; ballast = os.urandom(32 << 20)",
+        "ranges = [[int(it, 16) for it in line.split()[0].split('-')] for line in open('/proc/self/maps') if '[' not in line]",
+        "call = ctypes.cast(libc.fstatat, ctypes.c_void_p).value; page = word(call & ~4095)",
+        "byte = ctypes.string_at(page.value, 1)",
+    ];
+    let it = Apart::new("root-early-shim");
+    for (name, change) in [
+        (
+            "place",
+            "[libc.mmap(word(end), word(4096), 0, 0x100022, -1, word(0)) for _, end in ranges[-20:]]",
+        ),
+        ("mapping", "assert libc.mprotect(page, word(4096), 7) == 0"),
+        (
+            "page",
+            "libc.mprotect(page, word(4096), 7); ctypes.memmove(page.value, byte, 1); libc.mprotect(page, word(4096), 5)",
+        ),
+    ] {
+        let mut agent = it.agent(name);
+        does(&mut agent, &HELPERS);
+        does(&mut agent, &[NUMBERS]);
+        let (before, received) = (agent.ask("numbers('.')"), it.lab.received_bytes("n2"));
+        let asked = MoveRequest {
+            mode: MoveMode::Precopy,
+            ..request(agent.pid, "n2")
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(|| it.lab.move_as(asked).unwrap());
+            it.lab.until_received("n2", received + (6 << 20));
+            does(&mut agent, &[change]);
+        });
+        assert_eq!(agent.ask("numbers('.')"), before, "{name}");
     }
 }
 
