@@ -111,8 +111,6 @@ pub struct Source {
     first_sp: u64,
     /// The destination's machine, if the threads may not fit it as they are.
     unlike: Option<Machine>,
-    /// Whether it has the files of another node, or can open those of a volume.
-    is_in_view: bool,
 }
 
 /// What was read about a process while it ran.
@@ -317,7 +315,6 @@ impl Source {
             vdso_code,
             first_sp,
             unlike: None,
-            is_in_view: around.files.view().is_some() || around.files.has_volumes(),
         };
         let living = source
             .tids

@@ -105,6 +105,9 @@ pub enum Order {
     /// A process has come from another node, and has mapped this node of our own files. The answer comes when that node has no
     /// pages of it. It is EBUSY if a third one maps the file for writing.
     TakeHome(u64, Slot),
+    /// The answer is how many microseconds the process with this PID on the machine has waited for other nodes, within so
+    /// many past ones. ERANGE if that is too long ago.
+    Waits(i32, u64),
     /// The answer is [`Fulfilled::Recalls`].
     Recalls(FileSet),
     /// Keeps other nodes from a lock of our own files, and holds up each open(2) of its file here.

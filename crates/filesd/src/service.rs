@@ -8,7 +8,7 @@
 
 mod volumes;
 
-use crate::client::View;
+use crate::client::{View, waits};
 use crate::daemon::Daemon;
 use crate::server::Server;
 use crate::server::guards::Guard;
@@ -271,6 +271,7 @@ impl Service {
                     .ok_or(Errno::SRCH)?;
                 return Ok(Fulfilled::Holder(Some(found)));
             }
+            Order::Waits(process, within_us) => return waits::of(process, within_us).map(Fulfilled::Number),
             Order::Unguard => visit.guard = None,
             Order::TakeHome(node, from) => self.server.take_home(node, from)?,
             Order::Recalls(set) => return Ok(Fulfilled::Recalls(self.view(set)?.recalls())),

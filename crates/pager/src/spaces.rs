@@ -173,6 +173,8 @@ pub struct Progress {
     pub bytes_per_second: f64,
     /// How long threads waited for a page, from the moment the pager read the fault.
     pub fault_us: Quantiles,
+    /// The sum of those waits.
+    pub waited: Duration,
     /// The time since the beginning, up to the end of the work.
     pub elapsed: Duration,
     /// Whether this pager has claimed every image that the address space needs.

@@ -11,7 +11,7 @@ mod programs;
 mod recall;
 mod remaining;
 
-use crate::balance::Balance;
+use crate::balance::{Balance, MoveTerms};
 use dunlin_moves::MovesSubsystem;
 use dunlin_peers::events::What;
 use dunlin_peers::failure::log;
@@ -87,14 +87,14 @@ impl Drain {
     /// `dunlin drain`. Returns the obstacles of what stays, or still depends on this node.
     pub fn on_request(
         &self,
-        mode: Option<MoveMode>,
+        terms: MoveTerms,
         leaves_files: bool,
         tell: &mut dyn FnMut(Progress),
     ) -> Result<Vec<Obstacle>, Failure> {
         self.set_mark(true)?;
         let files_left = |pid| (!leaves_files).then(|| self.moves.written.files_left(pid))?;
         let scope = Scope {
-            mode,
+            terms,
             keeps_tree: Some(&files_left),
             ..Scope::default()
         };
@@ -109,7 +109,7 @@ impl Drain {
         let (this, (tell, result)) = (self.clone(), mpsc::channel());
         let work = move || {
             let scope = Scope {
-                mode: None,
+                terms: MoveTerms::default(),
                 deadline: Some(Instant::now() + within),
                 keeps: Some(&|pid| this.moves.written.loses_files(pid)),
                 keeps_tree: None,
@@ -145,7 +145,7 @@ impl Drain {
         let left = || scope.deadline.map(|at| at.saturating_duration_since(Instant::now()));
         // A shutdown would end the recalled processes at its deadline. So they leave in the first half of its time.
         let halfway = left().map(|left| Instant::now() + left / 2);
-        let recalled = Recalled::for_relays(self, scope.mode, left().map(|left| left / 8), tell);
+        let recalled = Recalled::for_relays(self, scope.terms, left().map(|left| left / 8), tell);
         let deadline = if recalled.is_empty() { scope.deadline } else { halfway };
         let staying = self.move_programs(Scope { deadline, ..scope }, tell);
         recalled.send_back(self, tell);
@@ -165,7 +165,7 @@ impl Drain {
                 .as_ref()
                 .is_ok_and(|all| !all.is_empty() && all.iter().all(|it| it.is_passing))
         {
-            let recalled = Recalled::for_segments(self, scope.mode, tell);
+            let recalled = Recalled::for_segments(self, scope.terms, tell);
             // The segments end meanwhile.
             let _ = self.settled_needs();
             recalled.send_back(self, tell);

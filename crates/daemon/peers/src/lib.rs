@@ -21,6 +21,7 @@ pub mod failure;
 pub mod members;
 mod pool;
 mod requests;
+pub mod speed;
 #[cfg(test)]
 mod tests;
 pub mod timers;

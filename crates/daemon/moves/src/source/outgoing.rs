@@ -149,7 +149,7 @@ impl<'a> Outgoing<'a> {
         let is_for_speed = self.context.request.is_auto && !self.progress.history.is_for_forks;
         if is_ahead && is_for_speed && process_set.examined().any(|source| source.reads_directly()) {
             self.context.request.mode = MoveMode::Demand;
-            self.progress.history.mode_reason = Some("it reads files with O_DIRECT, or from another node".into());
+            self.progress.history.mode_reason = Some("it reads files with O_DIRECT or Linux AIO".into());
         }
         let stopped = if stop_first {
             process_set.stop_first(&mut prepared.parts)
@@ -265,7 +265,7 @@ impl Work for Outgoing<'_> {
                 self.progress.tell_phase(&self.context, MovePhase::Prepare);
             }
             (SourceAction::ReadyToFreeze(_), Stage::Prepared(prepared)) => {
-                driver.push(match prepared.send_ahead(&self.context, self.progress.reporter) {
+                driver.push(match self.progress.approach(&self.context, prepared) {
                     Ok(()) => SourceEvent::Freeze,
                     Err(error) => SourceEvent::Failed(error.into()),
                 });

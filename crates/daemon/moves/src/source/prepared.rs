@@ -172,21 +172,23 @@ impl PreparedMove {
         self.state.as_ref().is_some_and(StateWriter::is_received)
     }
 
-    /// Sends memory ahead of the freeze.
-    pub(crate) fn send_ahead(&mut self, context: &Context, reporter: &Reporter) -> Result<(), CaptureError> {
+    /// Sends memory ahead of the freeze. Returns the number of pages of the last round, if there was one.
+    pub(crate) fn send_ahead(&mut self, context: &Context, reporter: &Reporter) -> Result<Option<u64>, CaptureError> {
+        let (request, running) = (&context.request, &mut self.process_set.running);
+        if request.mode == MoveMode::Demand {
+            return Ok(None);
+        }
         let rounds = Rounds {
             peers: &context.mover.tasks.peers,
             by: context.plan.move_id,
             to: context.plan.destination,
-            mode: context.request.mode,
-            is_auto: context.request.is_auto,
+            is_once: request.mode == MoveMode::Hybrid && !request.is_auto,
+            tell: &|pages| drop(reporter.send(Report::ahead(request.pid, pages))),
         };
-        let running = &mut self.process_set.running;
-        rounds.run(running, |progress| {
-            let _ = reporter.send(Report::Progress(progress));
-        })?;
+        let last = rounds.run(running)?;
         let mut ahead = running.iter_mut().filter(|source| source.is_sent_ahead());
-        ahead.try_for_each(Source::look_again)
+        ahead.try_for_each(Source::look_again)?;
+        Ok(rounds.catch_up(running)?.or(last))
     }
 
     /// Gives the move up. The processes continue as if nothing had happened.

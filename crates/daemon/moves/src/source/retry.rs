@@ -11,6 +11,7 @@ use crate::attempts::Attempts;
 use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::source::Mover;
 use crate::source::outgoing::Outgoing;
+use crate::source::pause::is_too_long;
 use crate::source::progress::MoveHistory;
 use dunlin_peers::failure::failure;
 use dunlin_process::hint;
@@ -75,10 +76,12 @@ impl Mover {
             // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
             let still = attempts.hold_still(&request);
             let attempt = as_tracer(&format!("move-{}", request.pid), || {
+                self.admit(&request, asker, still)?;
                 Outgoing::run(self.clone(), request.clone(), &mut history, still, asker, sender)
             });
             let outcome = match attempt {
                 Ok(Ok(())) => return,
+                Ok(Err(outcome)) if is_too_long(&outcome) => return drop(sender.send(Report::Outcome(outcome))),
                 Ok(Err(outcome)) => outcome,
                 Err(_) => {
                     let message = format!(

@@ -1,10 +1,10 @@
 //! Sends the programs of a closed node to the others.
 
 use super::{Drain, Leaver, Progress};
-use crate::balance::{Unit, decisive, first_of};
+use crate::balance::{MoveTerms, Unit, decisive, first_of};
 use dunlin_peers::failure::nest_failure;
 use dunlin_process::obstacle::obstacle;
-use dunlin_proto::control::{Failure, MoveMode, MoveReport, Obstacle};
+use dunlin_proto::control::{Failure, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::NodeRow;
 use dunlin_tasks::processes::programs;
@@ -35,8 +35,8 @@ type Stayed = BTreeMap<(Pid, String), Vec<Obstacle>>;
 /// How far a node is emptied.
 #[derive(Clone, Copy, Default)]
 pub struct Scope<'a> {
-    /// When the pages travel. Without it, a mode is chosen for each program.
-    pub mode: Option<MoveMode>,
+    /// How each program is moved.
+    pub terms: MoveTerms,
     /// No move begins after this.
     pub deadline: Option<Instant>,
     /// Tells why a process is to stay, although it could move.
@@ -203,7 +203,7 @@ impl Drain {
     fn send_to(&self, pid: Pid, to: &str, scope: Scope<'_>, stayed: &mut Stayed) -> Result<MoveReport, Vec<Obstacle>> {
         let Unit::Tree(root) = self.balance.unit_of(pid) else {
             let tell = |why: &Vec<Obstacle>| tracing::info!("{pid} does not go to {to} alone: {}", first_of(why));
-            return self.balance.move_unit(pid, to, scope.mode).inspect_err(tell);
+            return self.balance.move_unit(pid, to, scope.terms).inspect_err(tell);
         };
         let attempt = (root, to.to_owned());
         if let Some(why) = stayed.get(&attempt) {
@@ -233,7 +233,7 @@ impl Drain {
             let all = Vec::from_iter((why.pid != root).then_some(tied).into_iter().chain([why]));
             return Err(stayed.entry(attempt).or_insert(all).clone());
         }
-        self.balance.move_unit(pid, to, scope.mode).inspect_err(|why| {
+        self.balance.move_unit(pid, to, scope.terms).inspect_err(|why| {
             tracing::info!("the tree of {root} does not go to {to}: {}", first_of(why));
             stayed.insert(attempt, why.clone());
         })
