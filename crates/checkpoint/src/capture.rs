@@ -254,10 +254,7 @@ impl Source {
             pid,
             host,
             plan: Plan {
-                code: match mounts {
-                    Some(_) => dunlin_process::memory::code::in_use(&observed.pagemap, &observed.space),
-                    None => Vec::new(),
-                },
+                code: dunlin_process::memory::code::in_use(&observed.pagemap, &observed.space),
                 image: ProcessImage {
                     lineage: Lineage {
                         own_terminal: around.own_terminal(&dir),

@@ -272,6 +272,8 @@ pub struct Common {
     pub tag: String,
     /// How long [code](crate::memory::code) has been fetched.
     pub fetched_for: std::time::Duration,
+    /// The files that were opened for read-only mappings, with the rights for that.
+    pub mapped: BTreeMap<crate::files::FileRef, (dunlin_sys::rights::Rights, OwnedFd)>,
     /// The open file descriptions by key.
     pub descriptions: BTreeMap<u64, OwnedFd>,
     /// The reading and the writing end of each pipe, by the pipe's number.

@@ -309,7 +309,7 @@ pub struct Plan {
     /// In place of that: a mount namespace of its own.
     #[serde(default)]
     pub mounts: Option<Arc<MountTable>>,
-    /// With such mounts: the addresses of its [code](crate::memory::code).
+    /// The addresses of its [code](crate::memory::code).
     #[serde(default)]
     pub code: Vec<u64>,
     /// What lets its files keep their device and inode numbers.
