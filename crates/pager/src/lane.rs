@@ -18,7 +18,13 @@ use std::sync::Arc;
 /// One complete reply.
 pub(crate) enum Reply {
     /// The pages of `want` whose bits are set in `present` have content. `data` holds them one after another.
-    Pages { want: Want, present: u64, data: Vec<u8> },
+    /// So have those that the comparison has found the same.
+    Pages {
+        want: Want,
+        present: u64,
+        data: Vec<u8>,
+        compared: Compared,
+    },
     /// The ranges in `from..to` whose pages have content. The scan continues unless `last` is set.
     Scan {
         from: u64,
@@ -30,8 +36,15 @@ pub(crate) enum Reply {
     Released,
 }
 
+/// The pages of a request that the client has from earlier, and those of them that are the same in the image.
+#[derive(Clone, Copy)]
+pub(crate) struct Compared {
+    pub(crate) have: u64,
+    pub(crate) same: u64,
+}
+
 enum Asked {
-    Pages { tag: u32, want: Want },
+    Pages { tag: u32, want: Want, compared: Compared },
     Scan { tag: u32, from: u64, end: u64 },
     Release { tag: u32 },
 }
@@ -51,6 +64,8 @@ pub(crate) struct Lane {
     reply: Option<ReplyHeader>,
     /// Bytes that were read beyond the last reply.
     surplus: VecDeque<u8>,
+    /// Whether the stream may have decrypted more than was read. poll(2) does not tell that.
+    may_have_more: bool,
     /// Reads the socket in place of this thread, if set.
     reader: Option<Reader>,
 }
@@ -79,16 +94,22 @@ impl Lane {
             filled: 0,
             reply: None,
             surplus: VecDeque::new(),
+            may_have_more: false,
             reader: None,
         }
     }
 
-    pub(crate) fn ask_pages(&mut self, want: Want) {
-        let tag = self.tag();
-        self.asked.push_back(Asked::Pages { tag, want });
+    /// `digests` is the data of a [`Request::Compare`] for the pages of `have`, if there are any.
+    pub(crate) fn ask_pages(&mut self, want: Want, have: u64, digests: &[u8]) {
+        let (tag, start, compared) = (self.tag(), want.source, Compared { have, same: 0 });
+        self.asked.push_back(Asked::Pages { tag, want, compared });
+        if have != 0 {
+            self.send(Request::Compare { tag, start, have });
+            self.out.extend(digests);
+        }
         self.send(Request::Pages {
             tag,
-            start: want.source,
+            start,
             want: want.pages,
         });
     }
@@ -166,19 +187,33 @@ impl Lane {
 
     /// Whether [`Lane::receive`] may find a reply without waiting for the socket.
     pub(crate) fn has_surplus(&self) -> bool {
-        !self.surplus.is_empty() || self.reader.as_ref().is_some_and(Reader::is_ready)
+        self.may_have_more || !self.surplus.is_empty() || self.reader.as_ref().is_some_and(Reader::is_ready)
     }
 
     /// The next reply, if it has arrived completely.
     pub(crate) fn receive(&mut self, pool: &mut Pool) -> io::Result<Option<Reply>> {
+        self.may_have_more = false;
+        while let Some(header) = self.next_header(pool)? {
+            match (header, self.asked.front_mut()) {
+                (ReplyHeader::Same { same, .. }, Some(Asked::Pages { compared, .. })) => compared.same = same,
+                _ => {
+                    self.may_have_more = self.reader.is_none() && self.asked.len() > 1;
+                    return Ok(Some(self.finish(header, pool)));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// The next header, if its data has arrived in `payload`.
+    fn next_header(&mut self, pool: &mut Pool) -> io::Result<Option<ReplyHeader>> {
         if let Some(reader) = &mut self.reader {
             let Some((header, payload)) = reader.take(pool)? else {
                 return Ok(None);
             };
             pool.give(std::mem::replace(&mut self.payload, payload));
             self.header = header;
-            let header = self.expect()?;
-            return Ok(Some(self.finish(header, pool)));
+            return self.expect().map(Some);
         }
         loop {
             if self.filled >= REPLY_BYTES && self.reply.is_none() {
@@ -193,7 +228,7 @@ impl Lane {
                     beyond.append(&mut self.surplus);
                     self.surplus = beyond;
                     (self.filled, self.reply) = (0, None);
-                    return Ok(Some(self.finish(header, pool)));
+                    return Ok(Some(header));
                 }
             }
             // Read header and data in one call. If every page has content, the read ends exactly where the reply ends.
@@ -243,8 +278,11 @@ impl Lane {
     fn expect(&self) -> io::Result<ReplyHeader> {
         let header = ReplyHeader::decode(&self.header)?;
         let answers = match (self.asked.front(), header) {
-            (Some(Asked::Pages { tag, want }), ReplyHeader::Pages { tag: t, start, present }) => {
-                *tag == t && start == want.source && present & !want.pages == 0
+            (Some(Asked::Pages { tag, want, compared }), ReplyHeader::Same { tag: t, start, same }) => {
+                *tag == t && start == want.source && compared.same == 0 && same != 0 && same & !compared.have == 0
+            }
+            (Some(Asked::Pages { tag, want, compared }), ReplyHeader::Pages { tag: t, start, present }) => {
+                *tag == t && start == want.source && present & (!want.pages | compared.same) == 0
             }
             (Some(Asked::Scan { tag, from, end }), ReplyHeader::Scan { tag: t, scanned_to, .. }) => {
                 *tag == t && (*from..=*end).contains(&scanned_to)
@@ -261,9 +299,14 @@ impl Lane {
 
     fn finish(&mut self, header: ReplyHeader, pool: &mut Pool) -> Reply {
         match (header, self.asked.pop_front()) {
-            (ReplyHeader::Pages { present, .. }, Some(Asked::Pages { want, .. })) => {
+            (ReplyHeader::Pages { present, .. }, Some(Asked::Pages { want, compared, .. })) => {
                 let data = std::mem::replace(&mut self.payload, pool.take());
-                Reply::Pages { want, present, data }
+                Reply::Pages {
+                    want,
+                    present,
+                    data,
+                    compared,
+                }
             }
             (
                 ReplyHeader::Scan {

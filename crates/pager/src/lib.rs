@@ -12,7 +12,9 @@
 //! This crate does not know moves, process tables or how a connection is made: its user passes in a function that connects.
 
 mod bell;
+mod bits;
 mod compression;
+mod digests;
 pub mod journal;
 mod lane;
 mod latency;

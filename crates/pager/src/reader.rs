@@ -93,7 +93,7 @@ impl Drop for Reader {
 }
 
 /// A compressed reply is read into `block`, and returned as a plain one.
-fn read_one(stream: &Channel, mut buffer: Vec<u8>, block: &mut Vec<u8>) -> io::Result<RawReply> {
+pub(crate) fn read_one(stream: &Channel, mut buffer: Vec<u8>, block: &mut Vec<u8>) -> io::Result<RawReply> {
     let mut header = [0; REPLY_BYTES];
     stream.fill(&mut header)?;
     let sent = ReplyHeader::decode(&header)?;

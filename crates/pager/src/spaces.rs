@@ -16,6 +16,7 @@ mod link;
 mod needs;
 mod space;
 mod stats;
+mod stock;
 mod store;
 
 use crate::journal::Journal;
@@ -39,6 +40,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+pub use stock::{Offered, Stock, StockRound, Stocks};
 
 /// The two connections to the holder of an image. Nothing has been sent on them yet.
 pub struct Connections {
@@ -197,6 +199,7 @@ struct Registry {
     next_id: AtomicU64,
     spaces: Mutex<BTreeMap<SpaceId, SpaceHandle>>,
     needs: Needs,
+    stocks: Stocks,
 }
 
 impl Registry {
@@ -293,6 +296,11 @@ impl Pager {
         self.shared.needs.get(image)
     }
 
+    /// The shared memory that has come ahead of its programs.
+    pub fn stocks(&self) -> &Stocks {
+        &self.shared.stocks
+    }
+
     /// Every address space that the pager serves.
     pub fn spaces(&self) -> Vec<SpaceHandle> {
         self.shared.spaces().values().cloned().collect()
@@ -383,12 +391,17 @@ impl SpaceHandle {
     /// program must be stopped, and none may be inside a system call that waits for the pager. The error tells why the
     /// work had ended already.
     pub fn withdraw(&self) -> Result<Withdrawn, Finish> {
+        self.begin_withdrawal()()
+    }
+
+    /// Like [`SpaceHandle::withdraw`], for many address spaces at once. The result waits for the answer, and must be called.
+    pub fn begin_withdrawal(&self) -> impl FnOnce() -> Result<Withdrawn, Finish> + '_ {
         let (send, receive) = channel();
         self.family.send(Command::Withdraw {
             space: self.id(),
             answer: send,
         });
-        let ended = || self.wait_finished(Duration::ZERO).unwrap_or(Finish::Gone);
-        receive.recv().map_err(|_| ended())?.ok_or_else(ended)
+        let ended = move || self.wait_finished(Duration::ZERO).unwrap_or(Finish::Gone);
+        move || receive.recv().map_err(|_| ended())?.ok_or_else(ended)
     }
 }

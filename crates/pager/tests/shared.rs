@@ -1,14 +1,16 @@
 //! Shared memory that several address spaces show while its pages are on another node.
 
-use crate::rig::{BASE, Holder, LONG, PAGE, new_space};
+use crate::rig::{BASE, Holder, LONG, PAGE, adopt_undrained, connector, new_space};
 use dunlin_cluster::page_map::{PageMap, SHARED};
 use dunlin_pager::server::SharedMemory;
-use dunlin_pager::spaces::{Finish, Pager, SpaceHandle};
+use dunlin_pager::spaces::{Finish, Offered, Pager, SpaceHandle};
 use dunlin_proto::ids::ImageId;
+use dunlin_proto::pages::ClientId;
 use dunlin_sys::puppet::Puppet;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::uffd::{Event, Features, Uffd, Watch};
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 
 const PAGES: u64 = 3000;
 const SEED: u64 = 5;
@@ -170,4 +172,91 @@ fn memory_that_cannot_be_opened_is_not_adopted() {
         .unwrap()
         .unwrap();
     assert_eq!((error.kind(), spaces.len()), (std::io::ErrorKind::PermissionDenied, 1));
+}
+
+#[test]
+fn only_pages_that_differ_from_the_stock_are_sent() {
+    const MADV_REMOVE: i32 = 9;
+    let (holder, pager) = (Holder::encrypted(1), Pager::new());
+    let ((original, image), connect) = (source(&holder), connector(&[&holder]));
+    let offered = Offered {
+        memory: 7,
+        at: SHARED,
+        pages: PAGES,
+    };
+    let fetched = |image, number| loop {
+        let round = pager
+            .stocks()
+            .round(image, &[offered], number, connect.clone())
+            .unwrap();
+        if round.is_over {
+            return round.pages_fetched;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(1));
+    };
+    let write = |pages: &[u64], word| {
+        for page in pages {
+            original.hand(0).poke(BASE + page * PAGE + 4088, word).unwrap();
+        }
+    };
+    assert_eq!(fetched(image, 0), PAGES / 2);
+    write(&[0, 63, 64, 2000], 1);
+    write(&[2001], 0);
+    assert_eq!(fetched(image, 1), 5);
+    // Another attempt finds the stock.
+    let link = |puppet: &Puppet| format!("/proc/{}/map_files/{BASE:x}-{:x}", puppet.pid(), BASE + PAGES * PAGE);
+    let ((again, _unused), file) = (holder.register(&original, &[]), File::open(link(&original)).unwrap());
+    holder.store.set_shared(
+        again,
+        vec![SharedMemory {
+            at: SHARED,
+            pages: PAGES,
+            file,
+        }],
+    );
+    assert_eq!(fetched(again, 0), 0);
+    let endless = Offered {
+        pages: u64::MAX,
+        ..offered
+    };
+    assert!(
+        pager
+            .stocks()
+            .round(ImageId { nonce: 99, ..image }, &[endless], 0, connect.clone())
+            .is_err()
+    );
+
+    let changed = [1, 3, 4, 63, 127, 128, 1499, 2999];
+    write(&changed, 2);
+    for (first, pages) in [(100, 10), (2001, 1)] {
+        original
+            .hand(0)
+            .advise(BASE + first * PAGE, pages * PAGE, MADV_REMOVE)
+            .unwrap();
+    }
+    let ((copy, uffd, _child), mut map) = (family(), PageMap::new());
+    map.add_region(SHARED, PAGES).unwrap();
+    map.back_with(SHARED, PAGES, again, SHARED).unwrap();
+    map.add_window(BASE, PAGES, SHARED).unwrap();
+    let mut standby = pager.stand_by(ClientId(1), vec![again], connect.clone()).unwrap();
+    standby.add_stock(again, SHARED, pager.stocks().take(again.holder, 7).unwrap());
+    let space = adopt_undrained(standby, &copy, uffd, map, &holder);
+    // These come by faults, and the others in the bulk.
+    assert_eq!(
+        copy.hand(0)
+            .verify(BASE + 200 * PAGE, 600 * PAGE, SEED, 200 * PAGE / 8)
+            .unwrap(),
+        None
+    );
+    space.post_copy_from(std::time::Instant::now());
+    assert_eq!(space.wait_finished(LONG), Some(Finish::Drained));
+    let content = |puppet| {
+        (
+            std::fs::metadata(link(puppet)).unwrap().blocks(),
+            std::fs::read(link(puppet)).unwrap(),
+        )
+    };
+    assert!(content(&copy) == content(&original));
+    let served = holder.store.status().into_iter().find(|it| it.id == again).unwrap();
+    assert_eq!(served.pages_sent, changed.len() as u64);
 }

@@ -37,6 +37,11 @@ pub const REQUEST_BYTES: usize = 24;
 /// The length of an encoded [`ReplyHeader`].
 pub const REPLY_BYTES: usize = 24;
 
+/// Stands for the content of a page: its tag by AES-128-GCM as additional data, with a nonce of zeros.
+pub type Digest = [u8; 16];
+/// The key of digests. The client draws it at random.
+pub type DigestKey = [u8; 16];
+
 /// The received bytes do not follow the protocol. The message says what is wrong with them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("page traffic: {0}; hint: both nodes must run the same version of dunlin")]
@@ -161,6 +166,16 @@ pub enum Request {
         /// Bit i stands for the page i pages after `start`.
         want: u64,
     },
+    /// Names the pages of the next request that the client has from earlier. A [`DigestKey`] follows, and a [`Digest`] for
+    /// each page. Only for a holder that has offered shared memory ahead: older ones do not know it.
+    Compare {
+        /// That of the next request.
+        tag: u32,
+        /// That of the next request.
+        start: u64,
+        /// Bit i stands for the page i pages after `start`.
+        have: u64,
+    },
     /// Asks which pages of a range the image has. One or more replies answer it; the last one says so.
     Scan {
         /// Chosen by the client; the replies repeat it.
@@ -184,6 +199,7 @@ impl Request {
             Request::Pages { tag, start, want } => (1, tag, start, want),
             Request::Scan { tag, start, pages } => (2, tag, start, pages),
             Request::Release { tag } => (3, tag, 0, 0),
+            Request::Compare { tag, start, have } => (4, tag, start, have),
         };
         header(op, tag, start, last)
     }
@@ -192,8 +208,8 @@ impl Request {
     pub fn decode(bytes: &[u8; REQUEST_BYTES]) -> Result<Request, Malformed> {
         let (tag, start, last) = (u32_at(bytes, 4), u64_at(bytes, 8), u64_at(bytes, 16));
         let pages = match bytes[0] {
-            1 if last == 0 => return Err(Malformed("a request for no page")),
-            1 => 64 - u64::from(last.leading_zeros()),
+            1 | 4 if last == 0 => return Err(Malformed("a request for no page")),
+            1 | 4 => 64 - u64::from(last.leading_zeros()),
             2 => last,
             3 => return Ok(Request::Release { tag }),
             _ => return Err(Malformed("an unknown request")),
@@ -201,6 +217,7 @@ impl Request {
         in_address_space(start, pages)?;
         Ok(match bytes[0] {
             1 => Request::Pages { tag, start, want: last },
+            4 => Request::Compare { tag, start, have: last },
             _ => Request::Scan { tag, start, pages },
         })
     }
@@ -229,6 +246,15 @@ pub enum ReplyHeader {
         /// The length of the block. It is less than that of the pages.
         bytes: u32,
     },
+    /// Answers [`Request::Compare`], unless all pages differ. The next reply leaves these pages out.
+    Same {
+        /// The tag of the request.
+        tag: u32,
+        /// The start address of the request.
+        start: u64,
+        /// The pages that have the client's digests.
+        same: u64,
+    },
     /// A part of a scan's result. The data are pairs of `u64` in ascending order: the first address of a range and the
     /// address after its last.
     Scan {
@@ -255,7 +281,10 @@ impl ReplyHeader {
             ReplyHeader::Compressed {
                 tag, start, present, ..
             } => ReplyHeader::Pages { tag, start, present },
-            ReplyHeader::Pages { .. } | ReplyHeader::Scan { .. } | ReplyHeader::Released { .. } => self,
+            ReplyHeader::Pages { .. }
+            | ReplyHeader::Same { .. }
+            | ReplyHeader::Scan { .. }
+            | ReplyHeader::Released { .. } => self,
         }
     }
 
@@ -265,7 +294,7 @@ impl ReplyHeader {
             ReplyHeader::Pages { present, .. } => present.count_ones() as usize * PAGE_BYTES,
             ReplyHeader::Compressed { bytes, .. } => *bytes as usize,
             ReplyHeader::Scan { ranges, .. } => *ranges as usize * 16,
-            ReplyHeader::Released { .. } => 0,
+            ReplyHeader::Same { .. } | ReplyHeader::Released { .. } => 0,
         }
     }
 
@@ -290,6 +319,7 @@ impl ReplyHeader {
                 last,
             } => header(2, tag, scanned_to, u64::from(ranges) | u64::from(last) << 32),
             ReplyHeader::Released { tag } => header(3, tag, 0, 0),
+            ReplyHeader::Same { tag, start, same } => header(5, tag, start, same),
         }
     }
 
@@ -321,6 +351,7 @@ impl ReplyHeader {
                 }),
                 _ => Err(Malformed("compressed pages are longer than plain ones")),
             },
+            5 => Ok(ReplyHeader::Same { tag, start, same: last }),
             _ => Err(Malformed("an unknown reply")),
         }
     }

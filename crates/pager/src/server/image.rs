@@ -136,8 +136,8 @@ impl Image {
         let count = 64 - want.leading_zeros() as usize;
         if start >= SHARED {
             let memory = self.shared(start, start + count as u64 * PAGE)?;
-            let present = memory.present(start, count as u32);
-            return Ok(present.map_err(|error| self.unreadable(start, error))? & want);
+            let present = memory.present(start, want);
+            return present.map_err(|error| self.unreadable(start, error));
         }
         self.check(start, start + count as u64 * PAGE)?;
         let entries = pagemap::entries(&self.pagemap, start, count).map_err(|e| self.unreadable(start, e.into()))?;
@@ -236,16 +236,13 @@ impl Image {
 /// The runs of set bits as address ranges, and their number.
 fn spans(start: u64, pages: u64) -> ([vmcopy::Span; 32], usize) {
     let mut spans = [vmcopy::Span { address: 0, len: 0 }; 32];
-    let (mut count, mut left) = (0, pages);
-    while left != 0 {
-        let first = left.trailing_zeros();
-        let many = (left >> first).trailing_ones();
+    let mut count = 0;
+    for run in crate::bits::runs(pages) {
         spans[count] = vmcopy::Span {
-            address: start + u64::from(first) * PAGE,
-            len: many as usize * PAGE_BYTES,
+            address: start + run.start * PAGE,
+            len: (run.end - run.start) as usize * PAGE_BYTES,
         };
         count += 1;
-        left &= (u64::MAX << first).checked_shl(many).unwrap_or(0);
     }
     (spans, count)
 }

@@ -25,20 +25,19 @@ impl SharedMemory {
         self.at <= start && end <= self.at + self.pages * PAGE
     }
 
-    /// Which of the `count` pages from `start` on have content. Bit i stands for the page i pages after `start`.
-    pub(crate) fn present(&self, start: u64, count: u32) -> io::Result<u64> {
-        let (first, mut page, mut present) = (start - self.at, 0, 0);
+    /// Which pages of `want` have content. Bit i stands for the page i pages after `start`.
+    pub(crate) fn present(&self, start: u64, want: u64) -> io::Result<u64> {
+        let (first, mut left, mut present) = (start - self.at, want, 0);
         // SEEK_HOLE would walk to the end of the content, however far that is from these pages.
-        while page < u64::from(count) {
-            page = match seek(&self.file, SeekFrom::Data(first + page * PAGE)) {
-                Ok(found) => (found - first) / PAGE,
-                Err(Errno::NXIO) => break,
+        while left != 0 {
+            let from = first + u64::from(left.trailing_zeros()) * PAGE;
+            let page = match seek(&self.file, SeekFrom::Data(from)) {
+                Ok(found) if found - first < 64 * PAGE => (found - first) / PAGE,
+                Ok(_) | Err(Errno::NXIO) => break,
                 Err(error) => return Err(error.into()),
             };
-            if page < u64::from(count) {
-                present |= 1 << page;
-            }
-            page += 1;
+            present |= want & (1 << page);
+            left &= u64::MAX << page << 1;
         }
         Ok(present)
     }
@@ -100,8 +99,8 @@ mod tests {
         let content: io::Result<Vec<_>> = memory.content(at, at + 101 * PAGE).collect();
         let pages = |from: u64, to: u64| (at + from * PAGE, at + to * PAGE);
         assert_eq!(content.unwrap(), [pages(3, 5), pages(70, 71), pages(100, 101)]);
-        assert_eq!(memory.present(at + 4 * PAGE, 64).unwrap(), 1);
-        assert_eq!(memory.present(at + 64 * PAGE, 37).unwrap(), 1 << 6 | 1 << 36);
+        assert_eq!(memory.present(at + 4 * PAGE, u64::MAX).unwrap(), 1);
+        assert_eq!(memory.present(at + 64 * PAGE, (1 << 37) - 1).unwrap(), 1 << 6 | 1 << 36);
         let mut last = vec![1; 4096];
         memory.read(at + 100 * PAGE, &mut last).unwrap();
         assert!(last[0] == 7 && last[1..].iter().all(|byte| *byte == 0));

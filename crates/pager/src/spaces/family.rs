@@ -30,7 +30,7 @@ use dunlin_sys::uffd::{MESSAGES_PER_READ, Uffd, UffdError};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::AsFd;
 use shared::{away, shared_away};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
@@ -46,6 +46,9 @@ pub(super) const PAUSE: Duration = Duration::from_millis(1);
 pub(super) const SHORTAGE: &str = "this node is short of memory or descriptors: its programs wait";
 /// How often we check that the programs which wait for unreachable holders still exist.
 const LIFE_CHECK: Duration = Duration::from_secs(1);
+/// How long a family of several processes keeps the images that it no longer needs. Ending their connections, threads and
+/// address spaces would take the CPUs from programs that catch up after their freeze.
+const TIDY_AFTER: Duration = Duration::from_millis(500);
 
 /// The holder of one image, as the family uses it.
 pub(super) struct Holder {
@@ -95,6 +98,10 @@ pub(super) struct Family {
     pub(super) pace: Pace,
     /// When to begin fetching the pages that no thread waits for. `None` once that has begun.
     post_copy_at: Option<Instant>,
+    /// The pages to fetch first then.
+    hot: Vec<Want>,
+    /// See [`TIDY_AFTER`]. `None` once that has passed.
+    tidy_at: Option<Instant>,
     last_life_check: Instant,
     /// The map that says where some shared memory is was withdrawn. All who show that memory are stopped, or will be.
     is_parted: bool,
@@ -114,7 +121,7 @@ impl Family {
             }
             self.read_events(&ready.spaces);
             self.take_commands();
-            self.take_arrivals();
+            self.take_arrivals(&ready.holders);
             self.retry();
             self.recheck();
             self.check_life();
@@ -139,20 +146,26 @@ impl Family {
         for holder in self.holders.values() {
             timeout = timeout.into_iter().chain(holder.bulk_delay(now)).min();
         }
-        let until_post_copy = self.post_copy_at.map(|at| at.saturating_duration_since(now));
-        timeout = timeout.into_iter().chain(until_post_copy).min();
+        let due = self.post_copy_at.into_iter().chain(self.tidy_at);
+        timeout = due.map(|at| at.saturating_duration_since(now)).chain(timeout).min();
         if busy {
             timeout = Some(Duration::ZERO);
         }
+        self.poll(timeout)
+    }
+
+    fn poll(&self, timeout: Option<Duration>) -> Ready {
         let bell = self.handle.bell.clone();
         let mut fds = vec![PollFd::new(&bell, PollFlags::IN)];
         for space in &self.spaces {
             fds.push(PollFd::from_borrowed_fd(space.uffd.as_fd(), PollFlags::IN));
         }
-        for holder in self.holders.values() {
-            holder
-                .store
-                .poll_set(&mut |fd, flags| fds.push(PollFd::from_borrowed_fd(fd, flags)));
+        let mut images = Vec::new();
+        for (image, holder) in &self.holders {
+            holder.store.poll_set(&mut |fd, flags| {
+                fds.push(PollFd::from_borrowed_fd(fd, flags));
+                images.push(*image);
+            });
         }
         let timeout = timeout.map(|t| Timespec {
             tv_sec: t.as_secs() as i64,
@@ -165,6 +178,10 @@ impl Family {
             spaces: (self.spaces.iter().zip(&fds[1..]))
                 .filter(|(_, fd)| failed || !fd.revents().is_empty())
                 .map(|(space, _)| space.shared.id)
+                .collect(),
+            holders: (images.into_iter().zip(&fds[1 + self.spaces.len()..]))
+                .filter(|(_, fd)| failed || !fd.revents().is_empty())
+                .map(|(image, _)| image)
                 .collect(),
         }
     }
@@ -270,10 +287,25 @@ impl Family {
                 space.shared.status().away = away.into_owned();
             }
         }
+        self.tidy_at
+            .take_if(|at| self.spaces.is_empty() || *at <= Instant::now());
+        if self.tidy_at.is_none() {
+            self.release();
+        }
+    }
+
+    fn release(&mut self) {
+        // Until post-copy begins, the freeze may last.
+        if self.post_copy_at.is_none() && self.holders.values().all(|h| h.need.is_claimed()) {
+            self.inherited.clear();
+        }
+        if self.spaces.iter().any(|space| space.ahead.is_some()) {
+            return;
+        }
+        let needed = self.spaces.iter().flat_map(|space| space.map.per_image().keys());
+        let needed: BTreeSet<ImageId> = needed.copied().collect();
         for (image, holder) in &mut self.holders {
-            let needed = |s: &Space| s.ahead.is_some() || s.map.per_image().contains_key(image);
-            let needed = self.spaces.iter().any(needed);
-            if !needed && Arc::strong_count(&holder.claim) == 1 {
+            if !needed.contains(image) && Arc::strong_count(&holder.claim) == 1 {
                 // Record this before the release, because a later daemon may find the image gone.
                 if !std::mem::replace(&mut holder.done, true) {
                     self.spaces.iter_mut().for_each(|space| space.done_with(*image));
@@ -316,4 +348,5 @@ impl Drop for Family {
 struct Ready {
     bell: bool,
     spaces: Vec<SpaceId>,
+    holders: Vec<ImageId>,
 }

@@ -3,18 +3,20 @@
 //! Nothing is requested before both connections have passed their hello. Requests on a broken connection are handed
 //! back. The link tries to connect for ever, at a limited rate, because the program can only wait.
 
+use super::stock::Stock;
 use super::store::{Arrival, Store, Urgency};
 use super::{Connect, Connections};
 use crate::bell::Bell;
-use crate::lane::{Lane, Reply};
+use crate::lane::{Compared, Lane, Reply};
 use crate::pool::Pool;
-use dunlin_cluster::page_map::Want;
+use dunlin_cluster::page_map::{PAGE, Want};
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::{self, ClientId, Hello, WELCOME_BYTES, Welcome};
 use dunlin_transport::Channel;
 use rustix::event::PollFlags;
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::net::sockopt;
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
@@ -22,7 +24,7 @@ use std::time::{Duration, Instant};
 
 /// The number of bulk requests in flight. At 256 KiB each, they are enough for 10 Gbit/s with a round trip of 3 ms, and
 /// for a holder or a pager that has to wait for a CPU.
-const WINDOW: usize = 16;
+pub(super) const WINDOW: usize = 16;
 /// The same while a program faults. With few CPUs, the holder or the pager keeps its CPU until it has handled all
 /// requests, so there must be fewer.
 const NARROW_WINDOW: usize = 2;
@@ -44,6 +46,8 @@ pub(super) struct Link {
     releasing: bool,
     /// The ranges to scan when the link is up.
     survey: Vec<(u64, u64)>,
+    /// By the shared address of their memory.
+    stocks: BTreeMap<u64, Stock>,
 }
 
 enum State {
@@ -80,6 +84,7 @@ impl Link {
             backoff: BACKOFF.0,
             releasing: false,
             survey: Vec::new(),
+            stocks: BTreeMap::new(),
         };
         link.start();
         link
@@ -114,6 +119,8 @@ impl Link {
     }
 
     fn fail(&mut self, why: io::Error, pool: &mut Pool) {
+        // The holder's next daemon may be an older one, which cannot compare.
+        self.stocks.clear();
         let asked = match std::mem::replace(&mut self.state, State::Released) {
             State::Up(lanes) => {
                 let mut asked = lanes.faults.unanswered(pool);
@@ -160,6 +167,22 @@ impl Link {
         true
     }
 
+    /// The stock that may have the pages of a request, and the number of the first page in it.
+    fn stock_for(&mut self, want: Want) -> Option<(&mut Stock, u64)> {
+        let (at, stock) = self.stocks.range_mut(..=want.source).next_back()?;
+        Some((stock, (want.source - at) / PAGE))
+    }
+
+    /// Adds the pages that the holder has left out of a reply.
+    fn complete(&mut self, want: Want, sent: u64, compared: Compared, data: &mut [u8]) -> io::Result<()> {
+        if compared.have != 0 {
+            let (stock, first) = self.stock_for(want).ok_or(io::ErrorKind::NotFound)?;
+            stock.complete(first, compared.same, sent, data)?;
+            stock.free(first, compared.have);
+        }
+        Ok(())
+    }
+
     fn note_scanned(&mut self, from: u64, to: u64, last: bool) {
         // Drop the range that was answered, so that it is not scanned again after the next break.
         self.survey.retain_mut(|(start, pages)| {
@@ -192,9 +215,17 @@ impl Store for Link {
         }
     }
 
+    fn add_stock(&mut self, at: u64, stock: Stock) {
+        self.stocks.insert(at, stock);
+    }
+
     fn request(&mut self, want: Want, urgency: Urgency) {
+        let reserved = self
+            .stock_for(want)
+            .map(|(stock, first)| stock.reserve(first, want.pages));
+        let (have, digests) = reserved.unwrap_or_default();
         if let Some(lane) = self.lane(urgency) {
-            lane.ask_pages(want);
+            lane.ask_pages(want, have, &digests);
         }
         if let State::Up(lanes) = &mut self.state {
             lanes.filling &= lanes.bulk.outstanding() < lanes.window;
@@ -308,11 +339,23 @@ impl Store for Link {
                 lanes.filling |= lanes.bulk.outstanding() <= lanes.window / 2;
                 match received {
                     Ok(None) => return None,
-                    Ok(Some(Reply::Pages { want, present, data })) => {
+                    Ok(Some(Reply::Pages {
+                        want,
+                        present,
+                        mut data,
+                        compared,
+                    })) => {
                         // Reset the pause only now. Otherwise a holder that accepts connections and breaks them would
                         // be called at full speed.
                         self.backoff = BACKOFF.0;
-                        return Some(Arrival::Pages { want, present, data });
+                        let Err(error) = self.complete(want, present, compared, &mut data) else {
+                            let present = present | compared.same;
+                            return Some(Arrival::Pages { want, present, data });
+                        };
+                        self.fail(error, pool);
+                        if let State::Broken { asked, .. } = &mut self.state {
+                            asked.push(want);
+                        }
                     }
                     Ok(Some(Reply::Scan {
                         from,
@@ -347,7 +390,7 @@ impl Store for Link {
 }
 
 /// Connects and says hello on both connections. This may take long, so it has a thread of its own.
-fn connect_both(image: ImageId, client: ClientId, connect: &Connect) -> io::Result<(Channel, Channel)> {
+pub(super) fn connect_both(image: ImageId, client: ClientId, connect: &Connect) -> io::Result<(Channel, Channel)> {
     let Connections { mut faults, mut bulk } = connect(image)?;
     for (stream, lane) in [(&mut faults, pages::Lane::Faults), (&mut bulk, pages::Lane::Bulk)] {
         let socket = stream.socket();

@@ -4,6 +4,7 @@
 //! arrived. The only store so far is an *image*, the pages that a move left behind. Stores for shared segments and for
 //! lent pages are planned.
 
+use super::stock::Stock;
 use crate::pool::Pool;
 use dunlin_cluster::page_map::Want;
 use rustix::event::PollFlags;
@@ -46,6 +47,8 @@ pub(super) trait Store {
     fn has_room(&self) -> bool;
     /// Limits the bulk requests in flight while a program faults, because a fault may have to wait for them.
     fn narrow(&mut self, narrow: bool);
+    /// Takes the pages of the memory at this shared address from a stock, as far as they are up to date.
+    fn add_stock(&mut self, at: u64, stock: Stock);
     /// Requests pages.
     fn request(&mut self, want: Want, urgency: Urgency);
     /// Whether it is connected and every request is answered.

@@ -29,6 +29,11 @@ fn messages_are_decoded_as_they_were_encoded() {
             start: 0x7000,
             pages: 1 << 30,
         },
+        Request::Compare {
+            tag: 1,
+            start: 0x7000,
+            have: 0b100,
+        },
         Request::Release { tag: u32::MAX },
     ] {
         assert_eq!(Request::decode(&request.encode()), Ok(request));
@@ -57,6 +62,11 @@ fn messages_are_decoded_as_they_were_encoded() {
             ranges: 1024,
             last: false,
         },
+        ReplyHeader::Same {
+            tag: 1,
+            start: 0x7000,
+            same: 0b100,
+        },
         ReplyHeader::Released { tag: 3 },
     ] {
         assert_eq!(ReplyHeader::decode(&reply.encode()), Ok(reply));
@@ -74,6 +84,7 @@ fn malformed_messages_are_refused() {
     assert!(Request::decode(&header(1, 0, 0x7001, 1)).is_err());
     assert!(Request::decode(&header(2, 0, 0x7000, u64::MAX)).is_err());
     assert!(Request::decode(&header(1, 0, u64::MAX - 4095, 1)).is_err());
+    assert!(Request::decode(&header(4, 0, u64::MAX - 4095, 1)).is_err());
     assert!(Request::decode(&header(9, 0, 0, 0)).is_err());
     assert!(ReplyHeader::decode(&header(2, 0, 0, 1025)).is_err());
     assert!(Welcome::decode(&[0; WELCOME_BYTES]).is_err());

@@ -12,7 +12,7 @@ use crate::spaces::link::Link;
 use crate::spaces::needs::Need;
 use crate::spaces::space::Space;
 use crate::spaces::stats::Shared;
-use crate::spaces::{Connect, NewSpace, Registry, SpaceHandle};
+use crate::spaces::{Connect, NewSpace, Registry, SpaceHandle, Stock};
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
 use std::collections::BTreeMap;
@@ -32,10 +32,12 @@ pub struct Standby {
     /// The thread closes this channel when it has connected or stopped to wait for that.
     connected: Receiver<()>,
     adoption: Sender<Adoption>,
+    stocks: Vec<(ImageId, u64, Stock)>,
 }
 
 struct Adoption {
     backing: Backing,
+    stocks: Vec<(ImageId, u64, Stock)>,
     /// Each has a journal.
     spaces: Vec<NewSpace>,
     handles: Vec<SpaceHandle>,
@@ -61,6 +63,7 @@ impl Standby {
             handle: handle.clone(),
             connected,
             adoption,
+            stocks: Vec::new(),
         };
         // Its log lines belong to the move that brings the process.
         let (registry, span) = (registry.clone(), tracing::Span::current());
@@ -89,6 +92,11 @@ impl Standby {
     /// Waits until the thread has connected, for at most a second since its start.
     pub fn await_connections(&self) {
         let _ = self.connected.recv();
+    }
+
+    /// Gives it what has come ahead of the memory that an image serves at this shared address.
+    pub fn add_stock(&mut self, image: ImageId, at: u64, stock: Stock) {
+        self.stocks.push((image, at, stock));
     }
 
     /// Serves address spaces, like [`Pager::adopt_all`](crate::spaces::Pager::adopt_all). Until `post_copy_at` or
@@ -123,6 +131,7 @@ impl Standby {
         self.registry.spaces().extend(known);
         let adoption = Adoption {
             backing,
+            stocks: self.stocks,
             spaces,
             handles: handles.clone(),
             needs,
@@ -151,6 +160,7 @@ impl Adoption {
             post_copy_at: self.post_copy_at,
             needs: self.needs,
             backing: self.backing,
+            stocks: self.stocks,
         };
         for (new, handle) in self.spaces.into_iter().zip(self.handles) {
             let mut space = Space::new(new.uffd, new.map, handle.shared, new.journal?);

@@ -1,7 +1,7 @@
 //! The initial state of a family, and the thread for one that a killed daemon has left.
 
 use super::backing::Backing;
-use super::{Family, Holder};
+use super::{Family, Holder, TIDY_AFTER};
 use crate::bell::Bell;
 use crate::pace::Pace;
 use crate::pool::Pool;
@@ -11,7 +11,7 @@ use crate::spaces::needs::Need;
 use crate::spaces::space::Space;
 use crate::spaces::stats::Shared;
 use crate::spaces::store::{Arrival, Store};
-use crate::spaces::{Connect, Observer, Registry, SpaceHandle, Survivor};
+use crate::spaces::{Connect, Observer, Registry, SpaceHandle, Stock, Survivor};
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -53,6 +53,7 @@ pub(in crate::spaces) fn resume(
         pool: Pool::default(),
         post_copy_at: Instant::now(),
         backing,
+        stocks: Vec::new(),
     };
     super::recovery::settle_all(&mut survivors);
     for survivor in survivors {
@@ -92,6 +93,8 @@ pub(super) struct Founders {
     pub(super) pool: Pool,
     pub(super) post_copy_at: Instant,
     pub(super) backing: Backing,
+    /// Each with the image and the shared address of its memory.
+    pub(super) stocks: Vec<(ImageId, u64, Stock)>,
     /// For each address space, the images that it needs.
     pub(super) needs: Vec<Need>,
 }
@@ -122,6 +125,8 @@ impl Family {
             connect: founders.connect,
             observer: founders.observer,
             client: founders.client,
+            tidy_at: (founders.spaces.len() > 1).then(|| Instant::now() + TIDY_AFTER),
+            hot: Vec::new(),
             spaces: founders.spaces,
             holders: BTreeMap::new(),
             postponed: VecDeque::new(),
@@ -154,6 +159,9 @@ impl Family {
                 done: false,
             };
             family.holders.insert(image, holder);
+        }
+        for (image, at, stock) in founders.stocks {
+            family.add_stock(image, at, stock);
         }
         claimed.into_iter().for_each(|image| family.arrived(image, Arrival::Up));
         // From here on, the holders have their own.

@@ -109,11 +109,18 @@ impl Family {
         }
     }
 
-    pub(super) fn take_arrivals(&mut self) {
+    /// `ready` has the images whose connections poll(2) has reported.
+    pub(super) fn take_arrivals(&mut self, ready: &[ImageId]) {
         let now = Instant::now();
         for image in self.holders.keys().copied().collect::<Vec<_>>() {
             if let Some(holder) = self.holders.get_mut(&image) {
                 holder.store.tick(now);
+                // A tree has an image for each process, and most of them are silent.
+                let store = &holder.store;
+                if store.is_up() && !store.is_urgent() && !store.is_ready(true) && !ready.contains(&image) {
+                    holder.bulk_waits_since = None;
+                    continue;
+                }
             }
             let mut pages = 0;
             while pages < PAGES_PER_TURN {
@@ -131,7 +138,7 @@ impl Family {
                 match self.take(image, Urgency::Later) {
                     Some(Arrival::Pages { want, present, data }) => {
                         self.holders.entry(image).and_modify(|holder| holder.overtaken = 0);
-                        self.install_in_steps(image, Postponed { want, present, data });
+                        self.install_in_steps(Postponed { want, present, data });
                     }
                     Some(arrival) => self.arrived(image, arrival),
                     None => {}
@@ -142,7 +149,7 @@ impl Family {
     }
 
     /// Installs a piece of the bulk in steps, and answers faults between them.
-    fn install_in_steps(&mut self, image: ImageId, piece: Postponed) {
+    fn install_in_steps(&mut self, piece: Postponed) {
         let Postponed { want, present, data } = piece;
         let mut bit = 0;
         while bit < 64 && want.pages >> bit != 0 {
@@ -163,10 +170,12 @@ impl Family {
                 // Install the whole piece again after the events are read.
                 return self.postponed.push_back(Postponed { want, present, data });
             }
-            let spaces: Vec<SpaceId> = self.spaces.iter().map(|s| s.shared.id).collect();
-            self.read_events(&spaces);
-            while let Some(arrival) = self.take(image, Urgency::Now) {
-                self.arrived(image, arrival);
+            let ready = self.poll(Some(Duration::ZERO));
+            self.read_events(&ready.spaces);
+            for image in ready.holders {
+                while let Some(arrival) = self.take(image, Urgency::Now) {
+                    self.arrived(image, arrival);
+                }
             }
         }
         self.pool.give(data);
@@ -206,9 +215,6 @@ impl Family {
                     holder.need.claimed();
                 }
                 let attached = self.holders.values().all(|h| h.need.is_claimed());
-                if attached {
-                    self.inherited.clear();
-                }
                 for space in &self.spaces {
                     space
                         .shared
@@ -312,6 +318,7 @@ impl Family {
     /// Sends the requests of this turn.
     pub(super) fn ask(&mut self) {
         if self.post_copy_at.take_if(|at| *at <= Instant::now()).is_some() {
+            self.ask_for_hot();
             self.survey();
         }
         if self.post_copy_at.is_none() {
@@ -319,6 +326,16 @@ impl Family {
         }
         for holder in self.holders.values_mut() {
             holder.store.flush();
+        }
+    }
+
+    fn ask_for_hot(&mut self) {
+        for want in std::mem::take(&mut self.hot) {
+            let targets = self.spaces.iter().flat_map(|space| space.map.targets(want));
+            let pages = targets.fold(0, |all, it| all | (u64::MAX >> (64 - it.pages) << it.bit));
+            if pages != 0 && self.holders.get(&want.image).is_some_and(|it| it.store.is_up()) {
+                self.ask_for(Want { pages, ..want }, Urgency::Later);
+            }
         }
     }
 
