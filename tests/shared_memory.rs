@@ -4,7 +4,7 @@ use crate::support::agent::Agent;
 use crate::support::{JOURNEY, Workshop};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
-use dunlin_proto::control::{MoveRequest, WaitFor};
+use dunlin_proto::control::{MoveMode, MoveRequest, WaitFor};
 
 #[test]
 fn parent_and_child_go_on_writing_to_each_other() {
@@ -127,6 +127,81 @@ fn a_copy_of_large_shared_memory_is_like_the_original() {
     program.ask("m.madvise(9)"); // MADV_REMOVE
     lab.move_verified(program.pid, "n1");
     assert_eq!(program.ask("m[:3]"), "b'\\x00\\x00\\x00'");
+}
+
+/// Changes pages of `m` in ways that leave no trace in a page table. `sums` tells what each page must have.
+const CHURN: &str = r#"
+import random, threading, time, zlib
+m = mmap.mmap(-1, 32 << 20)
+pages, turn = range(0, len(m), 4096), threading.Lock()
+for at in pages: m[at:at + 4096] = os.urandom(4096)
+found = lambda: [zlib.crc32(m[at:at + 4096]) for at in pages]
+sums = found()
+
+def churn():
+    while not time.sleep(0.002):
+        at, new = random.choice(pages[1::41]), random.choice([os.urandom(4096), bytes(4096)])
+        with turn:
+            m[at:at + 4096], sums[at >> 12] = new, zlib.crc32(new)
+            m.madvise(mmap.MADV_DONTNEED if any(new) else mmap.MADV_REMOVE, at, 4096)
+
+def write_in_a_child():
+    new = os.urandom(4096)
+    if os.fork() == 0:
+        m[:4096] = new
+        os._exit(0)
+    sums[0] = zlib.crc32(new)
+    os.wait()
+
+def is_right():
+    with turn: return found() == sums
+
+threading.Thread(target=churn, daemon=True).start()
+"#;
+
+#[test]
+fn shared_memory_goes_ahead_once_and_no_write_is_lost() {
+    const BYTES: u64 = 32 << 20;
+    let options = Options {
+        nodes: 2,
+        rate_bits: Some(500_000_000),
+        ..Options::default()
+    };
+    let (lab, workshop) = (Lab::up("shared-ahead", &options), Workshop::new("shared-ahead"));
+    let (mut program, _run) = Agent::start(&lab, &workshop, "one");
+    program.ask(&format!("exec({CHURN:?})"));
+    for (to, mode, killed) in [
+        ("n2", MoveMode::Hybrid, None),
+        ("n1", MoveMode::Precopy, None),
+        ("n2", MoveMode::Hybrid, Some("n2")),
+        ("n1", MoveMode::Hybrid, Some("n2")),
+    ] {
+        let asked = MoveRequest {
+            tree: true,
+            mode,
+            verify: mode == MoveMode::Precopy,
+            wait: WaitFor::Resumed,
+            ..request(program.pid, to)
+        };
+        let before = lab.received_bytes(to);
+        std::thread::scope(|scope| {
+            scope.spawn(|| lab.move_as(asked).unwrap());
+            lab.until_received(to, before + BYTES / 2);
+            program.ask("write_in_a_child()");
+        });
+        let at_resume = lab.received_bytes(to);
+        assert!(at_resume - before > BYTES * 9 / 10, "it has not gone ahead");
+        if let Some(node) = killed {
+            lab.signal_daemon(node, 9);
+            lab.start_daemon(node);
+        }
+        assert_eq!(program.ask("is_right()"), "True", "{mode:?}, killed {killed:?}");
+        let later = lab.received_bytes(to) - at_resume;
+        assert!(killed.is_some() || later < BYTES / 4, "{later} bytes have followed");
+        lab.until("all pages have come", |rows| {
+            rows.iter().all(|row| row.pages_elsewhere.is_empty())
+        });
+    }
 }
 
 /// Large memory with a name: a file in /dev/shm, and a System V segment.

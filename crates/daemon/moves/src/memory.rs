@@ -9,6 +9,7 @@ pub mod advice;
 pub(crate) mod arrivals;
 pub mod copies;
 pub(crate) mod keepers;
+pub(crate) mod offer;
 pub(crate) mod shared;
 pub(crate) mod userfaultfds;
 

@@ -34,13 +34,12 @@ pub fn classify(mapping: &maps::Mapping, link: &Path) -> io::Result<MappingKind>
     })
 }
 
-/// Opens the anonymous shared memory that a process has mapped.
+/// Opens the anonymous shared memory that a process has mapped. The process may run.
 pub fn open(host: i32, memory: u64) -> io::Result<File> {
-    let dir = ProcDir::process(host);
-    let all = maps::parse(&dir.bytes("maps")?).map_err(io::Error::from)?;
-    let found = all.iter().find(|m| is(m) && m.inode == memory);
-    let found = found.ok_or(io::ErrorKind::NotFound)?;
-    File::open(dir.path(&format!("map_files/{:x}-{:x}", found.start, found.end)))
+    let found = places(host)
+        .into_iter()
+        .find(|it| it.memory == Memory::Anonymous(memory));
+    found.ok_or(io::ErrorKind::NotFound)?.open(host)
 }
 
 /// Identifies memory on this node that processes can share.

@@ -7,7 +7,7 @@ use dunlin_checkpoint::restore::{Blank, Remade};
 use dunlin_cluster::page_map::{MapError, PAGE, PageMap};
 use dunlin_pager::spaces::{Claims, Finish, NewSpace, SpaceHandle, Withdrawn};
 use dunlin_process::image::space::{MappingKind, Space};
-use dunlin_proto::ids::{ImageId, MoveId, Pid};
+use dunlin_proto::ids::{ImageId, MoveId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,20 +44,24 @@ pub(super) fn fill_ahead(
     Ok(())
 }
 
-/// Stops fetching pages ahead, and returns what has come so far.
-pub(super) fn stop_filling(
+/// Stops fetching pages ahead, and returns what has come so far of each process.
+pub(super) fn stop_filling<'a>(
     destination: &Destination,
     by: MoveId,
-    pid: Pid,
-    process: &FrozenProcess,
-) -> Result<Option<Withdrawn>, ArrivalError> {
-    match (destination.ahead.remove(by, pid), &process.ahead) {
-        (Some(space), Some(_)) => space.withdraw().map(Some).map_err(ArrivalError::PreCopyLost),
-        (None, None) => Ok(None),
-        _ => Err(ArrivalError::Protocol(
+    processes: impl Iterator<Item = &'a FrozenProcess>,
+) -> Result<Vec<Option<Withdrawn>>, ArrivalError> {
+    let all = Vec::from_iter(processes.map(|it| (destination.ahead.remove(by, it.essence.lineage.pid), &it.ahead)));
+    let begun = Vec::from_iter(all.iter().map(|it| it.0.as_ref().map(|space| space.begin_withdrawal())));
+    // Each answer is taken, also after an error.
+    let came = Vec::from_iter(begun.into_iter().map(|wait| wait.map(|wait| wait()).transpose()));
+    if all.iter().any(|(space, sent)| space.is_some() != sent.is_some()) {
+        return Err(ArrivalError::Protocol(
             "source and destination disagree on what was sent ahead",
-        )),
+        ));
     }
+    came.into_iter()
+        .map(|it| it.map_err(ArrivalError::PreCopyLost))
+        .collect()
 }
 
 /// Makes the page map of a process. `came` is the memory that was sent ahead, and how the address space has changed since.

@@ -2,6 +2,7 @@
 //! userfaultfds. The freeze only adds the page maps.
 
 use crate::destination::Destination;
+use crate::memory::shared::SharedPlace;
 use crate::memory::userfaultfds::SecondHand;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::page_map::PageMap;
@@ -84,6 +85,20 @@ impl Paging {
             self.0.push(Family::prepare(destination, &members)?);
         }
         Ok(())
+    }
+
+    /// Gives the pager what has come ahead of the shared memory that this image serves.
+    pub(super) fn add_stocks(&mut self, destination: &Destination, image: ImageId, places: &[SharedPlace]) {
+        for place in places.iter().filter(|place| place.is_served) {
+            if let Some(family) = self
+                .0
+                .iter_mut()
+                .find(|it| it.members.iter().any(|member| member.1 == image))
+                && let Some(stock) = destination.tasks.pager.stocks().take(image.holder, place.memory)
+            {
+                family.standby.add_stock(image, place.at, stock);
+            }
+        }
     }
 
     /// The address space of a process, until it is served.
