@@ -8,6 +8,7 @@
 //! The claims can be wrong. If a client's daemon dies after the last page, its claim stays; if this daemon dies, it has
 //! forgotten all claims. Such images are [in doubt](ImageStore::doubtful), and the daemon asks the other nodes.
 
+mod comparison;
 mod image;
 mod outlet;
 mod replies;

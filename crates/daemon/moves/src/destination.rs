@@ -23,6 +23,7 @@ use crate::files::SharedFiles;
 use crate::leftovers::Leftovers;
 use crate::machine::GetMachine;
 use crate::memory::Arrivals;
+use crate::memory::offer::FillStocks;
 use crate::parts::Parts;
 use crate::parts::streams::StreamsPart;
 use crate::precopy::{GetPreCopy, PreCopies, Recall};
@@ -115,6 +116,10 @@ impl Destination {
         });
         handlers.add(self, |destination, _, Recall { by, pid, ranges }| {
             Ok(destination.ahead.recall(by, pid, ranges))
+        });
+        handlers.add(self, |destination, _, FillStocks { image, memories, round }| {
+            let (stocks, connect) = (destination.tasks.pager.stocks(), destination.arrivals.connect());
+            Ok(stocks.round(image, &memories, round, connect).ok())
         });
         handlers.add(self, |_, _, GetClocks| Ok(clocks::now()));
         handlers.add(self, |_, _, _: LinkProbe| Ok(()));

@@ -6,7 +6,7 @@
 //! need this CPU.
 
 use super::replies::Replies;
-use super::{Image, ImageStore, ServeError};
+use super::{Image, ImageStore, ServeError, comparison};
 use dunlin_proto::pages::{HELLO_BYTES, Hello, Lane, MAX_SCAN_RANGES, REQUEST_BYTES, ReplyHeader, Request, Welcome};
 use dunlin_transport::Channel;
 use rustix::net::sockopt;
@@ -50,10 +50,21 @@ pub(super) fn serve(store: &ImageStore, mut stream: Channel) -> Result<(), Serve
     let mut replies = Replies::new(&stream, image, hello, &store.outlets)?;
     // This comes last, because a freeze may begin as soon as the client is connected.
     (&stream).write_all(&Welcome::Come.encode())?;
+    let mut compared = None;
     while let Some(request) = requests.next()? {
         match request {
+            Request::Compare { tag, start, have } => {
+                let key = requests.data()?;
+                let digests: io::Result<Vec<_>> = (0..have.count_ones()).map(|_| requests.data()).collect();
+                let same = comparison::same(image, start, have, &key, &digests?)?;
+                if same != 0 {
+                    stream.write_with(&ReplyHeader::Same { tag, start, same }.encode(), true)?;
+                }
+                compared = Some((start, same));
+            }
             Request::Pages { tag, start, want } => {
-                let present = image.present(start, want)?;
+                let same = compared.take().filter(|it| it.0 == start).map_or(0, |it| it.1);
+                let present = image.present(start, want & !same)?;
                 visit
                     .pages_sent
                     .fetch_add(u64::from(present.count_ones()), Ordering::Relaxed);
@@ -119,7 +130,16 @@ impl<'a> Requests<'a> {
 
     /// The next request. `None` if the client has ended the connection.
     fn next(&mut self) -> io::Result<Option<Request>> {
-        while self.to - self.from < REQUEST_BYTES {
+        Ok(self.bytes()?.as_ref().map(Request::decode).transpose()?)
+    }
+
+    /// The next part of the data that follows a request.
+    fn data<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        self.bytes()?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+
+    fn bytes<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
+        while self.to - self.from < N {
             self.buffer.copy_within(self.from..self.to, 0);
             self.to -= self.from;
             self.from = 0;
@@ -129,11 +149,9 @@ impl<'a> Requests<'a> {
                 more => self.to += more,
             }
         }
-        let bytes = self.buffer[self.from..self.from + REQUEST_BYTES]
-            .try_into()
-            .expect("so many bytes");
-        self.from += REQUEST_BYTES;
-        Ok(Some(Request::decode(bytes)?))
+        let bytes = self.buffer[self.from..self.from + N].try_into().expect("so many bytes");
+        self.from += N;
+        Ok(Some(bytes))
     }
 
     /// Whether the next request has arrived already.

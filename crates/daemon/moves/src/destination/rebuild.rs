@@ -143,10 +143,10 @@ impl Site {
         self.paging
             .join(destination, &self.blanks, &sharing)
             .map_err(during(UNSERVED))?;
-        let (mut loads, mut ahead) = (Vec::new(), Vec::new());
-        for (blank, (_, frozen)) in self.blanks.iter().zip(&*all) {
+        let ahead = stop_filling(destination, self.id, all.iter().map(|(_, frozen)| frozen))?;
+        let mut loads = Vec::new();
+        for ((blank, (_, frozen)), came) in self.blanks.iter().zip(&*all).zip(&ahead) {
             let pid = blank.tracee.pid;
-            let came = stop_filling(destination, self.id, pid, frozen)?;
             let mut stale = frozen.ahead.as_ref().map_or(Vec::new(), |ahead| ahead.stale.clone());
             // Pages that have to be fetched again, and have not come yet, are here in an older version.
             let awaited = came.iter().flat_map(|came| came.map.runs_away());
@@ -158,7 +158,6 @@ impl Site {
                 stale,
                 is_compared: frozen.digest.is_some(),
             });
-            ahead.push(came);
         }
         steps::mark("ending the pre-copy");
         let remade = with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
@@ -171,6 +170,7 @@ impl Site {
             make_children(destination, blank, process, frozen)?;
             steps::mark("children");
             let paged = page_map(blank, frozen, process.image, came.map(|came| (came, remade))).map_err(other)?;
+            self.paging.add_stocks(destination, process.image, &frozen.shared);
             let space = self.paging.unserved(pid).ok_or(UNPREPARED)?;
             (space.map, space.claims) = paged;
             steps::mark("making the page map");

@@ -3,6 +3,7 @@
 //! The processes run, or were stopped before they were examined. The source sends their plans, and the memory that goes
 //! ahead of the freeze. If the move is given up, nothing of it remains in the processes.
 
+use crate::memory::offer::Offer;
 use crate::outcome::{Report, Reporter};
 use crate::parts::SourceParts;
 use crate::payload::{self, ForkGroup, Prepare, Prepared};
@@ -53,6 +54,8 @@ impl Context {
 pub(crate) struct PreparedMove {
     pub(crate) process_set: ProcessSet,
     pub(crate) parts: SourceParts,
+    /// Their shared memory, if it is sent ahead.
+    offer: Option<Offer>,
     /// The images as which the memory of the processes is served.
     pub(crate) images: BTreeMap<Pid, ImageId>,
     /// What the destination can take.
@@ -68,6 +71,7 @@ impl PreparedMove {
         PreparedMove {
             process_set,
             parts,
+            offer: None,
             images: BTreeMap::new(),
             acceptance: payload::Acceptance::default(),
             state: None,
@@ -91,6 +95,7 @@ impl PreparedMove {
             .map(|source| (source.pid, new_image()))
             .collect();
         if context.request.mode != MoveMode::Demand {
+            self.offer = Offer::make(&mover.tasks, plan.destination, new_image(), &self.process_set.running);
             // Track writes before the first page is served.
             self.process_set.examined_mut().try_for_each(Source::watch_writes)?;
         }
@@ -185,7 +190,14 @@ impl PreparedMove {
             is_once: request.mode == MoveMode::Hybrid && !request.is_auto,
             tell: &|pages| drop(reporter.send(Report::ahead(request.pid, pages))),
         };
+        let offer = self
+            .offer
+            .as_mut()
+            .filter(|it| it.await_round(running, rounds.tell).is_some());
         let last = rounds.run(running)?;
+        if let Some(offer) = offer {
+            offer.repeat(running, rounds.is_once, rounds.tell);
+        }
         let mut ahead = running.iter_mut().filter(|source| source.is_sent_ahead());
         ahead.try_for_each(Source::look_again)?;
         Ok(rounds.catch_up(running)?.or(last))
