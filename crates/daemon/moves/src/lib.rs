@@ -36,7 +36,6 @@ mod router;
 mod shared_paths;
 mod source;
 mod threads;
-mod transfer;
 mod upkeep;
 mod written;
 
@@ -58,6 +57,7 @@ use crate::memory::Arrivals;
 use crate::memory::Keepers;
 use crate::relatives::Relatives;
 use dunlin_nest::Nest;
+use dunlin_peers::transfer;
 use dunlin_network::datapath::Datapath;
 use dunlin_relays::Relays;
 use dunlin_relays::streams::{Streams, Terminals};

@@ -26,6 +26,7 @@ pub mod speed;
 mod tests;
 pub mod timers;
 mod tokens;
+pub mod transfer;
 pub mod untrusted;
 pub mod watcher;
 

@@ -1,7 +1,7 @@
 //! Carries the state of a move's processes, on one connection for each move, apart from the messages of the protocol.
 //!
 //! Plans and essences grow with the process tree, so they are sent one process after the other, in frames of at most
-//! [`MAX_PROCESS_BYTES`]. A peer that sends too much, too slowly or nothing at all makes its own move fail, and holds
+//! 1 GiB. A peer that sends too much, too slowly or nothing at all makes its own move fail, and holds
 //! up no other.
 
 use dunlin_proto::frame;
@@ -26,11 +26,11 @@ const BUFFER_BYTES: usize = 256 << 10;
 const ENTER_WITHIN: Duration = Duration::from_secs(3);
 
 /// The source's end of the connection.
-pub(crate) struct StateWriter(BufWriter<Channel>);
+pub struct StateWriter(BufWriter<Channel>);
 
 impl StateWriter {
     /// Opens the connection of a move that the destination has accepted.
-    pub(crate) fn open(peers: &dunlin_peers::Peers, to: Slot, id: MoveId) -> io::Result<StateWriter> {
+    pub fn open(peers: &crate::Peers, to: Slot, id: MoveId) -> io::Result<StateWriter> {
         let stream = peers.open(to, Purpose::State(id)).map_err(io::Error::other)?;
         // The destination reads a plan only after it has made the process before. So a full buffer does not mean that
         // the peer is dead.
@@ -39,32 +39,32 @@ impl StateWriter {
     }
 
     /// Makes writes fail if the destination reads nothing for this time.
-    pub(crate) fn set_patience(&self, patience: Duration) -> io::Result<()> {
+    pub fn set_patience(&self, patience: Duration) -> io::Result<()> {
         self.0.get_ref().set_write_timeout(Some(patience))
     }
 
     /// Writes one frame. Returns its length in bytes.
-    pub(crate) fn write<T: Serialize>(&mut self, part: &T) -> io::Result<usize> {
+    pub fn write<T: Serialize>(&mut self, part: &T) -> io::Result<usize> {
         let bytes = frame::encode_within(part, MAX_PROCESS_BYTES)?;
         self.0.write_all(&bytes)?;
         Ok(bytes.len())
     }
 
     /// Whether the destination's kernel has received everything that was written.
-    pub(crate) fn is_received(&self) -> bool {
+    pub fn is_received(&self) -> bool {
         let unacknowledged = tcp::unacknowledged(self.0.get_ref().socket().as_fd());
         // If the kernel does not tell, everything may have been received.
         unacknowledged.unwrap_or(0) == 0
     }
 
     /// Sends what is still in the buffer.
-    pub(crate) fn flush(&mut self) -> io::Result<()> {
+    pub fn flush(&mut self) -> io::Result<()> {
         self.0.flush()
     }
 }
 
 /// The destination's end of the connection.
-pub(crate) struct StateReader(BufReader<Bounded>);
+pub struct StateReader(BufReader<Bounded>);
 
 /// Reads from a connection until a deadline, and at most a number of bytes.
 struct Bounded {
@@ -104,12 +104,12 @@ impl StateReader {
     }
 
     /// Sets the time within which everything that is read from now on has to come.
-    pub(crate) fn set_patience(&mut self, patience: Duration) {
+    pub fn set_patience(&mut self, patience: Duration) {
         self.0.get_mut().until = Instant::now() + patience;
     }
 
     /// Reads one frame.
-    pub(crate) fn read<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+    pub fn read<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         frame::read_within(&mut self.0, MAX_PROCESS_BYTES).map_err(|error| {
             let why = match error.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it did not come in time".to_owned(),
@@ -123,20 +123,20 @@ impl StateReader {
 
 /// Connections that were opened by sources, and that their moves have not taken yet.
 #[derive(Default)]
-pub(crate) struct Transfers {
+pub struct Transfers {
     waiting: Mutex<BTreeMap<MoveId, Channel>>,
     came: Condvar,
 }
 
 impl Transfers {
     /// Enters the connection of a move to this node.
-    pub(crate) fn enter(&self, id: MoveId, stream: Channel) {
+    pub fn enter(&self, id: MoveId, stream: Channel) {
         lock(&self.waiting).insert(id, stream);
         self.came.notify_all();
     }
 
     /// Takes the connection of a move, and waits for it if necessary. At most `most` bytes are read from it.
-    pub(crate) fn take(&self, id: MoveId, most: u64) -> io::Result<StateReader> {
+    pub fn take(&self, id: MoveId, most: u64) -> io::Result<StateReader> {
         let waiting = lock(&self.waiting);
         let (mut waiting, _) = self
             .came
@@ -149,7 +149,7 @@ impl Transfers {
     }
 
     /// Closes the connection of a move that has ended, if it was not taken.
-    pub(crate) fn forget(&self, id: MoveId) {
+    pub fn forget(&self, id: MoveId) {
         lock(&self.waiting).remove(&id);
     }
 }
@@ -157,7 +157,6 @@ impl Transfers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dunlin_process::image::Pages;
     use std::net::{TcpListener, TcpStream};
 
     fn pair(most: u64) -> (StateWriter, StateReader) {
@@ -172,17 +171,14 @@ mod tests {
     #[test]
     fn a_state_larger_than_a_message_arrives_whole() {
         let (mut writer, mut reader) = pair(u64::MAX);
-        let large = Pages {
-            address: 4096,
-            bytes: vec![7; frame::MAX_FRAME_BYTES + 1],
-        };
+        let large = "x".repeat(frame::MAX_FRAME_BYTES + 1);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 writer.write(&large).unwrap();
                 writer.write(&"next").unwrap();
                 writer.flush().unwrap();
             });
-            assert!(reader.read::<Pages>().unwrap() == large);
+            assert!(reader.read::<String>().unwrap() == large);
             assert_eq!(reader.read::<String>().unwrap(), "next");
         });
     }
