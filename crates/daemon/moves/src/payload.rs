@@ -134,6 +134,9 @@ pub struct Acceptance {
     /// Whether it knows [`FrozenProcess::tmpfs_changes`].
     #[serde(default)]
     pub takes_tmpfs: bool,
+    /// Whether it reads packed frames.
+    #[serde(default)]
+    pub unpacks: bool,
     /// The processes of a tree that have no surrogate there. Only they can get forked memory.
     #[serde(default)]
     pub newcomers: BTreeSet<Pid>,

@@ -4,12 +4,15 @@
 //! 1 GiB. A peer that sends too much, too slowly or nothing at all makes its own move fail, and holds
 //! up no other.
 
-use dunlin_proto::frame;
+mod packing;
+
 use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_proto::peer::Purpose;
+use dunlin_proto::{form, frame};
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::socket::tcp;
 use dunlin_transport::Channel;
+use packing::{Packer, Unpacker};
 use rustix::net::sockopt;
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
@@ -22,11 +25,13 @@ use std::time::{Duration, Instant};
 const MAX_PROCESS_BYTES: usize = 1 << 30;
 /// The size of the buffers that join small frames.
 const BUFFER_BYTES: usize = 256 << 10;
+/// So many bytes of packed frames are sent together.
+const PACKED_BYTES: usize = 24 << 10;
 /// How long the destination waits for the source's connection.
 const ENTER_WITHIN: Duration = Duration::from_secs(3);
 
 /// The source's end of the connection.
-pub struct StateWriter(BufWriter<Channel>);
+pub struct StateWriter(BufWriter<Channel>, Option<Packer>);
 
 impl StateWriter {
     /// Opens the connection of a move that the destination has accepted.
@@ -35,7 +40,7 @@ impl StateWriter {
         // The destination reads a plan only after it has made the process before. So a full buffer does not mean that
         // the peer is dead.
         sockopt::set_tcp_user_timeout(stream.socket(), 0)?;
-        Ok(StateWriter(BufWriter::with_capacity(BUFFER_BYTES, stream)))
+        Ok(StateWriter(BufWriter::with_capacity(BUFFER_BYTES, stream), None))
     }
 
     /// Makes writes fail if the destination reads nothing for this time.
@@ -43,11 +48,26 @@ impl StateWriter {
         self.0.get_ref().set_write_timeout(Some(patience))
     }
 
+    /// Packs the frames from now on. The destination must have offered that.
+    pub fn pack(&mut self) {
+        self.1.get_or_insert_default();
+    }
+
     /// Writes one frame. Returns its length in bytes.
     pub fn write<T: Serialize>(&mut self, part: &T) -> io::Result<usize> {
         let bytes = frame::encode_within(part, MAX_PROCESS_BYTES)?;
-        self.0.write_all(&bytes)?;
-        Ok(bytes.len())
+        let bytes = self
+            .1
+            .as_mut()
+            .and_then(|packer| packer.pack(&bytes[4..]))
+            .unwrap_or(&bytes);
+        self.0.write_all(bytes)?;
+        let length = bytes.len();
+        // The destination decodes these while the next ones are packed.
+        if self.1.is_some() && self.0.buffer().len() >= PACKED_BYTES {
+            self.0.flush()?;
+        }
+        Ok(length)
     }
 
     /// Whether the destination's kernel has received everything that was written.
@@ -64,13 +84,17 @@ impl StateWriter {
 }
 
 /// The destination's end of the connection.
-pub struct StateReader(BufReader<Bounded>);
+pub struct StateReader(BufReader<Bounded>, Unpacker);
 
 /// Reads from a connection until a deadline, and at most a number of bytes.
 struct Bounded {
     stream: Channel,
     until: Instant,
     bytes_left: u64,
+}
+
+fn too_much() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "it is more than this node has memory for")
 }
 
 impl Read for Bounded {
@@ -80,10 +104,7 @@ impl Read for Bounded {
             return Err(io::ErrorKind::TimedOut.into());
         }
         if self.bytes_left == 0 {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "it is more than this node has memory for",
-            ));
+            return Err(too_much());
         }
         self.stream.set_read_timeout(Some(left))?;
         let most = buffer.len().min(usize::try_from(self.bytes_left).unwrap_or(usize::MAX));
@@ -100,7 +121,7 @@ impl StateReader {
             until: Instant::now(),
             bytes_left: most,
         };
-        StateReader(BufReader::with_capacity(BUFFER_BYTES, bounded))
+        StateReader(BufReader::with_capacity(BUFFER_BYTES, bounded), Unpacker::default())
     }
 
     /// Sets the time within which everything that is read from now on has to come.
@@ -108,9 +129,20 @@ impl StateReader {
         self.0.get_mut().until = Instant::now() + patience;
     }
 
+    fn read_any<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let mut header = [0; 4];
+        self.0.read_exact(&mut header)?;
+        let Some(body) = self.1.unpack(header, &mut self.0)? else {
+            return frame::read_rest(&mut self.0, frame::read_length(&mut &header[..], MAX_PROCESS_BYTES)?);
+        };
+        let left = &mut self.0.get_mut().bytes_left;
+        *left = left.checked_sub(body.len() as u64).ok_or_else(too_much)?;
+        form::decode(body)
+    }
+
     /// Reads one frame.
     pub fn read<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        frame::read_within(&mut self.0, MAX_PROCESS_BYTES).map_err(|error| {
+        self.read_any().map_err(|error| {
             let why = match error.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => "it did not come in time".to_owned(),
                 io::ErrorKind::UnexpectedEof => "the source has closed the connection".to_owned(),
@@ -165,7 +197,7 @@ mod tests {
         let there = listener.accept().unwrap().0;
         let mut reader = StateReader::new(Channel::unencrypted(there), most);
         reader.set_patience(Duration::from_secs(60));
-        (StateWriter(BufWriter::new(Channel::unencrypted(here))), reader)
+        (StateWriter(BufWriter::new(Channel::unencrypted(here)), None), reader)
     }
 
     #[test]
@@ -190,6 +222,19 @@ mod tests {
         writer.flush().unwrap();
         let refused = reader.read::<Vec<u8>>().unwrap_err().to_string();
         assert!(refused.contains("memory"), "{refused}");
+    }
+
+    #[test]
+    fn a_frame_like_the_last_is_small_and_counts_with_its_full_size() {
+        let (mut writer, mut reader) = pair(50_000);
+        let random = Vec::from_iter((0..2000).map(|_| dunlin_sys::random()));
+        writer.pack();
+        let sizes = [1, 2, 3].map(|pid| writer.write(&(pid, &random)).unwrap());
+        assert!(sizes[1] < sizes[0] / 10, "{sizes:?}");
+        writer.flush().unwrap();
+        let mut read = || reader.read::<(i32, Vec<u64>)>();
+        assert_eq!(read().unwrap(), (1, random));
+        assert!(read().and_then(|_| read()).unwrap_err().to_string().contains("memory"));
     }
 
     #[test]
