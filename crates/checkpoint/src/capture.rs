@@ -21,6 +21,7 @@ mod handlers;
 mod locks;
 mod mapped;
 mod mapped_locks;
+mod mappings;
 mod questions;
 mod reading;
 mod relatives;
@@ -44,6 +45,7 @@ use dunlin_process::files::sandbox::Sandbox;
 use dunlin_process::image::{Lineage, Plan, ProcessImage, Traits};
 use dunlin_process::machine::origin::FirstMachine;
 use dunlin_process::machine::{Machine, xsave};
+use dunlin_process::memory::listing::Lister;
 use dunlin_process::memory::space;
 use dunlin_process::namespaces::InnerPids;
 use dunlin_process::numbering::FileNumbering;
@@ -67,8 +69,9 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::time::Instant;
 use stop::refuse_at_once;
-use traits::{placeholder, read_tids, read_traits};
+use traits::{Tunables, placeholder, read_tids, read_traits};
 
 /// Up to this size of resident memory, changed mappings are listed again with their flags during the freeze. That takes
 /// a few milliseconds at most.
@@ -88,6 +91,8 @@ pub struct Source {
     memory: File,
     pagemap: File,
     foothold: Foothold,
+    lister: Lister,
+    relisted: Option<mappings::Relisted>,
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
     readings: Readings,
@@ -99,6 +104,8 @@ pub struct Source {
     /// Whether the plan has found a thread with rights of its own.
     has_unequal_threads: bool,
     sleeps: Sleeps,
+    /// When `sleeps` has looked at the threads.
+    expected_at: Option<Instant>,
     nest_filters: usize,
     refuge: Option<Refuge>,
     writes: ahead::Writes,
@@ -198,12 +205,12 @@ impl Source {
         let hole = foothold.range();
         // The program runs, so anything may disappear while we look at it. In that case, the foothold must be removed.
         let look = |met: &mut Met| -> Result<Observed, CaptureError> {
-            let (listing, (carried, space, mut obstacles)) = restless::read((pid, host), |listing| {
+            let (listing, (carried, space, mut obstacles)) = restless::read((pid, host), &around.lister, |listing| {
                 let (layout, mut obstacles) = (dir.stat()?.layout, Vec::new());
                 let space = space::read(
                     pid,
                     &dir,
-                    &around.files,
+                    (&around.files, &around.mappings),
                     &|memory| around.segment(memory),
                     hole,
                     layout,
@@ -232,7 +239,14 @@ impl Source {
                 files,
                 origin: origin.unwrap_or_default(),
                 threads: read_tids(pid, host, &dir, &status, &mut obstacles)?,
-                traits: read_traits(pid, &dir, &status, &answers, around, &mut obstacles)?,
+                traits: read_traits(
+                    pid,
+                    &dir,
+                    &status,
+                    (&answers, Tunables::read(&dir)?),
+                    around,
+                    &mut obstacles,
+                )?,
                 resident_bytes: stat.rss_pages * PAGE,
                 pagemap: File::open(dir.path("pagemap"))?,
                 space,
@@ -296,6 +310,8 @@ impl Source {
             memory,
             pagemap: observed.pagemap,
             foothold,
+            lister: around.lister.clone(),
+            relisted: None,
             listing: observed.listing,
             readings: Readings::of(host, &observed.glimpses),
             glimpses: observed.glimpses,
@@ -304,6 +320,7 @@ impl Source {
             tids: observed.threads.0,
             has_unequal_threads: observed.threads.1,
             sleeps: Sleeps::default(),
+            expected_at: None,
             nest_filters,
             refuge,
             writes: watched.map_or(ahead::Writes::Unwatched, ahead::Writes::Watchable),

@@ -58,6 +58,13 @@ pub fn orphans_of(leader: i32, init: i32) -> Vec<(Pid, i32)> {
     }
 }
 
+/// The children of init, each with the leader of its session. All are PIDs on this machine.
+pub fn orphans(init: i32) -> Vec<(i32, i32)> {
+    let all = ProcDir::process(init).children().unwrap_or_default().into_iter();
+    all.filter_map(|child| Some((child, dunlin_sys::inspect::session(child).ok()?)))
+        .collect()
+}
+
 fn children_that(host: i32, is_wanted: impl Fn(i32) -> bool) -> Vec<(Pid, i32)> {
     let all = ProcDir::process(host).children().unwrap_or_default().into_iter();
     with_nest_pids(all.filter(|child| is_wanted(*child)))

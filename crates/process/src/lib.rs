@@ -28,6 +28,7 @@ pub mod memory;
 pub mod namespaces;
 pub mod numbering;
 pub mod obstacle;
+pub mod parallel;
 pub mod relaying;
 pub mod semaphores;
 pub mod settings;

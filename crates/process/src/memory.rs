@@ -7,6 +7,7 @@ pub mod dirty;
 pub mod forked;
 pub mod hugepages;
 pub mod ldt;
+pub mod listing;
 pub mod marks;
 mod pinned;
 pub mod protection;

@@ -14,7 +14,9 @@ use crate::confinement::sharing::Pairs;
 use crate::error::CaptureError;
 use crate::files::{NestFiles, proc_fd};
 use crate::labels;
+use crate::memory::listing::Lister;
 use crate::memory::shared::{self, Memory};
+use crate::memory::space;
 use crate::obstacle::obstacle;
 use crate::relaying::Relaying;
 use crate::semaphores::Sets;
@@ -101,6 +103,10 @@ pub struct Surroundings<'a> {
     labels: OnceCell<Vec<String>>,
     /// The files of the nest.
     pub files: NestFiles<'a>,
+    /// What was found out about the mappings of the moving processes.
+    pub mappings: space::Findings,
+    /// Lists those mappings.
+    pub lister: Lister,
     holders: OnceCell<Holders>,
     /// Those of `staying` that are not known to share nothing by clone(2). It is set with `holders`.
     may_share: OnceCell<Vec<i32>>,
@@ -144,6 +150,8 @@ impl<'a> Surroundings<'a> {
             namespaces: OnceCell::new(),
             labels: OnceCell::new(),
             files,
+            mappings: Default::default(),
+            lister: Lister::default(),
             holders: OnceCell::new(),
             may_share: OnceCell::new(),
             newcomers: RefCell::default(),

@@ -13,7 +13,9 @@ use dunlin_sys::script::{Answers, Buffer, Call, Script};
 
 const PR_GET_PDEATHSIG: u64 = 2;
 const PR_GET_DUMPABLE: u64 = 3;
+const PR_GET_NAME: u64 = 16;
 const PR_GET_SECUREBITS: u64 = 27;
+const PR_GET_TIMERSLACK: u64 = 30;
 const PR_GET_CHILD_SUBREAPER: u64 = 37;
 const PR_GET_TID_ADDRESS: u64 = 40;
 const PR_GET_THP_DISABLE: u64 = 42;
@@ -172,6 +174,8 @@ impl ProcessQuestions {
 
 /// The calls in a script that ask about the thread that runs it.
 pub struct ThreadQuestions {
+    name: Buffer,
+    slack: Call,
     alt_stack: Buffer,
     clear_tid: Buffer,
     death: Buffer,
@@ -183,6 +187,10 @@ pub struct ThreadQuestions {
 /// The answers about one thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ThreadAnswers {
+    /// The result of PR_GET_NAME.
+    pub comm: Vec<u8>,
+    /// The result of PR_GET_TIMERSLACK.
+    pub timer_slack_ns: u64,
     /// The signal stack as a `stack_t`: pointer, flags and size.
     pub alt_stack: [u64; 3],
     /// The address that set_tid_address(2) has set.
@@ -206,7 +214,11 @@ impl ThreadQuestions {
         script.call("sigaltstack", nr::SIGALTSTACK, &[0, alt_stack.address]);
         script.attempt("prctl", nr::PRCTL, &[PR_GET_TID_ADDRESS, clear_tid.address, 0, 0, 0]);
         script.attempt("prctl", nr::PRCTL, &[PR_GET_PDEATHSIG, death.address, 0, 0, 0]);
+        let name = script.space(16);
+        script.call("prctl", nr::PRCTL, &[PR_GET_NAME, name.address, 0, 0, 0]);
         ThreadQuestions {
+            name,
+            slack: script.attempt("prctl", nr::PRCTL, &[PR_GET_TIMERSLACK, 0, 0, 0, 0]),
             alt_stack,
             clear_tid,
             death,
@@ -221,6 +233,12 @@ impl ThreadQuestions {
         let stack = words(&answers.bytes(self.alt_stack));
         let death = answers.bytes(self.death);
         ThreadAnswers {
+            comm: answers
+                .bytes(self.name)
+                .into_iter()
+                .take_while(|byte| *byte != 0)
+                .collect(),
+            timer_slack_ns: answers.of(self.slack) as u64,
             // The flags are an `int`, and padding follows them.
             alt_stack: [stack[0], stack[1] & 0xffff_ffff, stack[2]],
             clear_tid: words(&answers.bytes(self.clear_tid))[0],

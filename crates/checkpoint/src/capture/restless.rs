@@ -5,12 +5,13 @@
 use super::MAX_LISTED_BYTES;
 use super::stop::disturbed;
 use dunlin_process::error::CaptureError;
+use dunlin_process::memory::listing::{Lister, Listing};
 use dunlin_process::memory::space;
 use dunlin_process::tracee::pause::Pause;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::PAGE;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::procfs::maps::{self, Mapping, VmFlags};
+use dunlin_sys::procfs::maps;
 use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
@@ -18,11 +19,10 @@ use std::time::{Duration, Instant};
 /// No further thread is paused after this time. Each can take seconds to stop.
 const PAUSE_WITHIN: Duration = Duration::from_secs(5);
 
-type Listing = Vec<(Mapping, VmFlags)>;
-
 /// Lists the mappings, and has `read` look at them. If that misses a link twice, the threads that have run are paused for it.
 pub(super) fn read<T>(
     (pid, host): (Pid, i32),
+    lister: &Lister,
     read: impl Fn(&Listing) -> io::Result<T>,
 ) -> Result<(Listing, T), CaptureError> {
     let (dir, mut listing) = (ProcDir::process(host), Listing::new());
@@ -32,7 +32,7 @@ pub(super) fn read<T>(
         if is_repeated {
             before.extend(dir.threads()?.into_iter().map(activity));
         }
-        listing = space::listing(&dir)?;
+        listing = lister.list(host, &maps::parse(&dir.bytes("maps")?).map_err(io::Error::from)?)?;
         match read(&listing) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !dir.is_ending() => {}
             found => return Ok((listing, found?)),

@@ -1,4 +1,4 @@
-//! Reads the state of one stopped thread from ptrace and /proc.
+//! Reads the state of one stopped thread.
 
 use dunlin_process::image::ThreadImage;
 use dunlin_process::tracee::borrowed::Borrowed;
@@ -6,7 +6,6 @@ use dunlin_process::tracee::sleep::Sleep;
 use dunlin_process::traits::ThreadRights;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::TraceError;
 use std::io;
 
@@ -33,29 +32,21 @@ pub struct FrozenThread {
 
 /// The parts of a thread's state that any other thread can change at any time. So they are read during the freeze.
 pub struct ThreadAttributes {
-    comm: Vec<u8>,
     schedule: [i64; 4],
     reservation: Option<[u64; 3]>,
     affinity: Option<Vec<u8>>,
     io_priority: i32,
-    timer_slack_ns: u64,
 }
 
 /// Reads these parts. `all_cpus` is the affinity of a process that was never bound to a CPU.
-pub fn read_attributes(process: i32, tid: i32, all_cpus: &[u8]) -> io::Result<ThreadAttributes> {
-    let dir = ProcDir::thread(process, tid);
-    let mut comm = dir.bytes("comm")?;
-    comm.pop();
+pub fn read_attributes(tid: i32, all_cpus: &[u8]) -> io::Result<ThreadAttributes> {
     let affinity = inspect::affinity(tid)?;
-    let slack = ProcDir::process(tid).text("timerslack_ns");
     let (schedule, reservation) = inspect::scheduling(tid)?;
     Ok(ThreadAttributes {
-        comm,
         schedule,
         reservation,
         affinity: (affinity != all_cpus).then_some(affinity),
         io_priority: inspect::io_priority(tid)?,
-        timer_slack_ns: slack.ok().and_then(|s| s.trim().parse().ok()).unwrap_or(50_000),
     })
 }
 
@@ -70,7 +61,7 @@ pub fn image(
     let pending = frozen.thread.pending_signals(false)?;
     Ok(ThreadImage {
         tid: frozen.tid,
-        comm: attributes.comm,
+        comm: answers.comm,
         registers: to_words(&frozen.thread.own().registers),
         xstate,
         mask: frozen.thread.own().mask,
@@ -86,7 +77,7 @@ pub fn image(
         schedule: attributes.schedule,
         affinity: attributes.affinity,
         io_priority: attributes.io_priority,
-        timer_slack_ns: attributes.timer_slack_ns,
+        timer_slack_ns: answers.timer_slack_ns,
         parent_death_signal: answers.parent_death_signal,
         settings: answers.settings,
         rights: frozen.rights.clone().map(|it| (Box::new(it), answers.securebits)),

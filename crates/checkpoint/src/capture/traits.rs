@@ -65,11 +65,34 @@ pub(super) fn read_tids(
     Ok((tids, are_unequal))
 }
 
+/// The traits that have files of their own in /proc.
+pub(super) struct Tunables {
+    personality: u32,
+    limits: Vec<(u64, u64)>,
+    oom_score_adj: i32,
+    core_filter: u32,
+    autogroup_nice: Option<i32>,
+    login_uid: Option<u32>,
+}
+
+impl Tunables {
+    pub(super) fn read(dir: &ProcDir) -> io::Result<Tunables> {
+        Ok(Tunables {
+            personality: u32::from_str_radix(dir.text("personality")?.trim(), 16).unwrap_or(0),
+            limits: limits::parse(&dir.text("limits")?)?,
+            oom_score_adj: dir.text("oom_score_adj")?.trim().parse().unwrap_or(0),
+            core_filter: u32::from_str_radix(dir.text("coredump_filter")?.trim(), 16).unwrap_or(DEFAULT_CORE_FILTER),
+            autogroup_nice: dir.autogroup_nice(),
+            login_uid: dir.login_uid(),
+        })
+    }
+}
+
 pub(super) fn read_traits(
     pid: Pid,
     dir: &ProcDir,
     status: &Status,
-    answers: &ProcessAnswers,
+    (answers, tunables): (&ProcessAnswers, Tunables),
     around: &Surroundings<'_>,
     obstacles: &mut Vec<Obstacle>,
 ) -> Result<Traits, CaptureError> {
@@ -98,12 +121,11 @@ pub(super) fn read_traits(
         }
         Ok(directory)
     };
-    let limits = limits::parse(&dir.text("limits")?).map_err(io::Error::from)?;
     Ok(Traits {
         cwd: directory("cwd", "working directory")?,
         root: directory("root", "root directory")?,
         umask: status.umask,
-        personality: u32::from_str_radix(dir.text("personality")?.trim(), 16).unwrap_or(0),
+        personality: tunables.personality,
         uids: status.uids,
         gids: status.gids,
         groups: status.groups.clone(),
@@ -113,11 +135,11 @@ pub(super) fn read_traits(
         dumpable: answers.dumpable,
         subreaper: answers.subreaper,
         thp_disable: answers.thp_disable,
-        limits,
-        oom_score_adj: dir.text("oom_score_adj")?.trim().parse().unwrap_or(0),
-        core_filter: u32::from_str_radix(dir.text("coredump_filter")?.trim(), 16).unwrap_or(DEFAULT_CORE_FILTER),
-        autogroup_nice: dir.autogroup_nice(),
-        login_uid: dir.login_uid(),
+        limits: tunables.limits,
+        oom_score_adj: tunables.oom_score_adj,
+        core_filter: tunables.core_filter,
+        autogroup_nice: tunables.autogroup_nice,
+        login_uid: tunables.login_uid,
         settings: answers.settings.clone(),
         protection_keys: answers.protection_keys,
         namespaces: around.carried_namespaces(pid, dir, obstacles)?,

@@ -11,9 +11,10 @@
 //! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
 
 use crate::memory::Arrivals;
-use dunlin_nest::tasks::{children_of, task};
+use dunlin_nest::tasks::task;
 use dunlin_peers::failure::log;
 use dunlin_peers::timers::{Condition, Timer, Watched};
+use dunlin_process::surroundings::nest_pid;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Modulus, Pid, Slot};
 use dunlin_proto::peer::Located;
@@ -211,11 +212,11 @@ impl Relatives {
         }
     }
 
-    /// Waits until everything that stopped processes have done here to their children elsewhere has reached those.
+    /// Waits until everything that stopped processes have done to the surrogates among these children has been passed on.
     /// After the move, their signals take another way and could overtake the earlier ones.
-    pub(crate) fn pass_on_for(&self, parents: impl Iterator<Item = i32>) -> io::Result<()> {
+    pub(crate) fn pass_on_for(&self, children: &[i32]) -> io::Result<()> {
         const PATIENCE: Duration = Duration::from_secs(1);
-        let surrogates = parents.flat_map(|parent| self.surrogates_under(parent));
+        let surrogates = children.iter().map(|host| nest_pid(*host));
         self.pass_on_pending(surrogates.collect(), PATIENCE)
     }
 
@@ -237,12 +238,6 @@ impl Relatives {
             std::thread::sleep(LOOK);
         }
         self.pass_on(&surrogates, until)
-    }
-
-    /// The surrogates of this process's children.
-    fn surrogates_under(&self, parent: i32) -> Vec<Pid> {
-        let children = children_of(parent).into_iter().map(|(pid, _)| pid);
-        children.filter(|pid| self.stands(*pid)).collect()
     }
 
     fn stands(&self, pid: Pid) -> bool {

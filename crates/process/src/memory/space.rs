@@ -1,6 +1,10 @@
 //! Reads the address space of a process, and decides for each mapping whether it can be restored. A mapping of an
 //! unknown kind is an obstacle. No content is read here.
 
+mod update;
+
+pub use update::update;
+
 use crate::files::{DELETED, FileId, FileRef, NestFiles, is_in_shm, is_memory, is_silly};
 use crate::machine::origin;
 use crate::memory::{aio, hugepages, shared, system_v};
@@ -12,7 +16,8 @@ use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{self, VmFlags};
 use dunlin_sys::procfs::stat::Layout;
-use rustix::fs::{FileType, Mode, OFlags};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags};
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::AsFd;
@@ -58,8 +63,9 @@ pub fn relisting(now: Vec<maps::Mapping>, earlier: &[(maps::Mapping, VmFlags)]) 
         let overlaps = |old: &&(maps::Mapping, VmFlags)| {
             old.0.start < mapping.end && mapping.start < old.0.end && old.0.inode == mapping.inode
         };
-        earlier
+        earlier[earlier.partition_point(|old| old.0.end <= mapping.start)..]
             .iter()
+            .take_while(|old| old.0.start < mapping.end)
             .find(overlaps)
             .map(|(_, flags)| flags.clone())
             .unwrap_or_default()
@@ -69,6 +75,17 @@ pub fn relisting(now: Vec<maps::Mapping>, earlier: &[(maps::Mapping, VmFlags)]) 
         .collect()
 }
 
+/// What one look at a tree has found out about its mappings. Forked processes have most of them in common.
+#[derive(Default)]
+pub struct Findings {
+    files: RefCell<HashMap<MountedFile, FileRef>>,
+    /// Shared memory, by the first address of a mapping.
+    memories: RefCell<HashMap<u64, (maps::Mapping, VmFlags, MappingKind)>>,
+}
+
+/// The mount, the device and the inode of a file, and its name in `maps`.
+type MountedFile = (u64, u32, u32, u64, Vec<u8>);
+
 /// Converts the address space of a process to the form in which it travels. The range `hole` is our own arena and is
 /// left out.
 ///
@@ -77,7 +94,7 @@ pub fn relisting(now: Vec<maps::Mapping>, earlier: &[(maps::Mapping, VmFlags)]) 
 pub fn read(
     pid: Pid,
     dir: &ProcDir,
-    nest: &NestFiles<'_>,
+    (nest, findings): (&NestFiles<'_>, &Findings),
     segment_of: SegmentOf<'_>,
     hole: (u64, u64),
     layout: Layout,
@@ -85,7 +102,7 @@ pub fn read(
     all: &[(maps::Mapping, VmFlags)],
     obstacles: &mut Vec<Obstacle>,
 ) -> io::Result<Space> {
-    let mut files = FileTable::new(nest);
+    let mut files = FileTable::new(nest, findings);
     let mut mappings = Vec::with_capacity(all.len());
     let mut future_locks = 0;
     for (mapping, flags) in all {
@@ -98,7 +115,7 @@ pub fn read(
         if inside || Foothold::is_arena(mapping) || origin::is_part(mapping) || mapping.name == b"[vsyscall]" {
             continue;
         }
-        match classify(dir, mapping, flags, segment_of, &mut files)? {
+        match classify_once(dir, mapping, flags, segment_of, &mut files)? {
             Ok(kind) => mappings.push(portable(mapping, flags, kind)),
             Err((why, hint)) => {
                 obstacles.push(obstacle::mapping(
@@ -120,21 +137,8 @@ pub fn read(
             "use transparent huge pages (madvise)",
         ));
     }
-    let l = layout;
     Ok(Space {
-        layout: [
-            l.start_code,
-            l.end_code,
-            l.start_data,
-            l.end_data,
-            l.start_brk,
-            brk,
-            l.start_stack,
-            l.arg_start,
-            l.arg_end,
-            l.env_start,
-            l.env_end,
-        ],
+        layout: borders(layout, brk),
         auxv: dir.bytes("auxv")?,
         exe: exe(dir, nest)?,
         files: files.files,
@@ -142,6 +146,23 @@ pub fn read(
         future_locks,
         vdso_hash: vdso_hash(dir, all)?,
     })
+}
+
+/// See [`Space::layout`].
+fn borders(l: Layout, brk: u64) -> [u64; 11] {
+    [
+        l.start_code,
+        l.end_code,
+        l.start_data,
+        l.end_data,
+        l.start_brk,
+        brk,
+        l.start_stack,
+        l.arg_start,
+        l.arg_end,
+        l.env_start,
+        l.env_end,
+    ]
 }
 
 fn exe(dir: &ProcDir, nest: &NestFiles<'_>) -> io::Result<FileRef> {
@@ -163,6 +184,33 @@ type Refusal = (&'static str, &'static str);
 
 /// Finds the segment that memory is: its id, the node that manages it, and its length in bytes.
 type SegmentOf<'a> = &'a dyn Fn(shared::Memory) -> Option<(SegmentId, Slot, u64)>;
+
+/// Like [`classify`]. An equal mapping of another process shows the same shared memory.
+fn classify_once(
+    dir: &ProcDir,
+    mapping: &maps::Mapping,
+    flags: &VmFlags,
+    segment_of: SegmentOf<'_>,
+    files: &mut FileTable<'_>,
+) -> io::Result<Result<MappingKind, Refusal>> {
+    let known = &files.findings.memories;
+    if let Some((other, its_flags, kind)) = known.borrow().get(&mapping.start)
+        && (other, its_flags) == (mapping, flags)
+    {
+        return Ok(Ok(*kind));
+    }
+    let found = classify(dir, mapping, flags, segment_of, files)?;
+    if let Ok(kind) = found
+        && mapping.shared
+        && kind.file().is_none()
+        && kind != MappingKind::AioRing
+    {
+        known
+            .borrow_mut()
+            .insert(mapping.start, (mapping.clone(), flags.clone(), kind));
+    }
+    Ok(found)
+}
 
 fn classify(
     dir: &ProcDir,
@@ -306,14 +354,16 @@ fn is_carried(flag: &[u8; 2]) -> bool {
 /// The files of an address space. Each is listed once.
 struct FileTable<'a> {
     nest: &'a NestFiles<'a>,
+    findings: &'a Findings,
     files: Vec<FileRef>,
     by_inode: HashMap<(u32, u32, u64, Vec<u8>), u32>,
 }
 
 impl<'a> FileTable<'a> {
-    fn new(nest: &'a NestFiles<'a>) -> FileTable<'a> {
+    fn new(nest: &'a NestFiles<'a>, findings: &'a Findings) -> FileTable<'a> {
         FileTable {
             nest,
+            findings,
             files: Vec::new(),
             by_inode: HashMap::new(),
         }
@@ -326,6 +376,9 @@ impl<'a> FileTable<'a> {
         }
         if let Some(index) = self.by_inode.get(&key_of(mapping)) {
             return Ok(self.files[*index as usize].served.is_some());
+        }
+        if let Some(file) = self.found(&mounted(mapping, &link_of(dir, mapping))) {
+            return Ok(file.served.is_some());
         }
         let file = rustix::fs::open(link_of(dir, mapping), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         self.nest.serves(file.as_fd(), &mapping.name)
@@ -356,6 +409,28 @@ impl<'a> FileTable<'a> {
         if let Some(index) = self.by_inode.get(&key) {
             return Ok(*index);
         }
+        let id = mounted(mapping, path);
+        let file = match self.found(&id) {
+            Some(file) => file,
+            None => {
+                let file = self.describe(mapping, path)?;
+                let id = id.filter(|(.., inode, _)| *inode == file.inode);
+                self.findings.files.borrow_mut().extend(id.map(|id| (id, file.clone())));
+                file
+            }
+        };
+        let index = self.files.len() as u32;
+        self.files.push(file);
+        self.by_inode.insert(key, index);
+        Ok(index)
+    }
+
+    /// The description that another process of the tree has brought.
+    fn found(&self, id: &Option<MountedFile>) -> Option<FileRef> {
+        self.findings.files.borrow().get(id.as_ref()?).cloned()
+    }
+
+    fn describe(&self, mapping: &maps::Mapping, path: &Path) -> io::Result<FileRef> {
         let file = self.nest.describe(path)?;
         // The program may run, and may have mapped another file there by now.
         if file.path != mapping.name
@@ -363,11 +438,26 @@ impl<'a> FileTable<'a> {
         {
             return Err(io::ErrorKind::NotFound.into());
         }
-        let index = self.files.len() as u32;
-        self.files.push(carried_if_deleted(file, path)?);
-        self.by_inode.insert(key, index);
-        Ok(index)
+        carried_if_deleted(file, path)
     }
+}
+
+/// No file server is asked.
+fn mounted(mapping: &maps::Mapping, link: &Path) -> Option<MountedFile> {
+    let it = rustix::fs::statx(
+        CWD,
+        link,
+        AtFlags::STATX_DONT_SYNC,
+        StatxFlags::INO | StatxFlags::MNT_ID,
+    )
+    .ok()?;
+    Some((
+        it.stx_mnt_id,
+        it.stx_dev_major,
+        it.stx_dev_minor,
+        it.stx_ino,
+        mapping.name.clone(),
+    ))
 }
 
 /// A hash of the vDSO's code.

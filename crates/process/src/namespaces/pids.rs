@@ -28,9 +28,20 @@ impl InnerPids {
             .unwrap_or_default()
             .into_iter()
             .filter(|tid| *tid != status.tgid);
-        let others = threads
-            .chain(dir.children().unwrap_or_default())
-            .filter_map(|host| ProcDir::process(host).status().ok());
+        InnerPids::of(
+            status,
+            &Vec::from_iter(threads.chain(dir.children().unwrap_or_default())),
+        )
+    }
+
+    /// The same, if the other threads and the children are known by their PIDs on this machine.
+    pub fn of(status: &Status, others: &[i32]) -> InnerPids {
+        if status.inner_ids().is_none() {
+            return InnerPids::default();
+        }
+        let others = crate::parallel::map_small(others, |host| ProcDir::process(*host).status().ok())
+            .into_iter()
+            .flatten();
         let pairs = others
             .chain([status.clone()])
             .flat_map(|it| it.nest_ids().into_iter().zip(it.inner_ids().unwrap_or_default()));

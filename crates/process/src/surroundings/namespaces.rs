@@ -15,6 +15,7 @@ use dunlin_sys::ipc::{ObjectKind, mqueue};
 use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::namespace::users::owner_of;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::maps::Mapping;
 use dunlin_sys::procfs::status::Status;
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeSet, HashMap};
@@ -33,6 +34,10 @@ pub(super) struct Findings {
     have_mounts_changed: OnceCell<bool>,
     users: RefCell<HashMap<PathBuf, Vec<UserNamespace>>>,
     has_namespaces: OnceCell<bool>,
+    confined: OnceCell<Vec<Pid>>,
+    below_init: RefCell<BTreeSet<i32>>,
+    /// The ids of the System V memory of stopped processes, by their PIDs on this machine.
+    attached: RefCell<HashMap<i32, Vec<i32>>>,
     /// Each with a moving member.
     networks: OnceCell<HashMap<PathBuf, i32>>,
 }
@@ -52,7 +57,7 @@ impl Surroundings<'_> {
                 hint,
             )))
         };
-        if (has_pids || has_users) && self.nest.confined()?.contains(&pid) {
+        if (has_pids || has_users) && self.confined()?.contains(&pid) {
             return Ok(Some(landlock::refused(pid, pid)));
         }
         if status.ns_pids.len() > 3 {
@@ -62,7 +67,13 @@ impl Surroundings<'_> {
                 "keep the process on this node".into(),
             );
         }
-        if has_pids && !self.is_below_moving_init(status.tgid) {
+        if has_pids
+            && !self.is_below_moving_init(if status.is_inner_init() {
+                status.tgid
+            } else {
+                status.ppid
+            })
+        {
             return refuse(
                 namespaces::PIDS,
                 "it moves only as a whole, and only with processes that stem from its PID 1",
@@ -99,6 +110,24 @@ impl Surroundings<'_> {
             }
         }
         Ok(found)
+    }
+
+    /// The freeze has surroundings of its own, and asks when all processes have stopped.
+    fn confined(&self) -> io::Result<&[Pid]> {
+        if let Some(all) = self.findings.confined.get() {
+            return Ok(all);
+        }
+        let all = self.nest.confined()?;
+        Ok(self.findings.confined.get_or_init(|| all))
+    }
+
+    /// Notes the mappings of a stopped process, so that they are not read again for its IPC namespace.
+    pub fn note_mappings<'m>(&self, host: i32, all: impl Iterator<Item = &'m Mapping>) {
+        let ids = all
+            .filter(|it| it.shared)
+            .filter_map(Memory::of)
+            .filter_map(system_v_id);
+        self.findings.attached.borrow_mut().insert(host, ids.collect());
     }
 
     /// Whether a process lacks the [usual](Surroundings::namespaces) namespace with this place in [`namespaces::ALL`].
@@ -260,8 +289,12 @@ impl Surroundings<'_> {
                 .ok()
                 .filter(|it| it.inner_ids().is_some())
         };
-        std::iter::successors(status(host), |it| status(it.ppid))
-            .any(|it| it.is_inner_init() && self.moving.contains(&it.tgid))
+        let mut known = self.findings.below_init.borrow_mut();
+        let is_below = known.contains(&host)
+            || std::iter::successors(status(host), |it| status(it.ppid))
+                .any(|it| it.is_inner_init() && self.moving.contains(&it.tgid));
+        known.extend(is_below.then_some(host));
+        is_below
     }
 
     /// `kind` is a place in [`namespaces::ALL`].
@@ -315,16 +348,15 @@ impl Surroundings<'_> {
         let is_other =
             |host: &&i32| fs::read_link(CarriedKind::Ipc.path(&ProcDir::process(**host))).is_ok_and(|it| it != *link);
         let (others, members): (Vec<i32>, Vec<i32>) = self.moving.iter().partition(is_other);
-        let attached =
-            BTreeSet::from_iter(
-                members
-                    .into_iter()
-                    .flat_map(shared::places)
-                    .filter_map(|place| match place.memory {
-                        Memory::SystemV(id) => Some(id),
-                        Memory::Anonymous(_) | Memory::File(_) => None,
-                    }),
-            );
+        let attached = BTreeSet::from_iter(members.into_iter().flat_map(|host| {
+            let noted = self.findings.attached.borrow().get(&host).cloned();
+            noted.unwrap_or_else(|| {
+                shared::places(host)
+                    .iter()
+                    .filter_map(|it| system_v_id(it.memory))
+                    .collect()
+            })
+        }));
         let refuse = |why| {
             obstacle(
                 pid,
@@ -351,5 +383,12 @@ impl Surroundings<'_> {
                 ))
             })
         })
+    }
+}
+
+fn system_v_id(memory: Memory) -> Option<i32> {
+    match memory {
+        Memory::SystemV(id) => Some(id),
+        Memory::Anonymous(_) | Memory::File(_) => None,
     }
 }

@@ -143,6 +143,11 @@ pub(crate) fn read_sched(process: i32, tid: i32) -> Option<SchedRecord> {
     })
 }
 
+/// How often a thread has gone to sleep.
+pub(crate) fn voluntary_switches(process: i32, tid: i32) -> Option<u64> {
+    Some(parse_sched(&ProcDir::thread(process, tid).text("sched").ok()?)?.2)
+}
+
 /// Reads the text of `/proc/PID/sched`: when the thread was last on a CPU, for how long it has run (both in
 /// nanoseconds), and how often it went to sleep.
 pub(crate) fn parse_sched(text: &str) -> Option<(u64, u64, u64)> {

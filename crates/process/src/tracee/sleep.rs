@@ -11,6 +11,7 @@
 
 use super::known_sleeps::{
     KNOWN, KnownSleep, SchedRecord, arguments_of, known, monotonic_ns, parse_sched, read_sched, remember,
+    voluntary_switches,
 };
 use super::restart::FUTEX_WAIT_BITSET;
 use super::{ended, restart, waker};
@@ -100,8 +101,10 @@ impl Sleeps {
         }
     }
 
-    /// Measures the clocks of the CPUs on which the threads last ran. Call this before the freeze, to keep it short.
-    pub fn prepare(&mut self) {
+    /// Measures the clocks of the CPUs on which the threads last ran, unless `other` has just done so. Call this before the
+    /// freeze, to keep it short.
+    pub fn prepare(&mut self, other: Option<&Sleeps>) {
+        self.offsets.extend(other.iter().flat_map(|it| &it.offsets));
         let cpus: BTreeSet<u32> = self.before.values().map(|before| before.cpu).collect();
         for cpu in cpus {
             let _ = self.offset(cpu);
@@ -162,7 +165,8 @@ impl Sleeps {
             nr::NANOSLEEP => (timespec(arguments[0]), arguments[1]),
             nr::CLOCK_NANOSLEEP => (timespec(arguments[2]), arguments[3]),
             nr::POLL => (u64::try_from(arguments[2] as i32).ok().map(|ms| ms * 1_000_000), 0),
-            nr::FUTEX if arguments[1] & 0x7f == FUTEX_WAIT_BITSET => (Some(0), 0),
+            // Its timeout is absolute.
+            nr::FUTEX if arguments[1] & 0x7f == FUTEX_WAIT_BITSET => return now,
             nr::FUTEX => (timespec(arguments[3]), 0),
             _ => (None, 0),
         };
@@ -176,12 +180,12 @@ impl Sleeps {
 
     /// When the thread fell asleep, by CLOCK_MONOTONIC. If that is not certain, `now`.
     fn began(&mut self, process: i32, tid: i32, now: u64) -> u64 {
-        let (Some(before), Some(after)) = (self.before.get(&tid).copied(), read_sched(process, tid)) else {
+        let Some(before) = self.before.get(&tid).copied() else {
             return now;
         };
         // The stop itself counts as one voluntary switch. If there are more, the thread has woken up and slept again
         // since we looked.
-        if after.voluntary_switches != before.voluntary_switches + 1 {
+        if voluntary_switches(process, tid) != Some(before.voluntary_switches + 1) {
             return now;
         }
         match (before.asleep_since_ns, self.offset(before.cpu)) {

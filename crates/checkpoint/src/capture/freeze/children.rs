@@ -5,24 +5,16 @@
 use crate::capture::freeze::Frozen;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Child, ChildStop, Lineage};
-use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::{Call, Script};
 use std::collections::BTreeMap;
-use std::io;
 
 impl Frozen {
-    /// Adds the children to `around`. New ones, which were forked since the last look, stay on this node with
-    /// everything that they share.
-    pub fn introduce(&self, around: &Surroundings<'_>) -> io::Result<()> {
-        self.source
-            .dir
-            .children()?
-            .into_iter()
-            .for_each(|child| around.meet(child));
-        Ok(())
+    /// The PIDs on this machine of the children that it had when it stopped.
+    pub fn children(&self) -> &[i32] {
+        &self.children
     }
 
     /// Adds the question whether the process has any child. A program with seccomp filters of its own is not asked,

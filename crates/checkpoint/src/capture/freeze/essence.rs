@@ -5,184 +5,120 @@
 
 mod aio;
 mod memory;
+mod tasks;
 
 use crate::capture::freeze::Frozen;
-use crate::capture::freeze::children::{children, note_late_end};
-use crate::capture::questions::{ProcessQuestions, ThreadAnswers, ThreadQuestions};
-use crate::capture::relatives;
-use crate::capture::threads::{FrozenThread, ThreadAttributes};
-use crate::capture::{mapped, read_traits, shared, threads};
+use crate::capture::traits::Tunables;
+use crate::capture::{Source, mapped, read_traits, relatives, shared};
 use crate::identities::Subject;
-use dunlin_process::confinement::{filters, landlock};
+use dunlin_process::confinement::landlock;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
-use dunlin_process::image::{Essence, Lineage, ThreadImage};
+use dunlin_process::image::Essence;
 use dunlin_process::memory::aio::rings;
 use dunlin_process::memory::{ldt, protection};
-use dunlin_process::namespaces::{CarriedKind, InnerPids, objects};
-use dunlin_process::steps;
+use dunlin_process::namespaces::{CarriedKind, objects};
 use dunlin_process::surroundings::Surroundings;
-use dunlin_process::tracee::known_sleeps::monotonic_ns;
-use dunlin_process::tracee::{clocks, ended};
-use dunlin_proto::ids::Pid;
-use dunlin_sys::batch::Batch;
+use dunlin_process::{parallel, steps};
 use dunlin_sys::ipc::saved::{ObjectId, SavedObject};
 use dunlin_sys::ipc::undo::SetAdjustments;
-use dunlin_sys::procfs::fdinfo::parse_timers;
-use dunlin_sys::ptrace::registers::to_words;
-use dunlin_sys::script::Script;
+use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use tasks::Tasks;
 
-const SIGCONT: i32 = 18;
 /// The size of the largest structure that a repeated call reads. It may extend over two pages.
 const TIMESPEC_BYTES: u64 = 16;
-/// The result ECHILD.
-const ECHILD: i64 = -10;
+
+impl Source {
+    /// Adds the pages to an essence. The plan has the present mappings and descriptors by now.
+    fn add_pages(&mut self, essence: &mut Essence) -> Result<(), CaptureError> {
+        let pages = self.search_pages()?;
+        // The plan has no pages if a mapping was removed while they were read.
+        let changed = || BTreeMap::from_iter(pages.changed.iter().map(|it| (it.address, it.bytes.clone())));
+        let unplanned = self.file_pages.is_empty().then(changed);
+        let subject = Subject {
+            host: self.host,
+            space: &self.plan.image.space,
+            files: &self.plan.image.files,
+            file_pages: unplanned.as_ref().unwrap_or(&self.file_pages),
+            had_database: self.plan.numbering.had_database,
+        };
+        essence.identities = subject.read();
+        (essence.file_pages, essence.file_pages_dropped, essence.guards) = (pages.changed, pages.dropped, pages.guards);
+        Ok(())
+    }
+}
 
 impl Frozen {
-    /// Reads everything that travels during the freeze. `along` has the other processes of the move, and whether each
-    /// is stopped by a signal. Children are read before their parents, because a child may still be stopped until then.
-    pub fn essence(
-        &mut self,
+    /// Reads everything that travels during the freeze, of all processes of a move. Parents must come before their children.
+    pub fn essences(
+        all: &mut [Frozen],
         around: &Surroundings<'_>,
         met: &mut Met,
-        along: &BTreeMap<Pid, bool>,
-    ) -> Result<Essence, CaptureError> {
-        let essence = self.read_essence(around, met, along);
-        essence.map_err(|error| error.of_process(&self.source.dir))
+    ) -> Result<Vec<Essence>, CaptureError> {
+        let dirs = Vec::from_iter(all.iter().map(|it| it.source.dir.clone()));
+        // No script of the questions changes these files.
+        let survey = |dir: &ProcDir| io::Result::Ok((dir.bytes("maps")?, Tunables::read(dir)?));
+        let (surveys, tasks) = parallel::map_beside(&dirs, survey, || Frozen::ask_all(all, around));
+        let tasks = tasks?;
+        steps::mark("reading /proc");
+        let tunables = Frozen::side_by_side(all, surveys, |source, survey| {
+            let (maps, tunables) = survey?;
+            source.list_stopped(&maps)?;
+            Ok(tunables)
+        })?;
+        for Frozen { source, .. } in &*all {
+            around.note_mappings(source.host, source.latest_listing().iter().map(|it| &it.0));
+        }
+        steps::mark("lists of mappings");
+        let mut essences = Vec::with_capacity(all.len());
+        for ((frozen, tasks), tunables) in all.iter_mut().zip(tasks).zip(tunables).rev() {
+            let essence = frozen.read_essence(tasks, tunables, around, met);
+            essences.push(essence.map_err(|error| error.of_process(&frozen.source.dir))?);
+        }
+        essences.reverse();
+        Frozen::side_by_side(all, &mut essences, Source::add_pages)?;
+        steps::mark("pages of file mappings");
+        Ok(essences)
     }
 
+    /// Calls `work` for each process with its input, on all CPUs.
+    pub fn side_by_side<T: Send, R: Send>(
+        all: &mut [Frozen],
+        inputs: impl IntoIterator<Item = T>,
+        work: impl Fn(&mut Source, T) -> Result<R, CaptureError> + Sync,
+    ) -> Result<Vec<R>, CaptureError> {
+        let results = parallel::map(
+            all.iter_mut().map(|it| &mut it.source).zip(inputs),
+            |(source, input)| work(source, input).map_err(|error| error.of_process(&source.dir)),
+        );
+        results.into_iter().collect()
+    }
+
+    /// Each process of a move learns from those before it, by `met` and `around`.
     fn read_essence(
         &mut self,
+        tasks: Tasks,
+        tunables: Tunables,
         around: &Surroundings<'_>,
         met: &mut Met,
-        along: &BTreeMap<Pid, bool>,
     ) -> Result<Essence, CaptureError> {
-        let who = (self.source.pid, self.status.uids[1]);
-        if self.source.plan.image.traits.own(CarriedKind::Ipc).is_none() {
-            self.adjusted = around
-                .semaphores()?
-                .adjusted(who, self.leader()?, &self.source.foothold)?;
-        }
-        // A request that completes writes to memory and signals an eventfd. Both are read later.
-        let aio = self.aio_contexts()?;
-        let timers = parse_timers(&self.source.dir.text("timers")?).map_err(io::Error::from)?;
-        let all_cpus = dunlin_sys::inspect::affinity(0).unwrap_or_default();
-        steps::mark("list of timers");
-        let mut images = Vec::with_capacity(self.threads.len());
+        let Tasks {
+            images,
+            process,
+            lineage,
+            signals,
+            seccomp,
+            aio,
+            confined,
+            clocks_ns,
+        } = tasks;
         let host = self.source.host;
-        // The first thread answers alone, because the remaining times of timers count from its answer.
-        let first = self.threads.first().ok_or(CaptureError::Gone)?;
-        let mut script = Script::new(&self.source.foothold.arena);
-        let comparison = around.comparison(&self.status, (self.status.uids[0], self.status.gids[0]))?;
-        let questions = ThreadQuestions::ask(&mut script, comparison);
-        let more = ProcessQuestions::ask(&mut script, &timers);
-        let of_children = self.ask_for_children(&mut script);
-        let answers = script.run(&first.thread)?;
-        let (clocks_ns, asked_ns) = (clocks::clocks(self.source.clock_offsets), monotonic_ns());
-        // Use the answer of the last script, because a SIGSTOP may take effect in any of them.
-        let mut stopped_by = answers.stopped_by();
-        let mut process = more.read(&answers);
-        more.keep_phases(
-            &answers,
-            &mut process.signals,
-            host,
-            (clocks_ns[0], self.source.clock_offsets[0]),
-        );
-        let childless = of_children.is_some_and(|asked| answers.of(asked) == ECHILD);
-        let attributes = threads::read_attributes(host, first.thread.tid(), &all_cpus)?;
-        let mut confined = None;
-        let mut image = |frozen: &FrozenThread, attributes, answers: ThreadAnswers| {
-            confined = confined.or(answers.is_confined.then_some(frozen.tid));
-            threads::image(frozen, attributes, answers)
-        };
-        images.push(image(first, attributes, questions.read(&answers))?);
-        steps::mark("questions to the first thread");
-        while images.len() < self.threads.len() {
-            let mut batch = Batch::new(&self.source.foothold.arena);
-            let mut asked = Vec::new();
-            for frozen in &self.threads[images.len()..] {
-                if !batch.has_room() {
-                    break;
-                }
-                let own = frozen
-                    .rights
-                    .as_ref()
-                    .map(|it| around.comparison(&self.status, (it.uids[0], it.gids[0])));
-                let comparison = own.unwrap_or(Ok(comparison))?;
-                asked.push(ThreadQuestions::ask(batch.lane(frozen.thread.tid()), comparison));
-            }
-            let some = &self.threads[images.len()..][..asked.len()];
-            let attributes = || -> io::Result<Vec<ThreadAttributes>> {
-                some.iter()
-                    .map(|t| threads::read_attributes(host, t.thread.tid(), &all_cpus))
-                    .collect()
-            };
-            let (answers, attributes) = batch.run_beside(attributes);
-            let (answers, attributes) = (answers?, attributes?);
-            stopped_by = answers.stopped_by();
-            steps::mark("questions to threads");
-            for ((frozen, attributes), questions) in some.iter().zip(attributes).zip(asked) {
-                images.push(image(frozen, attributes, questions.read(&answers))?);
-            }
-            steps::mark("threads from outside");
-        }
-        self.fail_interrupted_calls(&mut images);
-        for (thread, image) in self.threads.iter().zip(&mut images) {
-            if let Some(sleep) = &mut image.sleep {
-                sleep.remaining_ns = sleep.remaining_ns.saturating_sub(asked_ns - thread.settled_ns);
-            }
-        }
-        self.trap.correct(&mut process.signals.actions);
-        self.source
-            .plan
-            .image
-            .signals
-            .actions
-            .clone_from(&process.signals.actions);
-        let own = images
-            .iter_mut()
-            .map(|it| it.rights.as_mut().map(|(it, _)| &mut it.seccomp));
-        let threads = self.threads.iter().map(|thread| &*thread.thread).zip(own);
-        let seccomp = filters::of_all(self.source.pid, threads, self.source.nest_filters)?;
-        let [_, pgid, sid] = self.status.nest_ids().map(Pid);
-        let mut lineage = Lineage {
-            pgid,
-            sid,
-            inner: InnerPids::read(&self.source.dir, &self.status),
-            children: match childless {
-                true => Vec::new(),
-                false => children(&self.source.dir, along)?,
-            },
-            relatives: Vec::new(),
-            ..self.source.plan.image.lineage.clone()
-        };
-        if let Some(now) = self.ask_of_children(&mut lineage)? {
-            stopped_by = now;
-        }
-        steps::mark("children");
-        let mut signals = process.signals.clone();
-        signals.pending = self
-            .leader()?
-            .pending_signals(true)?
-            .into_iter()
-            .map(|s| s.to_vec())
-            .collect();
-        note_late_end(&self.source.dir, &mut lineage.children, &signals.pending)?;
-        for (timer, host) in signals.timers.iter_mut().zip(&process.timer_threads) {
-            timer.thread = self.source.tids.get(host).map(|tid| lineage.inner.own(*tid));
-        }
-        let leaders = images.first().map_or(&[][..], |image| &image.pending);
-        let number = |info: &Vec<u8>| info.first_chunk::<4>().map(|word| i32::from_le_bytes(*word));
-        self.pending = leaders.iter().chain(&signals.pending).filter_map(number).collect();
-        // A pending SIGCONT has already taken effect: the process continues when it may run.
-        self.stopped_by = stopped_by.filter(|_| !self.pending.contains(&SIGCONT));
-        steps::mark("signals");
         let mut obstacles = Vec::new();
         obstacles.extend(confined.map(|tid| landlock::refused(self.source.pid, tid)));
-        let space = self.space_now(process.brk, around, &mut obstacles)?;
+        let space = self.source.changed_space(process.brk, around, &mut obstacles)?;
         let planned = rings(&self.source.plan.image.space.mappings);
         if space.as_ref().is_some_and(|now| rings(&now.mappings).ne(planned)) {
             return Err(CaptureError::Changed("it has made or destroyed an AIO context"));
@@ -192,6 +128,7 @@ impl Frozen {
         let (source, now) = (&self.source, space.as_ref().unwrap_or(&self.source.plan.image.space));
         shared::look(source.pid, now, around, &mut obstacles);
         let used_by_others = mapped::look((source.pid, &source.dir), now, &source.listing, around, &mut obstacles);
+        steps::mark("mappings");
         // The process may have entered a sandbox since the plan.
         obstacles.extend(around.own_namespaces(&self.source.dir, &self.status)?);
         if around.have_mounts_changed() {
@@ -201,7 +138,7 @@ impl Frozen {
             return Err(CaptureError::Changed("it has entered another time namespace"));
         }
         obstacles.extend(around.partner(self.source.pid, self.source.host));
-        steps::mark("mappings");
+        steps::mark("namespaces");
         let files = self.files_now(space.as_ref(), around, met, &mut obstacles)?;
         self.source.look_at_locks(around, &mut obstacles)?;
         obstacles.extend(
@@ -211,7 +148,7 @@ impl Frozen {
         );
         steps::mark("descriptors");
         let (pid, dir) = (self.source.pid, &self.source.dir);
-        let traits = read_traits(pid, dir, &self.status, &process, around, &mut obstacles)?;
+        let traits = read_traits(pid, dir, &self.status, (&process, tunables), around, &mut obstacles)?;
         let (planned, was_sandboxed) = (&self.source.plan.image.traits, self.source.plan.mounts.is_some());
         if (&traits.namespaces, &traits.users, traits.for_children)
             != (&planned.namespaces, &planned.users, planned.for_children)
@@ -233,24 +170,12 @@ impl Frozen {
         let (objects, adjustments) = self.own_objects(around, met)?;
         let hot_pages = self.hot_pages(&images);
         steps::mark("hot pages");
-        let pages = self.source.search_pages()?;
-        steps::mark("pages of file mappings");
         let (dir, plan) = (&self.source.dir, &self.source.plan);
         let shared = shared::read(dir, &plan.image.space, met)?;
         let segments = shared::read_segments(dir, &plan.image.space, &plan.segments, met)?;
         steps::mark("shared memory");
-        // The plan has no pages if a mapping was removed while they were read.
-        let changed = || BTreeMap::from_iter(pages.changed.iter().map(|it| (it.address, it.bytes.clone())));
-        let unplanned = self.source.file_pages.is_empty().then(changed);
-        let subject = Subject {
-            host,
-            space: &plan.image.space,
-            files: files.as_ref().unwrap_or(&plan.image.files),
-            file_pages: unplanned.as_ref().unwrap_or(&self.source.file_pages),
-            had_database: plan.numbering.had_database,
-        };
         Ok(Essence {
-            identities: subject.read(),
+            identities: Vec::new(),
             objects,
             adjustments,
             used_by_others,
@@ -266,9 +191,9 @@ impl Frozen {
             signals,
             seccomp,
             stopped_by: self.stopped_by,
-            file_pages: pages.changed,
-            file_pages_dropped: pages.dropped,
-            guards: pages.guards,
+            file_pages: Vec::new(),
+            file_pages_dropped: Vec::new(),
+            guards: Vec::new(),
             hot_pages,
             shared,
             segments,
@@ -301,19 +226,5 @@ impl Frozen {
         });
         let sets = Vec::from_iter(sets);
         Ok((saved, self.adjuster()?.permitted(&sets, |list| list.read(&sets))?))
-    }
-
-    /// If a signal for a thread has arrived meanwhile, its call is not repeated but fails with EINTR.
-    fn fail_interrupted_calls(&mut self, images: &mut [ThreadImage]) {
-        let host = self.source.host;
-        let leader_mask = self.threads.first().map_or(0, |leader| leader.thread.own().mask);
-        for (thread, image) in self.threads.iter_mut().zip(images) {
-            let own = thread.thread.own_mut();
-            if thread.is_ended && ended::is_signalled(host, own.tid, own.mask, leader_mask) {
-                own.registers = ended::interrupted(&own.registers);
-                image.registers = to_words(&own.registers);
-                (thread.sleep, thread.is_ended, image.sleep) = (None, false, None);
-            }
-        }
     }
 }

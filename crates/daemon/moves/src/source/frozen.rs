@@ -10,17 +10,16 @@ use crate::records::Left;
 use crate::source::held::Held;
 use crate::source::prepared::{Context, PreparedMove, too_large, unsent};
 use dunlin_checkpoint::capture::Source;
-use dunlin_checkpoint::capture::demanded;
 use dunlin_checkpoint::capture::freeze::Frozen;
+use dunlin_checkpoint::capture::{Run, demanded};
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::error::CaptureError;
+use dunlin_process::image::Essence;
 use dunlin_process::steps;
 use dunlin_process::surroundings::{Namespace, Surroundings};
 use dunlin_proto::control::MoveMode;
-use dunlin_proto::ids::Pid;
 use dunlin_proto::relocation::Member;
 use dunlin_tasks::surrogates::registry::HiddenKind;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A move in its freeze.
@@ -87,16 +86,17 @@ impl FrozenMove {
         }
         let process_set = &mut self.prepared.process_set;
         process_set.met.begin();
+        Source::expect_freeze(&mut process_set.running);
         process_set.hold(&mut self.held.parts)?;
         process_set.stop()?;
         self.held
             .parts
             .iter_mut()
             .try_for_each(|part| part.freeze(&process_set.stopped))?;
-        let parents = process_set.stopped.iter().map(|frozen| frozen.source.host);
+        let others = process_set.other_children();
         mover
             .relatives
-            .pass_on_for(parents)
+            .pass_on_for(&others)
             .map_err(|error| CaptureError::Kernel {
                 what: "passing on what it did to its children",
                 source: error.into(),
@@ -104,12 +104,11 @@ impl FrozenMove {
         // Do this for all processes before any is captured: a child that was forked since the plan shares descriptions
         // with the others.
         match process_set.is_tree {
-            true => process_set.refuse_newcomers()?,
-            false => process_set
-                .stopped
-                .iter()
-                .try_for_each(|frozen| frozen.introduce(&around))?,
+            true => process_set.refuse_strays(&others)?,
+            // New ones stay on this node with everything that they share.
+            false => others.iter().for_each(|child| around.meet(*child)),
         }
+        steps::mark("new children");
         let (members, mut processes) = self.capture_all(context, &around)?;
         // A member may have executed a set-user-ID program since it was examined.
         let essences = processes.iter().map(|process| &process.essence);
@@ -148,19 +147,20 @@ impl FrozenMove {
         around: &Surroundings<'_>,
     ) -> Result<(Vec<Member>, Vec<FrozenProcess>), CaptureError> {
         let mut stopped = std::mem::take(&mut self.prepared.process_set.stopped);
-        let mut along: BTreeMap<Pid, bool> = stopped.iter().map(|f| (f.source.pid, f.is_stopped())).collect();
         let (mut parts, mut members) = (std::mem::take(&mut self.held.parts), Vec::new());
         let processes = parts::capture(&mut parts, &mut stopped, &mut |stopped| {
             let mut processes = Vec::new();
-            // Capture children first. The state of a parent says what it knows of their stops.
-            for frozen in stopped.iter_mut().rev() {
-                let (member, process) = self.capture(context, frozen, around, &along)?;
-                along.insert(frozen.source.pid, frozen.is_stopped());
+            let essences = Frozen::essences(stopped, around, &mut self.prepared.process_set.met)?;
+            let stale = Frozen::side_by_side(stopped, std::iter::repeat(()), |source, ()| {
+                let regions = source.is_sent_ahead().then(|| demanded(&source.plan));
+                regions.map(|regions| source.stale(&regions)).transpose()
+            })?;
+            steps::mark("written pages");
+            for ((frozen, essence), stale) in stopped.iter_mut().zip(essences).zip(stale) {
+                let (member, process) = self.capture(context, frozen, essence, stale)?;
                 members.push(member);
                 processes.push(process);
             }
-            members.reverse();
-            processes.reverse();
             Ok(processes)
         });
         (self.held.parts, self.prepared.process_set.stopped) = (parts, stopped);
@@ -171,12 +171,11 @@ impl FrozenMove {
         &mut self,
         context: &Context,
         frozen: &mut Frozen,
-        around: &Surroundings<'_>,
-        along: &BTreeMap<Pid, bool>,
+        mut essence: Essence,
+        stale: Option<Vec<Run>>,
     ) -> Result<(Member, FrozenProcess), CaptureError> {
         let (pid, mover) = (frozen.source.pid, &context.mover);
         let process_set = &mut self.prepared.process_set;
-        let mut essence = frozen.essence(around, &mut process_set.met, along)?;
         let image = &frozen.source.plan.image;
         if !process_set.is_keeperless && essence.lineage.inner.is_init(pid) && process_set.lacks_tasks() {
             return Err(CaptureError::Changed("it has come near its limit of tasks"));
@@ -202,16 +201,13 @@ impl FrozenMove {
             images = arrival.images.iter().map(|(image, by)| (*image, *by)).collect();
             self.held.withdrawn.insert(pid, withdrawn);
         }
-        let mut ahead = None;
+        let ahead = stale.map(|stale| PreCopied {
+            stale,
+            all_first: context.request.mode == MoveMode::Precopy,
+        });
         if let Some(image) = self.held.images.get(&pid).copied() {
             let regions = demanded(&frozen.source.plan);
             self.held.regions.insert(pid, regions.clone());
-            if frozen.source.is_sent_ahead() {
-                ahead = Some(PreCopied {
-                    stale: frozen.source.stale(&regions)?,
-                    all_first: context.request.mode == MoveMode::Precopy,
-                });
-            }
             mover.tasks.images.set_regions(image, regions);
         }
         let mut ids = frozen.tids();

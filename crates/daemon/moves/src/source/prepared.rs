@@ -84,7 +84,11 @@ impl PreparedMove {
     pub(crate) fn open(&mut self, context: &Context) -> Result<Vec<u8>, CaptureError> {
         let (mover, plan) = (&context.mover, &context.plan);
         let writer = StateWriter::open(&mover.tasks.peers, plan.destination, plan.move_id);
-        self.state = Some(writer.map_err(unsent)?);
+        let writer = self.state.insert(writer.map_err(unsent)?);
+        // The state of a few threads is on its way sooner than it is packed.
+        if self.acceptance.unpacks && self.process_set.plans().map(|it| it.image.threads.len()).sum::<usize>() > 4 {
+            writer.pack();
+        }
         let new_image = || ImageId {
             holder: mover.here,
             nonce: random(),
@@ -199,7 +203,7 @@ impl PreparedMove {
             offer.repeat(running, rounds.is_once, rounds.tell);
         }
         let mut ahead = running.iter_mut().filter(|source| source.is_sent_ahead());
-        ahead.try_for_each(Source::look_again)?;
+        ahead.try_for_each(Source::relist)?;
         Ok(rounds.catch_up(running)?.or(last))
     }
 

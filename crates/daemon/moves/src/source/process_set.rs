@@ -14,7 +14,7 @@ use crate::preflight::Purpose;
 use crate::source::{Mover, listeners};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
-use dunlin_nest::tasks::{children_of, has_ended, is_inner_init};
+use dunlin_nest::tasks::{children_of, has_ended, is_inner_init, orphans};
 use dunlin_peers::failure::{failure, nest_failure};
 use dunlin_peers::timers;
 use dunlin_process::confinement::no_keeper;
@@ -29,7 +29,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::processes::fence;
 use dunlin_tasks::surrogates::job_control::LastApplied;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -195,9 +195,9 @@ impl ProcessSet {
     }
 
     fn stop_running(&mut self) -> Result<(), CaptureError> {
-        let mut running = std::mem::take(&mut self.running).into_iter();
-        while let Some(source) = running.next() {
-            match source.freeze() {
+        let mut outcome = Ok(());
+        for result in Source::freeze(std::mem::take(&mut self.running)) {
+            match result {
                 Ok(frozen) => self.stopped.push(frozen),
                 Err((source, CaptureError::Gone))
                     if self.is_stopped_first && source.pid != self.root && has_ended(source.host) =>
@@ -207,12 +207,12 @@ impl ProcessSet {
                     self.members.retain(|(pid, _)| *pid != source.pid);
                 }
                 Err((source, error)) => {
-                    self.running = std::iter::once(*source).chain(running).collect();
-                    return Err(error);
+                    self.running.push(*source);
+                    outcome = outcome.and(Err(error));
                 }
             }
         }
-        Ok(())
+        outcome
     }
 
     /// Holds back the job signals that other nodes send to the running members, and what the parts would bring them.
@@ -239,6 +239,26 @@ impl ProcessSet {
             // The root itself has ended.
             Err(_) => Err(CaptureError::Gone),
         }
+    }
+
+    /// The children of stopped members that are no members, by their PIDs on the machine.
+    pub(crate) fn other_children(&self) -> Vec<i32> {
+        let (hosts, all) = (self.hosts(), self.stopped.iter().flat_map(Frozen::children));
+        all.copied().filter(|child| !hosts.contains(child)).collect()
+    }
+
+    /// Like [`ProcessSet::refuse_newcomers`], for a stopped tree with these [other children](ProcessSet::other_children).
+    pub(crate) fn refuse_strays(&self, children: &[i32]) -> Result<(), CaptureError> {
+        let hosts = self.hosts();
+        let mut orphans = orphans(self.mover.tasks.nest.init_pid()).into_iter();
+        match children.is_empty() && orphans.all(|(host, leader)| hosts.contains(&host) || !hosts.contains(&leader)) {
+            true => Ok(()),
+            false => self.refuse_newcomers(),
+        }
+    }
+
+    fn hosts(&self) -> BTreeSet<i32> {
+        self.members.iter().map(|(_, host)| *host).collect()
     }
 
     /// The members that have been examined, stopped or running.

@@ -3,63 +3,24 @@
 use super::TIMESPEC_BYTES;
 use crate::capture::descriptors::{add_mapped, find_mapped};
 use crate::capture::freeze::Frozen;
-use crate::capture::{MAX_LISTED_BYTES, descriptors, mapped_locks};
+use crate::capture::{descriptors, mapped_locks};
 use dunlin_process::descriptors::Files;
 use dunlin_process::descriptors::glimpse::{Glimpse, glimpse_after};
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::descriptors::nameless::NamelessFile;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Pages, ThreadImage};
-use dunlin_process::memory::space;
 use dunlin_process::space::{MappingKind, Space};
 use dunlin_process::surroundings::Surroundings;
 use dunlin_process::tracee::sleep;
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::PAGE;
 use dunlin_sys::pagemap::{self, Query};
-use dunlin_sys::procfs::maps;
 use dunlin_sys::ptrace::registers::from_words;
 use std::collections::BTreeSet;
-use std::io;
 use std::os::unix::fs::FileExt;
 
 impl Frozen {
-    pub(super) fn space_now(
-        &mut self,
-        brk: u64,
-        around: &Surroundings<'_>,
-        obstacles: &mut Vec<Obstacle>,
-    ) -> Result<Option<Space>, CaptureError> {
-        let source = &mut self.source;
-        let now = maps::parse(&source.dir.bytes("maps")?).map_err(io::Error::from)?;
-        // Compare with the mappings of which the plan was made, because the program ran between that and the freeze.
-        let same = now.iter().eq(source.listing.iter().map(|(mapping, _)| mapping));
-        if same && !source.looked_again && brk == source.plan.image.space.layout[5] {
-            return Ok(None);
-        }
-        // Only smaps shows the flags of a new mapping, and reading it walks all page tables. For a large process, a new
-        // mapping gets the flags of the old one at its place.
-        let listing = if !same && source.plan.resident_bytes <= MAX_LISTED_BYTES {
-            space::listing(&source.dir)?
-        } else {
-            space::relisting(now, &source.listing)
-        };
-        let layout = source.dir.stat()?.layout;
-        let space = space::read(
-            source.pid,
-            &source.dir,
-            &around.files,
-            &|memory| around.segment(memory),
-            source.foothold.range(),
-            layout,
-            brk,
-            &listing,
-            obstacles,
-        )?;
-        source.listing = listing;
-        Ok(Some(space))
-    }
-
     /// Returns the descriptor table and the files that travel, if they are not as in the plan. `space` is the address space,
     /// if that has changed.
     pub(super) fn files_now(

@@ -1,0 +1,121 @@
+//! Lists mappings with their flags, in a time that does not grow with the memory.
+//!
+//! Only `smaps` names the flags, and reading it walks all page tables. A BPF iterator gives them as numbers, whose bits differ
+//! between kernels. So the names of each number are learned from `smaps`, once in a move.
+
+use super::space;
+use dunlin_sys::bpf::fields::{RawMapping, raw_mappings};
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::maps::{self, Mapping, VmFlags};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, LazyLock, Mutex};
+
+/// Mappings with their flags, in the order of their addresses.
+pub type Listing = Vec<(Mapping, VmFlags)>;
+
+static HAS_ONE_NODE: LazyLock<bool> =
+    LazyLock::new(|| std::fs::read("/sys/devices/system/node/online").is_ok_and(|it| it == b"0\n"));
+
+/// Knows the names of flags. Its clones share them.
+#[derive(Clone, Default)]
+pub struct Lister(Arc<Mutex<BTreeMap<u64, VmFlags>>>);
+
+impl Lister {
+    /// Like [`space::listing`]. `now` is the content of the process's `maps`.
+    pub fn list(&self, host: i32, now: &[Mapping]) -> io::Result<Listing> {
+        let before = raw_mappings(host).ok();
+        if let Some(all) = before.as_ref().and_then(|raw| self.name(now, raw)) {
+            return Ok(all);
+        }
+        let all = space::listing(&ProcDir::process(host))?;
+        if let Some(before) = before {
+            self.learn(&all, &before, &raw_mappings(host).unwrap_or_default());
+        }
+        Ok(all)
+    }
+
+    /// The same, unless that needs `smaps`.
+    pub fn list_known(&self, host: i32, now: &[Mapping]) -> Option<Listing> {
+        self.name(now, &raw_mappings(host).ok()?)
+    }
+
+    fn name(&self, now: &[Mapping], raw: &[RawMapping]) -> Option<Listing> {
+        let (names, mut raw) = (lock(&self.0).clone(), raw.iter());
+        let flags = |mapping: &Mapping| {
+            // That page is no part of the address space.
+            if mapping.name == b"[vsyscall]" {
+                return Some((mapping.clone(), VmFlags::new()));
+            }
+            let raw = raw.next().filter(|it| is_of(it, mapping))?;
+            // Only `numa_maps` shows a policy that another process has given to shared memory.
+            let may_have_policy = !*HAS_ONE_NODE && mapping.shared && super::shared::Memory::of(mapping).is_some();
+            Some((
+                mapping.clone(),
+                names.get(&raw.flags).filter(|_| !may_have_policy)?.clone(),
+            ))
+        };
+        let is_ordered = now.windows(2).all(|pair| pair[0].end <= pair[1].start);
+        now.iter().map(flags).collect::<Option<_>>().filter(|_| is_ordered)
+    }
+
+    /// The program may run. So only those mappings count that were the same before and after `smaps` was read.
+    fn learn(&self, all: &Listing, before: &[RawMapping], after: &[RawMapping]) {
+        let mut found = BTreeMap::new();
+        for (mapping, flags) in all {
+            let find = |raw: &[RawMapping]| {
+                let at = raw.binary_search_by_key(&mapping.start, |it| it.start).ok()?;
+                is_of(&raw[at], mapping).then_some(raw[at].flags)
+            };
+            let Some(number) = find(before).filter(|it| find(after) == Some(*it)) else {
+                continue;
+            };
+            if flags.iter().any(|it| it[0] == maps::POLICY) || *found.entry(number).or_insert(flags) != flags {
+                return;
+            }
+        }
+        lock(&self.0).extend(found.into_iter().map(|(number, flags)| (number, flags.clone())));
+    }
+}
+
+/// Whether both show one mapping, which has no memory policy. The lowest bits of the flags are its protection.
+fn is_of(raw: &RawMapping, mapping: &Mapping) -> bool {
+    (raw.start, raw.end, raw.flags & 7) == (mapping.start, mapping.end, u64::from(mapping.protection()))
+        && !raw.has_policy
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Read, Write};
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn known_flags_need_no_smaps_and_a_new_one_is_not_missed() {
+        let script = "import mmap, os\nm = mmap.mmap(-1, 8192, mmap.MAP_PRIVATE)\n\
+                      while os.write(1, b'.') and os.read(0, 1): m.madvise(mmap.MADV_DONTFORK)";
+        let mut command = Command::new("/usr/bin/python3");
+        let mut child = command
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (host, lister) = (child.id() as i32, Lister::default());
+        let real = |all: Listing| Vec::from_iter(all.into_iter().filter(|it| it.0.name != b"[vsyscall]"));
+        for is_advised in [false, true] {
+            child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            let now = maps::parse(&ProcDir::process(host).bytes("maps").unwrap()).unwrap();
+            assert_eq!(lister.list_known(host, &now), None);
+            let all = real(lister.list(host, &now).unwrap());
+            assert_eq!(
+                all.iter().any(|it| it.0.name.is_empty() && it.1.contains(b"dc")),
+                is_advised
+            );
+            assert_eq!(lister.list_known(host, &now).map(real), Some(all));
+            child.stdin.as_mut().unwrap().write_all(b".").unwrap();
+        }
+        child.wait().unwrap();
+    }
+}
