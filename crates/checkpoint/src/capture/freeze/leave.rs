@@ -5,6 +5,7 @@
 //! becomes of it. No signal handler and no other instruction of the program runs here.
 
 use crate::capture::freeze::Frozen;
+use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::error::CaptureError;
 use dunlin_process::locks::{self, Holder};
 use dunlin_process::semaphores::Adjuster;
@@ -39,15 +40,19 @@ impl Frozen {
     /// Call this after the commit, and before its parent is cleared away. That would otherwise signal the old copy, and SIGKILL
     /// would take the pages that have not left yet.
     pub fn clear_death_signal(&self) -> Result<(), CaptureError> {
-        let threads = Vec::from_iter(self.threads.iter().map(|it| &*it.thread));
+        let threads = Vec::from_iter(
+            self.threads
+                .iter()
+                .filter(|_| self.has_death_signal)
+                .map(|it| &*it.thread),
+        );
         death_signal::clear(&self.source.foothold, &threads)
     }
 
-    /// Turns off O_ASYNC for all descriptors, and unmaps System V memory and segments. Call this after the commit and before a
-    /// descriptor of the move is closed. Closing could otherwise send a signal, which would follow the process. And the
-    /// process could not return while its keeper still had the segment.
+    /// Turns off O_ASYNC for all descriptors. Call this after the commit and before a descriptor of the move is closed.
+    /// Closing could otherwise send a signal, which would follow the process.
     ///
-    /// Files that are mapped for writing over NFS are unmapped, too. While the keeper had one, this node would take other
+    /// Files that are mapped for writing over NFS are unmapped. While the keeper had one, this node would take other
     /// nodes' changes for its own, and keep its old pages. The same goes for files of the file root: a mapping keeps
     /// its description open.
     pub fn hush(&self) -> Result<(), CaptureError> {
@@ -72,12 +77,48 @@ impl Frozen {
                     let file = &space.files[file as usize];
                     writable && (file.is_cached() || file.served.is_some())
                 }
-                kind => matches!(kind, MappingKind::SystemV(_) | MappingKind::Segment { .. }),
+                _ => false,
             };
             if must_go && script.has_room() {
                 script.attempt("munmap", nr::MUNMAP, &[mapping.start, mapping.end - mapping.start]);
             }
         }
+        self.run_if_any(script)
+    }
+
+    /// Closes the TCP and UDP sockets, after the commit. They must be silent when their packets go to the other node.
+    pub fn close_sockets(&self) -> Result<(), CaptureError> {
+        let (files, arena) = (&self.source.plan.image.files, &self.source.foothold.arena);
+        let mut script = Script::new(arena);
+        let is_socket = |index| matches!(files.descriptions[index as usize].kind, DescriptionKind::Socket(_));
+        let numbers = Vec::from_iter(
+            files
+                .table
+                .iter()
+                .filter(|it| is_socket(it.description))
+                .map(|it| it.number as u64),
+        );
+        for run in numbers.chunk_by(|one, next| one + 1 == *next) {
+            if !script.has_room() {
+                self.run_if_any(std::mem::replace(&mut script, Script::new(arena)))?;
+            }
+            script.attempt("close_range", nr::CLOSE_RANGE, &[run[0], run[run.len() - 1], 0]);
+        }
+        self.run_if_any(script)
+    }
+
+    /// Unmaps System V memory and segments, after the commit. The process could not return while its keeper had one.
+    pub fn detach_segments(&self) -> Result<(), CaptureError> {
+        let mut script = Script::new(&self.source.foothold.arena);
+        for mapping in &self.source.plan.image.space.mappings {
+            if matches!(mapping.kind, MappingKind::SystemV(_) | MappingKind::Segment { .. }) && script.has_room() {
+                script.attempt("munmap", nr::MUNMAP, &[mapping.start, mapping.end - mapping.start]);
+            }
+        }
+        self.run_if_any(script)
+    }
+
+    fn run_if_any(&self, script: Script<'_>) -> Result<(), CaptureError> {
         if script.is_empty() {
             return Ok(());
         }

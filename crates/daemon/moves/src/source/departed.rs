@@ -13,7 +13,7 @@ use crate::source::frozen::FrozenMove;
 use crate::source::held::Held;
 use crate::source::prepared::Context;
 use dunlin_checkpoint::capture::Watch;
-use dunlin_checkpoint::capture::freeze::LeftBehind;
+use dunlin_checkpoint::capture::freeze::{Frozen, LeftBehind};
 use dunlin_nest::tasks::{children_of, has_ended};
 use dunlin_peers::failure::log;
 use dunlin_process::error::CaptureError;
@@ -25,10 +25,16 @@ use dunlin_tasks::surrogates::registry::HiddenKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// How long the old memory of a move without keepers is kept, so that held packets need not wait until it is freed.
-const RESUMED_WITHIN: Duration = Duration::from_millis(250);
+/// How long the cleanup waits for the resume, apart from the time for each thread.
+const RESUMED_WITHIN: Duration = Duration::from_millis(10);
+/// The same for a move without keepers. Its cleanup frees all memory.
+const KEEPERLESS_WITHIN: Duration = Duration::from_millis(250);
+/// How much longer it waits for each thread. After the resume, it waits as long for each further process, because a tree first
+/// works off what has piled up in its freeze.
+const PER_TASK: Duration = Duration::from_millis(1);
+const MAX_TASKS: usize = 250;
 
 /// What a committed move has left on its source.
 pub(crate) struct DepartedMove {
@@ -65,22 +71,48 @@ impl DepartedMove {
 
     /// Turns each frozen process into an image with a keeper, and into a surrogate if one is needed here.
     pub(crate) fn leave(mut frozen: FrozenMove, context: &Context, driver: &mut Driver<'_>) -> DepartedMove {
-        let hands_over_first = frozen.prepared.process_set.is_keeperless && frozen.is_awaited();
         let (mover, to) = (&context.mover, context.plan.destination);
+        let (is_awaited, is_keeperless) = (frozen.is_awaited(), frozen.prepared.process_set.is_keeperless);
         let stopped = std::mem::take(&mut frozen.prepared.process_set.stopped);
+        let for_tasks = |count: usize| PER_TASK * count.saturating_sub(1).min(MAX_TASKS) as u32;
+        let patience = if is_keeperless && is_awaited {
+            KEEPERLESS_WITHIN
+        } else {
+            RESUMED_WITHIN
+        };
+        let deadline = Instant::now() + patience + for_tasks(stopped.iter().map(|it| it.tids().len()).sum());
+        if !is_awaited {
+            driver.resumes_by(deadline);
+        }
         frozen.held.parts.iter_mut().for_each(|part| part.commit(&stopped));
-        let members = &frozen.prepared.process_set.members;
-        let needed = mover.relatives.needed(members);
+        let each = |what, step: fn(&Frozen) -> Result<(), CaptureError>| {
+            stopped
+                .iter()
+                .for_each(|process| log(what, step(process).map_err(io::Error::other)));
+        };
+        each("silencing old descriptors", Frozen::hush);
+        each("closing old sockets", Frozen::close_sockets);
+        let mut parked: Vec<Left> = stopped.iter().map(|process| frozen.parked_as(process)).collect();
+        let mut removed = BTreeSet::new();
+        for left in &mut parked {
+            left.segments.retain(|id| removed.insert(*id));
+            mover.remove_carried(left);
+        }
+        // Held packets must not wait for the cleanup.
+        let mut runs = driver.resumes_by(deadline);
+        if runs {
+            frozen.held.parts.iter_mut().for_each(|part| part.resumed());
+            std::thread::sleep(for_tasks(stopped.len()));
+        }
+        let needed = mover.relatives.needed(&frozen.prepared.process_set.members);
         for process in &stopped {
             frozen
                 .held
                 .parts
                 .iter_mut()
                 .for_each(|part| part.leaves(process.source.host));
-            if let Err(error) = process.hush() {
-                tracing::error!(pid = %process.source.pid, %error, "its descriptors may signal it once more");
-            }
         }
+        each("detaching old segments", Frozen::detach_segments);
         // The first one is cleared away before any other ends.
         for process in stopped.iter().skip(1) {
             log(
@@ -88,25 +120,18 @@ impl DepartedMove {
                 process.clear_death_signal().map_err(io::Error::other),
             );
         }
-        let parked: Vec<Left> = stopped.iter().map(|process| frozen.parked_as(process)).collect();
-        parked.iter().for_each(|left| mover.remove_carried(left));
-        let (mut this, mut watches) = (DepartedMove::new(frozen.held, Vec::new()), Vec::new());
-        let mut emptied = stopped.into_iter().zip(parked).map(|(mut process, parked)| {
+        let mut this = DepartedMove::new(frozen.held, Vec::new());
+        for (mut process, parked) in stopped.into_iter().zip(parked) {
+            if !runs && driver.has_heard_of_resume() {
+                runs = true;
+                this.held.parts.iter_mut().for_each(|part| part.resumed());
+            }
             let pid = process.source.pid;
-            watches.push(process.source.take_watch());
+            this.watches.push(process.source.take_watch());
             mover.tasks.exits.left(pid);
             tracing::debug!(%pid, stopped = process.is_stopped(), pending = ?process.pending(), "leaving");
             let task = (pid, process.source.host, process.is_stopped());
-            (task, process.into_image(parked.is_keeperless), parked)
-        });
-        let mut early = Vec::new();
-        if hands_over_first {
-            early.extend(&mut emptied);
-            if driver.resumes_within(RESUMED_WITHIN) {
-                this.held.parts.iter_mut().for_each(|part| part.resumed());
-            }
-        }
-        for (task @ (pid, ..), left, parked) in early.into_iter().chain(emptied) {
+            let left = process.into_image(is_keeperless);
             let remember = |number| this.held.keep_record(pid, number);
             match mover.leave_behind(task, || left, &needed, remember) {
                 Ok(Keeping::Nobody) => {}
@@ -129,7 +154,6 @@ impl DepartedMove {
             mover.arrivals.remove(pid);
             mover.tasks.job_control.remove(pid);
         }
-        this.watches = watches;
         mover.upkeep.sweep();
         this
     }

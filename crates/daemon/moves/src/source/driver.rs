@@ -229,36 +229,32 @@ impl<'a> Driver<'a> {
         event
     }
 
-    /// Waits up to 10 ms until the processes run at the destination. In a lab, both nodes share the CPUs, and the work
-    /// that follows here would slow the destination down.
-    pub(crate) fn await_resume(&mut self) {
-        self.await_resume_within(Duration::from_millis(10));
-    }
-
-    /// Whether the processes run at the destination, now or within this time.
-    pub(crate) fn resumes_within(&mut self, patience: Duration) -> bool {
+    /// Whether the processes run at the destination by this time. In a lab, both nodes share the CPUs, and the work that
+    /// follows here would slow the destination down.
+    pub(crate) fn resumes_by(&mut self, until: Instant) -> bool {
         if self.resumed_at.is_none() {
-            self.await_resume_within(patience);
+            self.await_resume(until);
+            steps::mark("waiting for a message");
         }
         self.resumed_at.is_some()
     }
 
-    fn await_resume_within(&mut self, patience: Duration) {
-        let until = Instant::now() + patience;
-        loop {
+    /// The same without waiting.
+    pub(crate) fn has_heard_of_resume(&mut self) -> bool {
+        self.await_resume(Instant::now());
+        self.resumed_at.is_some()
+    }
+
+    fn await_resume(&mut self, until: Instant) {
+        while self.resumed_at.is_none() {
             let left = until.saturating_duration_since(Instant::now());
             let event = match self.messages.recv_timeout(left) {
                 Ok(MoveEvent::Source(event, at)) => self.received(event, at),
                 Ok(MoveEvent::Destination(_) | MoveEvent::Reached(_)) => continue,
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
             };
-            let runs = matches!(event, SourceEvent::FromDestination(_, DestinationToSource::Resumed));
             self.enqueue(event);
-            if runs {
-                break;
-            }
         }
-        steps::mark("waiting for a message");
     }
 
     fn act(&mut self, action: SourceAction, work: &mut impl Work) -> Result<(), MoveOutcome> {

@@ -229,9 +229,6 @@ impl<'a> Outgoing<'a> {
             Stage::Frozen(frozen) => *frozen,
             other => return self.stage = other,
         };
-        if !frozen.is_awaited() {
-            driver.await_resume();
-        }
         self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context, driver)));
         steps::mark("making the image (not waited for)");
     }
