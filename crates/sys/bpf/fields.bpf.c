@@ -29,6 +29,13 @@ enum member {
   GROUP_NEXT_WATCH,
   SOCKET_SOCK,
   SOCK_MULTICAST,
+  TABLE_CLOSE_ON_EXEC,
+  FILE_PATH,
+  FILE_POSITION,
+  FILE_FLAGS,
+  INODE_NUMBER,
+  INODE_MODE,
+  SUPER_DEVICE,
 };
 
 /* As Field in fields.rs. */
@@ -149,6 +156,51 @@ int locked_mappings(struct visit *visit)
     row[2] = find_lock(locks + OFFSET(LOCKS_RECORDS), file);
   if (row[2] != UNLOCKED)
     seq_write(*visit->meta, row, sizeof row);
+  return 0;
+}
+
+/* struct bpf_iter__task_file. */
+struct file_visit {
+  void **meta;
+  __u64 task;
+  __u32 number;
+  __u64 file;
+};
+
+#define FUSE_MAGIC 0x65735546
+/* Where struct fuse_file has its handle, and after that its node. FUSE is often a module, whose types vmlinux lacks. So the
+ * node must prove the place. */
+#define FUSE_HANDLE 24
+
+/* As `parse` in holders/table.rs. */
+struct entry {
+  __u64 number, file, path[2], position, flags, close_on_exec, mode, locks, handle[2], device;
+};
+
+SEC("iter/task_file")
+int table_entries(struct file_visit *visit)
+{
+  __u64 task = visit->task, file = visit->file, number = visit->number;
+  if (!task || !file)
+    return 0;
+  __u64 inode = POINTER(file, FILE_INODE), super = POINTER(inode, INODE_SUPER);
+  __u64 bits = POINTER(POINTER(POINTER(task, TASK_FILES), FILES_TABLE), TABLE_CLOSE_ON_EXEC);
+  struct entry entry = {
+      .number = number,
+      .file = file,
+      .position = read(file + OFFSET(FILE_POSITION), 8),
+      .flags = NUMBER(file, FILE_FLAGS),
+      .close_on_exec = read(bits + number / 8, 1) >> number % 8 & 1,
+      .mode = read(inode + OFFSET(INODE_MODE), 2),
+      .locks = POINTER(inode, INODE_LOCKS),
+  };
+  read_kernel(entry.path, sizeof entry.path, file + OFFSET(FILE_PATH));
+  if (NUMBER(super, SUPER_MAGIC) == FUSE_MAGIC) {
+    read_kernel(entry.handle, sizeof entry.handle, POINTER(file, FILE_PRIVATE) + FUSE_HANDLE);
+    if (entry.handle[1] == read(inode + OFFSET(INODE_NUMBER), 8))
+      entry.device = NUMBER(super, SUPER_DEVICE);
+  }
+  seq_write(*visit->meta, &entry, sizeof entry);
   return 0;
 }
 

@@ -5,12 +5,14 @@
 
 mod counts;
 mod proc;
+mod table;
 #[cfg(test)]
 mod tests;
 
 pub use crate::bpf::fields::LockedMapping;
 pub use counts::{Others, count, description_tag, descriptions, is_mapped, locked_mappings, prepare, references};
 pub use proc::{Descriptor, descriptors, descriptors_of, identify, mapping, shares_descriptors};
+pub use table::{FuseHandle, TableEntry, table};
 
 use std::cell::OnceCell;
 use std::collections::HashSet;

@@ -12,7 +12,7 @@ pub use libc::{
     SYS_getpid as GETPID, SYS_inotify_add_watch as INOTIFY_ADD_WATCH, SYS_inotify_init1 as INOTIFY_INIT1,
     SYS_inotify_rm_watch as INOTIFY_RM_WATCH, SYS_io_getevents as IO_GETEVENTS, SYS_io_setup as IO_SETUP,
     SYS_io_submit as IO_SUBMIT, SYS_ioctl as IOCTL, SYS_kcmp as KCMP, SYS_keyctl as KEYCTL, SYS_kill as KILL,
-    SYS_landlock_create_ruleset as LANDLOCK_CREATE_RULESET, SYS_link as LINK, SYS_listen as LISTEN,
+    SYS_landlock_create_ruleset as LANDLOCK_CREATE_RULESET, SYS_link as LINK, SYS_listen as LISTEN, SYS_lseek as LSEEK,
     SYS_madvise as MADVISE, SYS_mbind as MBIND, SYS_membarrier as MEMBARRIER, SYS_memfd_create as MEMFD_CREATE,
     SYS_mlock2 as MLOCK2, SYS_mlockall as MLOCKALL, SYS_mmap as MMAP, SYS_modify_ldt as MODIFY_LDT,
     SYS_mprotect as MPROTECT, SYS_mq_timedreceive as MQ_TIMEDRECEIVE, SYS_mq_timedsend as MQ_TIMEDSEND,

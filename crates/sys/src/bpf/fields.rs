@@ -22,7 +22,7 @@ const ITERATOR: u32 = 28;
 /// The constant that stands for the first member's offset in a program.
 const FIRST_MEMBER: i32 = 0x7d11_0000;
 /// In the order of `enum member`. A second name is that of older kernels.
-const MEMBERS: [&str; 25] = [
+const MEMBERS: [&str; 32] = [
     "task_struct.files",
     "files_struct.fdt",
     "fdtable.fd",
@@ -48,6 +48,13 @@ const MEMBERS: [&str; 25] = [
     "fsnotify_group.inotify_data.idr.idr_next",
     "socket.sk",
     "inet_sock.mc_index",
+    "fdtable.close_on_exec",
+    "file.f_path",
+    "file.f_pos",
+    "file.f_flags",
+    "inode.i_ino",
+    "inode.i_mode",
+    "super_block.s_dev",
 ];
 
 /// What [`read`] tells of a file, as `enum field`.
@@ -84,6 +91,7 @@ struct Readers {
     multicast_device: io::Result<OwnedFd>,
     file_field: io::Result<OwnedFd>,
     locked_mappings: io::Result<OwnedFd>,
+    table_entries: io::Result<OwnedFd>,
     /// Since Linux 6.13, a file stores its references less one.
     unstored_references: u32,
 }
@@ -116,14 +124,16 @@ impl Readers {
             }
             load_for(name, kind, hook, &all)
         };
-        let iterator = types
-            .function("bpf_iter_task_vma")
-            .ok_or_else(|| lacks("the iterator of mappings"));
+        let iterator = |name, over| {
+            let id = types.function(over).ok_or_else(|| lacks(over))?;
+            program(name, TRACING, (ITERATOR, id))
+        };
         Ok(Readers {
             next_watch: program("next_watch", RAW_TRACEPOINT, (0, 0)),
             multicast_device: program("multicast_device", RAW_TRACEPOINT, (0, 0)),
             file_field: program("file_field", RAW_TRACEPOINT, (0, 0)),
-            locked_mappings: iterator.and_then(|id| program("locked_mappings", TRACING, (ITERATOR, id))),
+            locked_mappings: iterator("locked_mappings", "bpf_iter_task_vma"),
+            table_entries: iterator("table_entries", "bpf_iter_task_file"),
             unstored_references: types.offset("file.f_ref").is_some().into(),
         })
     }
@@ -188,12 +198,11 @@ pub(crate) fn read(file: BorrowedFd<'_>, field: Field) -> io::Result<u32> {
     Ok(run(&readers.file_field, file, field as u64)?.wrapping_add(unstored))
 }
 
-/// Like a read of its `maps`, this waits for the address space of the process.
-pub(crate) fn locked_mappings(process: i32) -> io::Result<Vec<LockedMapping>> {
+/// The output of an iterator that visits one process.
+fn iterate(program: &io::Result<OwnedFd>, process: i32) -> io::Result<Vec<u8>> {
     const LINK_CREATE: u32 = 28;
     const ITERATOR_CREATE: u32 = 33;
-    const LOCKED: u64 = 1;
-    let (program, task) = (loaded(&loaded(&READERS)?.locked_mappings)?, [process, 0, 0, 0]);
+    let (program, task) = (loaded(program)?, [process, 0, 0, 0]);
     let mut attr = [
         program.as_raw_fd() as u64,
         ITERATOR.into(),
@@ -204,8 +213,20 @@ pub(crate) fn locked_mappings(process: i32) -> io::Result<Vec<LockedMapping>> {
     let link = unsafe { OwnedFd::from_raw_fd(call(LINK_CREATE, &mut attr)? as i32) };
     // SAFETY: the array has no pointers. The result is a new descriptor.
     let mut output = unsafe { File::from_raw_fd(call(ITERATOR_CREATE, &mut [link.as_raw_fd(), 0])? as i32) };
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(2 * crate::PAGE_BYTES);
     output.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// A `struct entry` for each descriptor of a process.
+pub(crate) fn table_entries(process: i32) -> io::Result<Vec<u8>> {
+    iterate(&loaded(&READERS)?.table_entries, process)
+}
+
+/// Like a read of its `maps`, this waits for the address space of the process.
+pub(crate) fn locked_mappings(process: i32) -> io::Result<Vec<LockedMapping>> {
+    const LOCKED: u64 = 1;
+    let bytes = iterate(&loaded(&READERS)?.locked_mappings, process)?;
     let rows = bytes.as_chunks::<8>().0.as_chunks::<3>().0.iter();
     let parse = |[start, tag, verdict]: [u64; 3]| LockedMapping {
         start,
