@@ -99,6 +99,8 @@ pub struct Source {
     file_pages: BTreeMap<u64, Vec<u8>>,
     /// The open fdinfo files of the first `glimpses`, if any.
     infos: Vec<File>,
+    /// The table that the destination has, if the freeze has put another into `plan`.
+    pub planned_files: Files,
     /// The threads' TIDs in the nest, by their TIDs on this machine.
     tids: BTreeMap<i32, Pid>,
     /// Whether the plan has found a thread with rights of its own.
@@ -317,6 +319,7 @@ impl Source {
             glimpses: observed.glimpses,
             file_pages: BTreeMap::new(),
             infos: Vec::new(),
+            planned_files: Files::default(),
             tids: observed.threads.0,
             has_unequal_threads: observed.threads.1,
             sleeps: Sleeps::default(),
@@ -401,16 +404,5 @@ impl Source {
     /// How far the clocks of the process's time namespace are ahead of this daemon's, in nanoseconds.
     pub fn clock_offsets(&self) -> [i64; 2] {
         self.clock_offsets
-    }
-
-    /// Opens the fdinfo files of a large descriptor table, so that the freeze need only read them. Opens at most `budget`
-    /// files, and lowers it.
-    pub fn open_infos(&mut self, budget: &mut usize) {
-        const FEW: usize = 32;
-        if self.glimpses.len() >= FEW {
-            let open = |glimpse: &Glimpse| File::open(self.dir.path(&format!("fdinfo/{}", glimpse.number))).ok();
-            self.infos = self.glimpses.iter().take(*budget).map_while(open).collect();
-            *budget -= self.infos.len();
-        }
     }
 }

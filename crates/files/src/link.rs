@@ -30,16 +30,7 @@ impl Link {
     /// Gives an order. Returns its result, and the descriptor that has come with it.
     pub fn ask(&self, order: &Order, fd: Option<BorrowedFd<'_>>) -> io::Result<(Fulfilled, Option<OwnedFd>)> {
         let socket = lock(&self.0);
-        match control::send(&*socket, order, fd.as_slice()).and_then(|()| control::receive(&*socket)) {
-            Ok((Fulfilled::Failed(number), _)) => Err(io::Error::from_raw_os_error(number)),
-            Ok((Fulfilled::Refused(why), _)) => Err(io::Error::other(why)),
-            Ok(answer) => Ok(answer),
-            Err(error) => {
-                // A late answer would be taken for that of the next order.
-                let _ = net::shutdown(&*socket, Shutdown::Both);
-                Err(io::Error::other(format!("the file service does not answer: {error}")))
-            }
-        }
+        answer(&socket, control::send(&*socket, order, fd.as_slice()))
     }
 
     /// Gives an order that has no result.
@@ -63,10 +54,22 @@ impl Link {
 
     /// Lends a file by this order, and returns its number.
     pub fn lend(&self, order: &Order, file: BorrowedFd<'_>) -> io::Result<u64> {
-        match self.ask(order, Some(file))? {
-            (Fulfilled::Number(number), _) => Ok(number),
-            _ => Err(io::ErrorKind::InvalidData.into()),
+        self.ask(order, Some(file)).and_then(number)
+    }
+
+    /// Lends several files, and does not wait for one answer before it gives the next order.
+    pub fn lend_all(&self, all: &[(Order, BorrowedFd<'_>)]) -> io::Result<Vec<u64>> {
+        /// So many answers fit into the socket.
+        const AT_ONCE: usize = 32;
+        let (socket, mut answers) = (lock(&self.0), Vec::new());
+        for some in all.chunks(AT_ONCE) {
+            let sent = Vec::from_iter(
+                some.iter()
+                    .map(|(order, file)| control::send(&*socket, order, &[*file])),
+            );
+            answers.extend(sent.into_iter().map(|sent| answer(&socket, sent).and_then(number)));
         }
+        answers.into_iter().collect()
     }
 
     /// Gets a file by this order.
@@ -84,6 +87,27 @@ impl Link {
             identity,
             std::iter::from_fn(move || control::receive(&*lock(&self.0)).ok()),
         ))
+    }
+}
+
+/// Waits for the answer to the oldest order.
+fn answer(socket: &OwnedFd, sent: io::Result<()>) -> io::Result<(Fulfilled, Option<OwnedFd>)> {
+    match sent.and_then(|()| control::receive(socket)) {
+        Ok((Fulfilled::Failed(number), _)) => Err(io::Error::from_raw_os_error(number)),
+        Ok((Fulfilled::Refused(why), _)) => Err(io::Error::other(why)),
+        Ok(answer) => Ok(answer),
+        Err(error) => {
+            // A late answer would be taken for that of the next order.
+            let _ = net::shutdown(socket, Shutdown::Both);
+            Err(io::Error::other(format!("the file service does not answer: {error}")))
+        }
+    }
+}
+
+fn number(answer: (Fulfilled, Option<OwnedFd>)) -> io::Result<u64> {
+    match answer {
+        (Fulfilled::Number(number), _) => Ok(number),
+        _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 

@@ -258,12 +258,12 @@ impl Mounted {
         in_own_thread(|| self.expecting(link, Expectation::Socket(number), bind)).map(drop)
     }
 
-    /// Makes blank descriptions stand for these openings. Writes to each will have the given rights.
-    pub fn bind_openings(&self, link: &Link, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()> {
+    /// Makes blank handles stand for these openings. Writes to each will have the given rights.
+    pub fn bind_openings(&self, link: &Link, all: &[(u64, u64, &Rights)]) -> io::Result<()> {
         let each = all
             .iter()
-            .map(|(file, opening, rights)| Ok((handle_of(*file)?, *opening, (*rights).clone())));
-        link.tell(&Order::Bind(self.set, each.collect::<io::Result<_>>()?), None)
+            .map(|(handle, opening, rights)| (*handle, *opening, (*rights).clone()));
+        link.tell(&Order::Bind(self.set, each.collect()), None)
     }
 
     /// The opening of a description of this view, and the record locks that the process `host` has set through it.

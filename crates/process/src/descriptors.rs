@@ -4,6 +4,7 @@
 //! Capturing changes nothing that the program can see. A description that cannot be restored exactly is an obstacle,
 //! with a hint for the user. Restored descriptions belong to the daemon, which then installs them in the process.
 
+mod abridged;
 pub mod ended;
 pub mod epoll;
 pub mod event;
@@ -23,6 +24,7 @@ pub mod nameless;
 pub mod namespace;
 mod network;
 pub mod offset;
+pub mod once;
 pub mod owner;
 pub mod passed;
 pub mod pipe;
@@ -43,8 +45,8 @@ pub mod unix;
 pub mod watches;
 
 pub use kinds::DescriptionKind;
-pub use recapture::Recapture;
-pub use table::{Description, Descriptor, FileLock, Files, LockKind};
+pub use recapture::{Recapture, Unlent};
+pub use table::{AsPlanned, Description, Descriptor, FileLock, Files, LockKind};
 pub use table::{Recipient, unix_sockets};
 
 use crate::error::{During, RestoreError};
@@ -276,6 +278,8 @@ pub struct Common {
     pub mapped: BTreeMap<crate::files::FileRef, (dunlin_sys::rights::Rights, OwnedFd)>,
     /// The open file descriptions by key.
     pub descriptions: BTreeMap<u64, OwnedFd>,
+    /// Those of which the daemon has closed its own descriptor.
+    pub stowed: BTreeMap<u64, Stowed>,
     /// The reading and the writing end of each pipe, by the pipe's number.
     pub pipes: BTreeMap<u64, (OwnedFd, OwnedFd)>,
     /// The path of each named pipe, and its file with O_PATH.
@@ -313,6 +317,20 @@ pub struct Common {
     pub unrelayed: BTreeSet<u64>,
     /// The unix sockets that are being made.
     pub unix: unix::make::Making,
+}
+
+/// A description of a view that only blanks have open. Each close(2) of one waits for the view, so the daemon does that before
+/// the freeze.
+#[derive(Debug, Clone, Copy)]
+pub struct Stowed {
+    /// The PID on this machine of a blank that has it.
+    pub host: i32,
+    /// Its descriptor there.
+    pub number: i32,
+    /// What the view calls it.
+    pub handle: u64,
+    /// Its offset.
+    pub position: u64,
 }
 
 /// See [`Kit::steer`].
@@ -361,9 +379,18 @@ impl Common {
         segments.try_for_each(|(id, namespace)| dunlin_sys::sysv::remove(namespace.as_fd(), *id))
     }
 
+    /// Takes a descriptor of a description again, if it is stowed.
+    pub fn unstow(&mut self, key: u64) -> io::Result<()> {
+        if let Some(Stowed { host, number, .. }) = self.stowed.remove(&key) {
+            self.descriptions.insert(key, take_descriptor(host, number)?);
+        }
+        Ok(())
+    }
+
     /// Removes a description that must be made anew.
     pub fn forget(&mut self, key: u64) {
         self.made.remove(&key);
+        self.stowed.remove(&key);
         self.descriptions.remove(&key);
     }
 }

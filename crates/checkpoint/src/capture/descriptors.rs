@@ -3,11 +3,11 @@
 //! The details of each kind of description are in [`dunlin_process::descriptors`]. No description is kept open longer than
 //! necessary. A descriptor of an unknown kind is an obstacle.
 
+mod frozen;
 mod mapped;
 mod refresh;
 
 pub(crate) use mapped::{add_mapped, find_mapped};
-pub use refresh::{is_volatile, refresh};
 
 use dunlin_process::descriptors::epoll::{self, Watch, Watches};
 use dunlin_process::descriptors::glimpse::{Glimpse, glimpse};
@@ -49,22 +49,26 @@ pub fn read(
     let dir = ProcDir::process(owner.host);
     let mut sets = Vec::new();
     let mut known = BTreeMap::new();
+    if before.is_none() && owner.around.moving.len() > 1 {
+        met.list(owner.host);
+    }
     for glimpse in glimpses {
         let key = met.key(owner.host, glimpse)?;
         let look = owner.look(&dir, glimpse);
         let index = match known.get(&key) {
             Some(index) => *index,
             None => {
-                let kind = match before.and_then(|(glimpses, files)| unchanged(glimpse, glimpses, files)) {
+                let planned = before.and_then(|(glimpses, files)| unchanged(glimpse, glimpses, files));
+                let kind = match planned.or_else(|| met.once.captured(key)) {
                     Some(kind) => Ok(kind.clone()),
                     // The running program has closed the descriptor meanwhile. The freeze will see the final state.
                     None if before.is_none() && !look.is_there()? => continue,
-                    None => capture(&look)?,
+                    None => capture(&look)?.inspect(|kind| met.once.add_captured(key, &look, kind)),
                 };
                 // In the freeze, `refresh` reads the nameless files.
                 let kind = match kind {
                     Ok(kind @ DescriptionKind::Nameless(file)) if before.is_none() => {
-                        add_file(&look, file, &[], &mut files.nameless, met)?.map(|()| kind)
+                        add_file(&look, file, &[], &mut files.nameless, &mut met.nameless)?.map(|()| kind)
                     }
                     kind => kind,
                 };
@@ -128,6 +132,7 @@ pub fn shared_since(
     owner: &Owner<'_>,
     glimpses: &[Glimpse],
     files: &Files,
+    met: &mut Met,
     obstacles: &mut Vec<Obstacle>,
 ) -> io::Result<()> {
     if owner.around.is_alone() {
@@ -135,13 +140,15 @@ pub fn shared_since(
     }
     let dir = ProcDir::process(owner.host);
     for descriptor in &files.table {
+        let Description { key, kind, .. } = &files.descriptions[descriptor.description as usize];
+        if !met.once.is_first_check(*key, kind) {
+            continue;
+        }
         let Ok(at) = glimpses.binary_search_by_key(&descriptor.number, |g| g.number) else {
             continue;
         };
         let look = owner.look(&dir, &glimpses[at]);
-        let refusal = files.descriptions[descriptor.description as usize]
-            .kind
-            .refuse_sharing(&look)?;
+        let refusal = kind.refuse_sharing(&look)?;
         obstacles.extend(refusal.map(|obstacle| *obstacle));
     }
     Ok(())

@@ -4,6 +4,8 @@
 //! freeze, whichever process has it. [`dunlin_process::descriptors`] knows how each kind is made. What has not changed since the
 //! plan is not touched. A file that is not the same here is an obstacle.
 
+mod served;
+
 use crate::caches::Holding;
 use crate::restore::blank::{Blank, Installed};
 use crate::restore::paths::install_path;
@@ -22,9 +24,11 @@ use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
 use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 const O_LARGEFILE: u32 = 0o100_000;
+const SEEK_SET: u64 = 0;
+const CALLS_PER_SCRIPT: usize = 4096;
 
 /// How far a move is restored, which decides what descriptions can be made.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,15 +62,32 @@ pub fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<()
     }
     let old = std::mem::take(&mut blank.image.files);
     make_files(pid, &blank.image.traits.rights(), files, kit)?;
-    for description in &files.descriptions {
-        let before = old.descriptions.iter().find(|d| d.key == description.key);
-        let Some(before) = before.filter(|before| *before != description) else {
+    served::unstow_changed(&old, files, &mut kit.common).during(pid, "dup")?;
+    let planned = BTreeMap::from_iter(old.descriptions.iter().map(|it| (it.key, it)));
+    let mut offsets = Vec::new();
+    for (description, number) in files.descriptions.iter().zip(files.numbers()) {
+        let before = planned
+            .get(&description.key)
+            .copied()
+            .filter(|before| *before != description);
+        // Every process that shares the description has the same state of it.
+        let Some(before) = before.filter(|_| kit.common.corrected.insert(description.key)) else {
             continue;
         };
-        // Every process that shares the description has the same state of it.
-        if kit.common.corrected.insert(description.key) && !change(blank, before, description, kit)? {
+        if let Some(number) = number.filter(|_| kit.common.stowed.contains_key(&description.key)) {
+            if kit.common.stowed[&description.key].position != description.position {
+                offsets.push([number as u64, description.position, SEEK_SET]);
+            }
+        } else if !change(blank, before, description, kit)? {
             kit.common.forget(description.key);
         }
+    }
+    for some in offsets.chunks(CALLS_PER_SCRIPT) {
+        let mut script = Script::new(&blank.tracee.foothold.arena);
+        for arguments in some {
+            script.call("lseek", nr::LSEEK, arguments);
+        }
+        blank.tracee.run(blank.tracee.host, script, "setting offsets")?;
     }
     blank.image.files = files.clone();
     make_missing(blank, files, Stage::Complete, kit)?;
@@ -118,7 +139,10 @@ pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreErr
         installed?;
     }
     let rights = rights(blanks);
-    watches::connect(&recipients(blanks, &rights), false, kit)
+    watches::connect(&recipients(blanks, &rights), false, kit)?;
+    blanks.iter().for_each(|blank| served::stow(blank, &mut kit.common));
+    kit.common.nameless.forget_attributes();
+    Ok(())
 }
 
 /// Like [`connect`], but during the freeze, with the complete state. Descriptions that are no longer needed are closed.
@@ -144,7 +168,7 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
     watches::connect(&all, true, kit)?;
     owner::set(&all)?;
     // The view takes note of the leases that it finds now.
-    bind_served(&all, kit)?;
+    served::bind(&all, kit)?;
     for blank in blanks {
         let sealed = kit.common.nameless.seal(&blank.files().nameless);
         sealed.during(blank.tracee.pid, "sealing memory")?;
@@ -159,44 +183,6 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
         renamings: std::mem::take(&mut kit.common.renamings),
         ..Common::default()
     };
-    Ok(())
-}
-
-/// Makes the descriptions of views stand for those that other nodes keep.
-fn bind_served(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreError> {
-    const STEP: &str = "taking over its open files";
-    let mut by_node = BTreeMap::new();
-    for process in all {
-        let pid = process.tracee.pid;
-        for description in &process.files.descriptions {
-            let DescriptionKind::Served(served) = &description.kind else {
-                continue;
-            };
-            let (why, fd) = (
-                "a file whose description has no number",
-                kit.common.descriptions.get(&description.key),
-            );
-            let (fd, opening) = fd.zip(served.opening).ok_or(RestoreError::Unsound { pid, why })?;
-            let (.., of_node) =
-                by_node
-                    .entry((served.shared_at, served.file.volume))
-                    .or_insert((pid, served, BTreeMap::new()));
-            of_node.insert(description.key, (fd.as_fd(), opening, process.rights));
-        }
-    }
-    for (pid, served, descriptions) in by_node.into_values() {
-        let (root, all) = (
-            served.root(&kit.files).during(pid, STEP)?,
-            Vec::from_iter(descriptions.into_values()),
-        );
-        if root.view().is_some() {
-            root.bind(&all).during(pid, STEP)?;
-            let mut shared = all.iter().filter(|_| served.shared_at.is_some());
-            shared
-                .try_for_each(|(fd, ..)| root.share_offset(*fd, false))
-                .during(pid, STEP)?;
-        }
-    }
     Ok(())
 }
 
@@ -225,7 +211,8 @@ fn recipients<'a>(blanks: &'a [Blank], rights: &'a [Rights]) -> Vec<Recipient<'a
 fn make_missing(blank: &Blank, files: &Files, stage: Stage, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let mut obstacles = Vec::new();
     for description in &files.descriptions {
-        let is_there = kit.common.descriptions.contains_key(&description.key);
+        let is_there =
+            kit.common.descriptions.contains_key(&description.key) || kit.common.stowed.contains_key(&description.key);
         if is_there || is_path(description) || !stage.has(description) {
             continue;
         }
@@ -270,6 +257,7 @@ fn install_changed(blank: &mut Blank, files: &Files, stage: Stage, kit: &mut Kit
             paths.push(descriptor.description as usize);
             continue;
         }
+        kit.common.unstow(key).during(pid, "dup")?;
         let fd = kit.common.descriptions.get(&key).map(OwnedFd::try_clone);
         let fd = fd
             .ok_or(RestoreError::Unsound {

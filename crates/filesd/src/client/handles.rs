@@ -90,6 +90,19 @@ impl View {
         ]
     }
 
+    /// See [`Order::PlainOpenings`](dunlin_files::control::Order::PlainOpenings).
+    pub fn plain_openings(&self, all: &[(u64, u64)]) -> Vec<u64> {
+        let each = all.iter().map(|(node, handle)| self.identify(*node, *handle));
+        each.map(|[_, opening, bits]| {
+            if bits & (HAS_RECORDS | SHARES_OFFSET) == 0 {
+                opening
+            } else {
+                0
+            }
+        })
+        .collect()
+    }
+
     pub(super) fn add_handle(&self, opening: Option<u64>, rights: Option<Rights>) -> u64 {
         let handle = Handle {
             opening,

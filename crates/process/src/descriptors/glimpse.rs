@@ -1,7 +1,10 @@
 //! Reads a descriptor table from /proc, without opening any descriptor.
 
+use dunlin_sys::holders::TableEntry;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{Descriptors, ProcDir};
+use rustix::fs::FileType;
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
@@ -84,7 +87,9 @@ impl Glimpse {
         // The name is not enough: two nameless files can share it, and after a rename another file can have it.
         let same = |key: &str| self.line(key) == other.line(key);
         let access = |glimpse: &Glimpse| glimpse.info.flags & O_ACCMODE;
-        self.link == other.link && access(self) == access(other) && same("ino:") && same("eventfd-id:")
+        self.link == other.link
+            && access(self) == access(other)
+            && (self.steady == other.steady || same("ino:") && same("eventfd-id:"))
     }
 
     /// Whether the name belongs to exactly one description, in all processes.
@@ -122,8 +127,69 @@ pub fn glimpse(dir: &ProcDir) -> io::Result<Vec<Glimpse>> {
 
 /// Like [`glimpse`], but faster for sockets that an `earlier` call has seen. `infos` are the open fdinfo files of
 /// the first descriptors of that call.
-pub fn glimpse_after(dir: &ProcDir, earlier: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
-    let mut numbers = dir.numbers("fd")?;
+pub(super) fn glimpse_after(dir: &ProcDir, earlier: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
+    read(dir, dir.numbers("fd")?, earlier, infos)
+}
+
+/// The files that a freeze has seen in /proc, by the tags of their names. Stopped processes keep them open, so no tag gets
+/// another meaning.
+#[derive(Default)]
+pub(super) struct Glimpsed(HashMap<[u64; 2], Glimpse>);
+
+impl Glimpsed {
+    /// Like [`glimpse_after`] for a stopped process with this table, but reads each file once for all processes.
+    pub fn of(
+        &mut self,
+        dir: &ProcDir,
+        table: &[TableEntry],
+        earlier: &[Glimpse],
+        infos: &[File],
+    ) -> io::Result<Vec<Glimpse>> {
+        let (mut all, mut unseen) = (Vec::with_capacity(table.len()), Vec::new());
+        for entry in table {
+            match self.0.get(&entry.name).filter(|_| !entry.may_have_locks) {
+                Some(seen) => all.push(Glimpse {
+                    number: entry.number,
+                    info: info_of(entry),
+                    ..seen.clone()
+                }),
+                None => unseen.push(entry.number),
+            }
+        }
+        for glimpse in read(dir, unseen, earlier, infos)? {
+            if let Ok(at) = table.binary_search_by_key(&glimpse.number, |it| it.number)
+                && is_plain(&table[at], &glimpse)
+            {
+                self.0.insert(table[at].name, glimpse.clone());
+            }
+            all.push(glimpse);
+        }
+        all.sort_by_key(Glimpse::number);
+        Ok(all)
+    }
+}
+
+fn info_of(entry: &TableEntry) -> FdInfo {
+    FdInfo {
+        position: entry.position,
+        flags: entry.flags,
+        locks: Vec::new(),
+    }
+}
+
+/// Whether all that /proc shows beyond the entry belongs to the file. Devices and anonymous inodes show more, and
+/// the kernel does not know the locks of /dev/shm.
+fn is_plain(entry: &TableEntry, glimpse: &Glimpse) -> bool {
+    let is_file = matches!(entry.kind, FileType::RegularFile | FileType::Directory)
+        && glimpse.link.is_absolute()
+        && !glimpse.link.starts_with("/dev/shm");
+    (is_file || matches!(entry.kind, FileType::Socket | FileType::Fifo)) && glimpse.info == info_of(entry)
+}
+
+fn read(dir: &ProcDir, mut numbers: Vec<i32>, earlier: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
+    if numbers.is_empty() {
+        return Ok(Vec::new());
+    }
     let table = dir.descriptors()?;
     let parts = in_two(&mut numbers, |part| -> io::Result<Vec<Glimpse>> {
         let mut buffer = Vec::new();
@@ -152,4 +218,37 @@ pub fn in_two<T: Send, R: Send, E: Send>(
         let there = there.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         Ok(vec![here?, there?])
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn the_kernels_table_gives_what_proc_shows() {
+        let script = "import fcntl, os, select, socket, sys; \
+                      files = [os.open(os.__file__, os.O_NONBLOCK * (n % 2)) for n in range(500)]; \
+                      [(os.lseek(fd, fd, 0), os.set_inheritable(fd, fd % 3 == 0)) for fd in files]; \
+                      locked = os.memfd_create('locked'); fcntl.flock(locked, fcntl.LOCK_EX); \
+                      more = open(f'/proc/self/fd/{locked}'), os.pipe(), socket.socketpair(), select.epoll(), os.eventfd(7); \
+                      os.write(1, b'x'); os.read(0, 1)";
+        let mut child = Command::new("/usr/bin/python3")
+            .args(["-c", script])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let (host, mut seen) = (child.id() as i32, Glimpsed::default());
+        let (dir, table) = (ProcDir::process(host), dunlin_sys::holders::table(host).unwrap());
+        let (right, found) = (
+            glimpse(&dir).unwrap(),
+            [(); 2].map(|()| seen.of(&dir, &table, &[], &[]).unwrap()),
+        );
+        child.wait().unwrap();
+        assert!(seen.0.values().any(|it| it.link.ends_with("os.py")));
+        assert_eq!(found, [right.clone(), right]);
+    }
 }

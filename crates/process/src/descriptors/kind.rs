@@ -2,12 +2,15 @@
 
 use crate::descriptors::{Common, Kit, Look, Refusal};
 use crate::error::{During, RestoreError};
+use crate::files::FileRoot;
 use crate::tracee::Tracee;
+use dunlin_sys::holders::FuseHandle;
 use dunlin_sys::procfs::ParseError;
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 /// The captured state of a descriptor, or the reason why it cannot move.
 pub type Found<T> = io::Result<Result<T, Refusal>>;
@@ -32,6 +35,13 @@ pub(crate) trait Frozen {
 
     /// Until when the kernel is known to have counted all expirations of the process's timers, by CLOCK_MONOTONIC.
     fn counted_until_ns(&mut self) -> &mut i64;
+
+    /// What the server of a FUSE file calls the description, if the kernel has told that.
+    fn fuse_handle(&self, look: &Look<'_>) -> Option<FuseHandle>;
+
+    /// Has the description lent together with others, and then get its opening. Its file has this number in `root`, which is
+    /// no view.
+    fn lend_later(&mut self, root: Arc<dyn FileRoot>, number: u64, description: OwnedFd);
 
     /// The key of a description in flight (SCM_RIGHTS), of which `fd` is our own descriptor.
     fn in_flight(&mut self, fd: OwnedFd) -> Found<u64>;

@@ -1,17 +1,21 @@
-//! Gives each open file description of a move a key.
+//! Gives each open file description of a move a key, and keeps what was read of it for the other processes.
 //!
 //! A description has the same key in all processes of the move, and keeps it from the plan to the freeze.
 
-use crate::descriptors::glimpse::Glimpse;
-use crate::files::FileId;
+use crate::descriptors::glimpse::{Glimpse, Glimpsed, glimpse_after};
+use crate::descriptors::nameless::Outlines;
+use crate::descriptors::once::ReadOnce;
+use dunlin_sys::holders::{self, TableEntry};
 use dunlin_sys::inspect;
+use dunlin_sys::procfs::ProcDir;
 use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
 /// The open file descriptions that were found in the processes of a move, and their keys.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Met {
     all: Vec<Known>,
     /// The indexes of the descriptions with each name.
@@ -19,7 +23,12 @@ pub struct Met {
     /// The shared memory that was found in this round.
     memories: BTreeSet<u64>,
     /// The nameless files that were found in this round.
-    nameless: BTreeSet<FileId>,
+    pub nameless: Outlines,
+    /// The descriptions that were read in this round.
+    pub once: ReadOnce,
+    glimpsed: Glimpsed,
+    /// The process that is being read, and its table.
+    listed: Option<(i32, Vec<TableEntry>)>,
     /// The IPC namespaces whose objects were read in this round.
     namespaces: BTreeSet<u64>,
     round: u32,
@@ -27,10 +36,11 @@ pub struct Met {
     held: Vec<OwnedFd>,
 }
 
-#[derive(Debug)]
 struct Known {
     host: i32,
     glimpse: Glimpse,
+    /// See [`TableEntry::description`].
+    tag: Option<u64>,
     round: u32,
 }
 
@@ -41,6 +51,7 @@ impl Met {
         self.held.clear();
         self.memories.clear();
         self.nameless.clear();
+        (self.once, self.glimpsed, self.listed) = Default::default();
         self.namespaces.clear();
     }
 
@@ -49,9 +60,24 @@ impl Met {
         self.memories.insert(memory)
     }
 
-    /// Whether this nameless file is new in this round.
-    pub(crate) fn is_first_of(&mut self, file: FileId) -> bool {
-        self.nameless.insert(file)
+    /// Has the kernel list the table of the process that is read next.
+    pub fn list(&mut self, host: i32) {
+        self.listed = holders::table(host).map(|table| (host, table));
+    }
+
+    /// A descriptor of the process that was listed last.
+    pub(crate) fn entry(&self, host: i32, number: i32) -> Option<&TableEntry> {
+        let (_, table) = self.listed.as_ref().filter(|it| it.0 == host)?;
+        table.get(table.binary_search_by_key(&number, |it| it.number).ok()?)
+    }
+
+    /// Reads all descriptors of a stopped process. `infos` are the open fdinfo files of the first `planned` ones.
+    pub fn glimpse(&mut self, host: i32, planned: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
+        let dir = ProcDir::process(host);
+        match self.listed.as_ref().filter(|it| it.0 == host) {
+            Some((_, table)) => self.glimpsed.of(&dir, table, planned, infos),
+            None => glimpse_after(&dir, planned, infos),
+        }
     }
 
     /// Whether this IPC namespace is new in this round.
@@ -67,17 +93,27 @@ impl Met {
     /// Returns the key of a description, and gives it one if it is new.
     pub fn key(&mut self, host: i32, glimpse: &Glimpse) -> io::Result<u64> {
         let named = self.named.get(&glimpse.link).into_iter().flatten();
-        let alike = || named.clone().filter(|at| self.all[**at].glimpse.is_like(glimpse));
+        let tag = self.entry(host, glimpse.number).map(|it| it.description);
         let is_of_now = |at: &&usize| self.all[**at].round == self.round;
         let has_its_number = |at: &&usize| {
             let known = &self.all[**at];
             (known.host, known.glimpse.number) == (host, glimpse.number) && !is_own(host)
         };
+        // Each of many processes may have opened the same file. Their tags spare a comparison of all with all.
+        let names_one = glimpse.names_one();
+        let may_be_it = |at: &&usize| {
+            names_one || self.all[**at].tag.zip(tag).is_none_or(|(one, other)| one == other) || has_its_number(at)
+        };
+        let alike = || {
+            named
+                .clone()
+                .filter(|at| may_be_it(at) && self.all[**at].glimpse.is_like(glimpse))
+        };
         let is_it = |at: &&usize| {
             let known = &self.all[**at];
             let (hosts, numbers) = ((host, known.host), (glimpse.number, known.glimpse.number));
             // The descriptor of an earlier round may be closed. Then only the name can tell.
-            glimpse.names_one() || inspect::same_description(hosts, numbers).unwrap_or(false)
+            names_one || inspect::same_description(hosts, numbers).unwrap_or(false)
         };
         // Descriptions of this round decide what is shared now. If there is none, an earlier description passes on its
         // key. One with the same process and number is preferred, even if the description behind it has changed.
@@ -93,6 +129,7 @@ impl Met {
         let now = Known {
             host,
             glimpse: glimpse.clone(),
+            tag,
             round: self.round,
         };
         let at = match lends {
@@ -130,7 +167,6 @@ fn is_own(host: i32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dunlin_sys::procfs::ProcDir;
     use std::os::fd::AsRawFd;
     use std::os::unix::net::UnixStream;
 

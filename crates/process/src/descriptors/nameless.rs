@@ -10,7 +10,6 @@ pub mod make;
 mod shm;
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
-use crate::descriptors::met::Met;
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{DELETED, FileId, MEMORY, Name, TMPFS_MAGIC, is_in_shm, is_memory, name_of};
@@ -23,6 +22,7 @@ use dunlin_sys::procfs::status::Ids;
 use rustix::fs::{Mode, OFlags, SealFlags, SeekFrom, fcntl_get_seals, fgetxattr, flistxattr, fstat, seek};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
 
@@ -92,6 +92,9 @@ impl NamelessFile {
         }
     }
 }
+
+/// The files that a round has read, without their content.
+pub type Outlines = BTreeMap<FileId, NamelessFile>;
 
 const TOO_LARGE: &str = "it travels as a copy, and this node has too little free memory for one";
 const TOO_BUSY: &str = "it travels as a copy, and more than 256 MiB of it have changed during the move";
@@ -180,35 +183,53 @@ pub fn identify(look: &Look<'_>) -> Found<Nameless> {
     Ok(Ok(Nameless(FileId(stat.st_dev, stat.st_ino))))
 }
 
-/// Adds the file of a description to the list. The first process that has it also reads the content.
+/// Adds the file of a description to the list. Only the first process that has it reads it, and brings the content.
 /// `planned` has what the destination already got from this process.
 pub fn add_file(
     look: &Look<'_>,
     Nameless(id): Nameless,
     planned: &[NamelessFile],
     files: &mut Vec<NamelessFile>,
-    met: &mut Met,
+    seen: &mut Outlines,
 ) -> io::Result<Result<(), Refusal>> {
     if files.iter().any(|file| file.id == id) {
         return Ok(Ok(()));
     }
     let planned = planned.iter().find(|file| file.id == id);
-    let is_first = met.is_first_of(id);
+    if let Some(file) = seen.get(&id) {
+        files.push(file.clone());
+        return Ok(Ok(()));
+    }
     // The server checks the caller at each step, not only at the open.
-    let file = match with_access(look.around, || read(look, id, planned, is_first), is_denied) {
+    let file = match with_access(look.around, || read(look, id, planned), is_denied) {
         denied if is_denied(&denied) => return look.refuse(UNREADABLE, "close it before the move"),
         file => file?,
     };
-    Ok(file.map(|file| files.push(file)))
+    Ok(file.map(|file| {
+        seen.insert(id, file.outline());
+        files.push(file);
+    }))
 }
 
-/// Reads a file that [`identify`] has accepted, with or without its content.
-fn read(
-    look: &Look<'_>,
-    id: FileId,
-    planned: Option<&NamelessFile>,
-    with_contents: bool,
-) -> io::Result<Result<NamelessFile, Refusal>> {
+/// Gives the planned content of each file to the last of these lists that has the file. The freeze reads that process first,
+/// and sends the whole content unless it can compare.
+pub fn pass_contents_on<'a>(planned: impl Iterator<Item = &'a mut Vec<NamelessFile>>) {
+    let mut holders: BTreeMap<FileId, &mut NamelessFile> = BTreeMap::new();
+    for file in planned.flatten() {
+        if let Some(holder) = holders.get_mut(&file.id)
+            && file.contents.is_none()
+            && (holder.length, &holder.origin) == (file.length, &file.origin)
+        {
+            file.contents = holder.contents.take();
+        }
+        if file.contents.is_some() {
+            holders.insert(file.id, file);
+        }
+    }
+}
+
+/// Reads a file that [`identify`] has accepted.
+fn read(look: &Look<'_>, id: FileId, planned: Option<&NamelessFile>) -> io::Result<Result<NamelessFile, Refusal>> {
     // Open a description of our own, so that the program's offset does not change.
     let how = OFlags::from_bits_retain(dunlin_sys::shared::FOR_COPY) | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let file = rustix::fs::open(look.link()?, how, Mode::empty())?;
@@ -243,7 +264,6 @@ fn read(
     let read_all = if is_large { contents::read_large } else { contents::read };
     let (mut all, mut changes) = (None, None);
     match planned.and_then(|planned| Some((planned.contents.as_ref()?, planned.length))) {
-        _ if !with_contents => {}
         Some((before, old_length)) => match contents::compare(&file, length, before)? {
             Some(changed) => changes = (!changed.is_empty() || length != old_length).then_some(changed),
             None => return look.refuse(TOO_BUSY, "close it before the move"),

@@ -98,7 +98,7 @@ impl PassedFile {
             Some(_) => {
                 let found = files.find(file.served.ok_or(io::ErrorKind::InvalidData)?, &file.path)?;
                 let fd = files.open_blank(&found, flags - OFlags::LARGEFILE)?;
-                files.bind(&[(fd.as_fd(), opening, rights)])?;
+                files.bind(&[(files.handle_of(fd.as_fd())?, opening, rights)])?;
                 if offset.is_none() {
                     files.share_offset(fd.as_fd(), false)?;
                 }

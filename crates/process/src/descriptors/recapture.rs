@@ -5,15 +5,20 @@ use crate::descriptors::kind::{Found, Frozen};
 use crate::descriptors::met::Met;
 use crate::descriptors::nameless::{self, NamelessFile};
 use crate::descriptors::{Description, DescriptionKind, Look};
+use crate::files::FileRoot;
 use crate::surroundings::Surroundings;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::holders::FuseHandle;
 use dunlin_sys::procfs::ProcDir;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
 
 const O_CLOEXEC: u32 = 0o2_000_000;
+/// Each description that waits to be lent costs the daemon a descriptor.
+const MOST_UNLENT: usize = 32;
 
 /// The state of this work for one process.
 pub struct Recapture<'a> {
@@ -35,16 +40,63 @@ pub struct Recapture<'a> {
     pub listed: BTreeSet<u64>,
     /// New descriptions that were found in flight, each with our own descriptor of it.
     pub found: Vec<(Description, Glimpse)>,
+    /// The descriptions that the file service is yet to get.
+    pub unlent: Unlent,
+}
+
+/// Descriptions of this node's own files.
+#[derive(Default)]
+pub struct Unlent {
+    root: Option<Arc<dyn FileRoot>>,
+    /// Each after the number of its file.
+    descriptions: Vec<(u64, OwnedFd)>,
+    keys: Vec<u64>,
 }
 
 impl Recapture<'_> {
     /// Reads a description again. If it belongs to a nameless file, adds that file to the list.
-    pub fn read(&mut self, look: &Look<'_>, before: &DescriptionKind) -> Found<DescriptionKind> {
+    pub fn read(&mut self, key: u64, look: &Look<'_>, before: &DescriptionKind) -> Found<DescriptionKind> {
+        if let Some(now) = self.met.once.recaptured(key, look, before) {
+            return Ok(Ok(now.clone()));
+        }
         let now = before.recapture(look, self)?;
+        if let Ok(now) = &now {
+            self.met.once.add_recaptured(key, look, before, now);
+        }
+        self.unlent.keys.resize(self.unlent.descriptions.len(), key);
+        if self.unlent.keys.len() >= MOST_UNLENT {
+            self.lend()?;
+        }
         let Ok(DescriptionKind::Nameless(file)) = now else {
             return Ok(now);
         };
-        Ok(nameless::add_file(look, file, self.planned, &mut self.nameless, self.met)?.and(now))
+        Ok(nameless::add_file(look, file, self.planned, &mut self.nameless, &mut self.met.nameless)?.and(now))
+    }
+
+    /// Gives their openings to the descriptions that were read without one.
+    pub fn add_openings(&mut self, all: &mut [Description]) -> io::Result<()> {
+        self.lend()?;
+        for description in all {
+            if let DescriptionKind::Served(served) = &mut description.kind
+                && served.opening.is_none()
+            {
+                served.opening = self.met.once.openings.get(&description.key).copied();
+            }
+        }
+        Ok(())
+    }
+
+    fn lend(&mut self) -> io::Result<()> {
+        let Unlent {
+            root,
+            descriptions,
+            keys,
+        } = std::mem::take(&mut self.unlent);
+        if let Some(root) = root {
+            let openings = root.lend_descriptions(&descriptions)?;
+            self.met.once.openings.extend(keys.into_iter().zip(openings));
+        }
+        Ok(())
     }
 }
 
@@ -55,6 +107,15 @@ impl Frozen for Recapture<'_> {
 
     fn counted_until_ns(&mut self) -> &mut i64 {
         &mut self.counted_until_ns
+    }
+
+    fn fuse_handle(&self, look: &Look<'_>) -> Option<FuseHandle> {
+        self.met.entry(look.host, look.glimpse.number)?.fuse
+    }
+
+    fn lend_later(&mut self, root: Arc<dyn FileRoot>, number: u64, description: OwnedFd) {
+        self.unlent.root = Some(root);
+        self.unlent.descriptions.push((number, description));
     }
 
     /// A new description is added to `found`.

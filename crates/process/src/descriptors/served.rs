@@ -70,6 +70,31 @@ impl Served {
         root.of_node(self.shared_at.or(root.node()).ok_or(io::ErrorKind::InvalidData)?)
     }
 
+    /// The opening of a description of a view, if a new capture would find nothing else. The caller has compared its path,
+    /// mount and inode with the plan. Beyond those, only locks and other users of the offset matter.
+    ///
+    /// This takes no copy of the descriptor, because each close(2) of one waits for the view.
+    fn known_opening(&self, look: &Look<'_>, frozen: &dyn Frozen) -> Option<u64> {
+        let handle = frozen
+            .fuse_handle(look)
+            .filter(|it| self.file.served == Some(it.node))?;
+        let is_plain = self.shared_at.is_none()
+            && self.records.is_empty()
+            && look.glimpse.info.locks.is_empty()
+            && look.around.opener((handle.device, handle.node), false).is_none();
+        look.around
+            .files
+            .file_root()
+            .filter(|_| is_plain)?
+            .plain_opening(handle)
+    }
+
+    /// Whether a blank description that was made for `before` can stand for this one.
+    pub fn has_file_of(&self, before: &Served) -> bool {
+        (self.file.numbered(), self.shared_at) == (before.file.numbered(), before.shared_at)
+            && self.file.is_outside == before.file.is_outside
+    }
+
     /// A description that returns is of a mount outside the sandbox, so the file is opened again inside. One with a lock or
     /// without a name is kept, if its program could write the file anyway.
     fn enclose(&self, kept: OwnedFd, sandbox: &Sandbox, flags: OFlags) -> io::Result<OwnedFd> {
@@ -147,7 +172,13 @@ impl Kind for Served {
         })))
     }
 
-    fn recapture(&self, look: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
+    fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Captured<Self>> {
+        if let opening @ Some(_) = self.known_opening(look, frozen) {
+            return Ok(Ok(Captured::State(Served {
+                opening,
+                ..self.clone()
+            })));
+        }
         let mut served = match Self::capture(look)? {
             Ok(Captured::SharedOffset) => Served::with_shared_offset(look)?,
             Ok(Captured::State(served)) if served.file.served.is_some() => served,
@@ -156,7 +187,11 @@ impl Kind for Served {
             refused => return Ok(refused),
         };
         let (root, number) = (served.root(&look.around.files)?, served.file.served);
-        if served.shared_at.is_some() && root.view().is_some() {
+        if root.view().is_none() {
+            frozen.lend_later(root, number.unwrap_or_default(), look.handle()?.try_clone_to_owned()?);
+            return Ok(Ok(Captured::State(served)));
+        }
+        if served.shared_at.is_some() {
             root.share_offset(look.handle()?, true)?;
         }
         let (opening, records) = root.lend_description(number.unwrap_or_default(), look.handle()?, look.host)?;
@@ -171,9 +206,7 @@ impl Kind for Served {
     }
 
     fn change(&self, before: &Served, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
-        let is_same = (self.file.numbered(), self.shared_at) == (before.file.numbered(), before.shared_at)
-            && self.file.is_outside == before.file.is_outside;
-        Ok(is_same && self.root(&making.kit.files).is_ok_and(|root| root.view().is_some()))
+        Ok(self.has_file_of(before) && self.root(&making.kit.files).is_ok_and(|root| root.view().is_some()))
     }
 
     fn set_offset(&self, fd: &OwnedFd, offset: u64) -> io::Result<()> {

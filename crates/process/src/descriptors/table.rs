@@ -25,6 +25,17 @@ pub struct Files {
     pub table: Vec<Descriptor>,
     /// The nameless files that descriptions refer to. Each is listed once.
     pub nameless: Vec<NamelessFile>,
+    /// What the fields above leave out. Only a table on its way to the destination has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub as_planned: Option<AsPlanned>,
+}
+
+/// The parts of a table that the destination takes from the plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AsPlanned {
+    /// For each description: its index in the plan, its offset and its opening. `None` stands for the next one that is sent.
+    pub(super) descriptions: Vec<Option<(u32, u64, Option<u64>)>>,
+    pub(super) is_table_same: bool,
 }
 
 impl Files {
@@ -34,6 +45,7 @@ impl Files {
             descriptions: self.descriptions.clone(),
             table: self.table.clone(),
             nameless: self.nameless.iter().map(NamelessFile::outline).collect(),
+            as_planned: None,
         }
     }
 
@@ -58,6 +70,13 @@ impl Files {
         let of_it = |d: &&Description| d.kind == DescriptionKind::Nameless(Nameless(file));
         let mut descriptions = self.descriptions.iter().filter(of_it);
         descriptions.any(|d| OFlags::from_bits_retain(d.flags).contains(OFlags::TMPFILE))
+    }
+
+    /// Whether a description stays with a file service.
+    pub fn has_served(&self) -> bool {
+        self.descriptions
+            .iter()
+            .any(|it| matches!(it.kind, DescriptionKind::Served(_)))
     }
 
     /// The standard streams of runs, each as run and number.

@@ -28,6 +28,9 @@ const MAX_WATCHES: usize = 1 << 22;
 pub fn connect(blanks: &[Recipient<'_>], last: bool, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let mut done = Vec::new();
     let all = blanks.iter().flat_map(|blank| &blank.files.descriptions);
+    if !all.clone().any(|it| matches!(it.kind, DescriptionKind::Epoll(_))) {
+        return Ok(());
+    }
     let all: BTreeMap<u64, &Description> = all.map(|description| (description.key, description)).collect();
     for blank in blanks {
         let files = blank.files;
@@ -169,6 +172,10 @@ impl Set<'_> {
 
     /// Installs the target under the number that it had when it was added.
     fn lend(&self, watch: Watch, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+        let displaced = self.blank.files.at(watch.number).map(|it| it.key);
+        for key in displaced.into_iter().chain([watch.target]) {
+            kit.common.unstow(key).during(self.blank.tracee.pid, "dup")?;
+        }
         self.install(watch.target, watch.number, true, kit)
     }
 

@@ -6,6 +6,7 @@
 use crate::files::sandbox::Sandbox;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::holders::FuseHandle;
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use std::io;
@@ -61,12 +62,18 @@ pub trait FileRoot: std::fmt::Debug {
     /// The number of an open file description of the file with this number. In a view, also the record locks that the
     /// process `host` has set through it.
     fn lend_description(&self, number: u64, description: BorrowedFd<'_>, host: i32) -> io::Result<(u64, Vec<Record>)>;
+    /// Outside a view: the numbers of several descriptions, each of which comes after the number of its file.
+    fn lend_descriptions(&self, all: &[(u64, OwnedFd)]) -> io::Result<Vec<u64>>;
+    /// In a freeze: the number of a description of any view, if it is known to have no record locks and no shared offset.
+    fn plain_opening(&self, handle: FuseHandle) -> Option<u64>;
     /// Opens the file with this number (O_PATH). `path` is where the source has seen it.
     fn find(&self, number: u64, path: &[u8]) -> io::Result<OwnedFd>;
     /// In a view: a description of a file that [`FileRoot::find`] has found. It cannot be used before [`FileRoot::bind`].
     fn open_blank(&self, file: &OwnedFd, flags: OFlags) -> io::Result<OwnedFd>;
-    /// In a view: makes blank descriptions stand for those with these numbers.
-    fn bind(&self, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()>;
+    /// In a view: the handle of a description.
+    fn handle_of(&self, description: BorrowedFd<'_>) -> io::Result<u64>;
+    /// In a view: makes the blank descriptions with these handles stand for those with these numbers.
+    fn bind(&self, all: &[(u64, u64, &Rights)]) -> io::Result<()>;
     /// Outside a view: the description with this number.
     fn reclaim(&self, number: u64) -> io::Result<OwnedFd>;
     /// Outside a view: has the node `from` give back its pages of the file with this number. `false` if a third node maps the

@@ -31,6 +31,15 @@ pub(crate) fn find_mapped(dir: &ProcDir, space: &Space) -> io::Result<BTreeMap<F
     Ok(found)
 }
 
+/// Adds the files that travel with an address space, if other processes have shown all of them. Returns whether they have.
+pub(super) fn add_known(space: &Space, files: &mut Vec<NamelessFile>, met: &Met) -> bool {
+    let all: Option<BTreeMap<_, _>> = space.carried().map(|(id, _)| met.nameless.get_key_value(&id)).collect();
+    let Some(mut all) = all else { return false };
+    all.retain(|id, _| files.iter().all(|file| file.id != **id));
+    files.extend(all.into_values().cloned());
+    true
+}
+
 /// Adds the files of [`find_mapped`] to `files`. `planned` has those of the plan, with their content.
 pub(crate) fn add_mapped(
     owner: &Owner<'_>,
@@ -45,6 +54,10 @@ pub(crate) fn add_mapped(
         if files.iter().any(|file| file.id == id) {
             continue;
         }
+        if let Some(file) = met.nameless.get(&id) {
+            files.push(file.clone());
+            continue;
+        }
         let how = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOATIME | OFlags::NONBLOCK;
         let open = || Ok(rustix::fs::open(proc_fd(&path), how, Mode::empty())?);
         let fd = with_access(owner.around, open, is_denied)?;
@@ -54,7 +67,7 @@ pub(crate) fn add_mapped(
             ..owner.look(&own_dir, &glimpse)
         };
         let added = match identify(&look)? {
-            Ok(file) => add_file(&look, file, planned, files, met)?,
+            Ok(file) => add_file(&look, file, planned, files, &mut met.nameless)?,
             Err(refusal) => Err(refusal),
         };
         obstacles.extend(added.err().map(|refusal| *refusal));

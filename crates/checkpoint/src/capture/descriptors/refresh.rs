@@ -54,6 +54,7 @@ pub fn refresh(
         nameless: Vec::new(),
         listed: files.descriptions.iter().map(|description| description.key).collect(),
         found: Vec::new(),
+        unlent: Default::default(),
     };
     // The descriptions in flight by index, each with our own descriptor of it.
     let mut in_flight: BTreeMap<usize, Glimpse> = BTreeMap::new();
@@ -74,7 +75,7 @@ pub fn refresh(
         };
         let description = &mut files.descriptions[index];
         if let Some(look) = look.filter(|_| description.kind.changes_unseen()) {
-            match recapture.read(&look, &description.kind)? {
+            match recapture.read(description.key, &look, &description.kind)? {
                 Ok(now) => description.kind = now,
                 Err(obstacle) => obstacles.push(*obstacle),
             }
@@ -85,6 +86,7 @@ pub fn refresh(
         }
         index += 1;
     }
+    recapture.add_openings(&mut files.descriptions)?;
     files.nameless = recapture.nameless;
     Ok(())
 }

@@ -139,7 +139,7 @@ impl Frozen {
         }
         obstacles.extend(around.partner(self.source.pid, self.source.host));
         steps::mark("namespaces");
-        let files = self.files_now(space.as_ref(), around, met, &mut obstacles)?;
+        let files = self.source.files_now(space.as_ref(), around, met, &mut obstacles)?;
         self.source.look_at_locks(around, &mut obstacles)?;
         obstacles.extend(
             files

@@ -1,7 +1,7 @@
 //! The files of the processes: the caches of both nodes, the tmpfs of a sandbox, the guard of record locks, and files
 //! whose process returns to their node. See docs/design/files.md.
 
-use super::{DestinationPart, Outlook, Part, Sent, SourcePart, Stopped};
+use super::{Capture, Captured, DestinationPart, Outlook, Part, Sent, SourcePart, Stopped};
 use crate::error::{ArrivalError, during};
 use crate::payload::FrozenProcess;
 use dunlin_checkpoint::caches::{Holding, Refresh, WriteBack};
@@ -9,7 +9,7 @@ use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::{Frozen, tmpfs_changes};
 use dunlin_checkpoint::restore::{Blank, take_files_home};
 use dunlin_cluster::relocation::source::Plan;
-use dunlin_process::descriptors::Common;
+use dunlin_process::descriptors::{Common, nameless};
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::FileRoot;
 use dunlin_process::image::Essence;
@@ -27,6 +27,8 @@ struct AtSource {
     /// The file service frees what a root holds when that is dropped, and the parts of a move live longer.
     root: Weak<Root>,
     write_back: WriteBack,
+    /// Whether the destination takes descriptor tables as their differences from the plans.
+    abridges: bool,
 }
 
 struct AtDestination {
@@ -42,6 +44,7 @@ impl Part for FilesPart {
             tasks: self.0.clone(),
             root: Weak::new(),
             write_back: WriteBack::default(),
+            abridges: false,
         })
     }
 
@@ -83,7 +86,19 @@ impl SourcePart for AtSource {
         Ok(())
     }
 
+    fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
+        nameless::pass_contents_on(stopped.iter_mut().map(|it| &mut it.source.plan.image.files.nameless));
+        if let Some(root) = self.root.upgrade() {
+            let served = stopped.iter().filter(|it| it.source.plan.image.files.has_served());
+            root.ask_for_openings(served.map(|it| it.source.host))?;
+            steps::mark("openings of files");
+        }
+        rest(stopped)
+    }
+
     fn captured(&mut self, stopped: &Stopped<'_, '_>, states: &mut [FrozenProcess]) -> Result<(), CaptureError> {
+        // Both have come with the same protocol.
+        self.abridges = stopped.takes_tmpfs;
         let sources = || stopped.processes.iter().map(|frozen| &frozen.source);
         if let Some(first) = states.first_mut() {
             let images = sources().map(|it| &it.plan.image);
@@ -103,6 +118,15 @@ impl SourcePart for AtSource {
         let written = std::mem::take(&mut self.write_back).finish(self.tasks.nest.root(), &holdings);
         written.map_err(|it| refused(*it))?;
         steps::mark("writing files back");
+        Ok(())
+    }
+
+    fn parked(&mut self, stopped: &[Frozen], captured: &mut Captured) -> Result<(), CaptureError> {
+        for (frozen, state) in stopped.iter().zip(&mut captured.processes) {
+            if let Some(files) = state.essence.files.as_mut().filter(|_| self.abridges) {
+                files.abridge(&frozen.source.planned_files);
+            }
+        }
         Ok(())
     }
 

@@ -26,6 +26,7 @@ use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_sys::links;
 use dunlin_sys::socket::FAMILY_V6;
 use dunlin_tasks::Tasks;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::mem::take;
 use std::os::fd::AsFd;
@@ -66,6 +67,7 @@ impl Part for SocketsPart {
             arriving: Arriving::default(),
             own_network: None,
             frozen: Vec::new(),
+            unrecorded: BTreeMap::new(),
             kept: Vec::new(),
         })
     }
@@ -75,7 +77,7 @@ struct AtSource {
     nest: Nest,
     datapath: Datapath,
     plan: Plan,
-    /// The sockets in the plans: key, PID, PID on the machine, descriptor number and description.
+    /// The sockets in the plans, each once: key, PID, PID on the machine, descriptor number and description.
     planned: Vec<(u64, Pid, i32, i32, Socket)>,
     sealed: Sealed,
     early: EarlyLooks,
@@ -84,11 +86,17 @@ struct AtSource {
 
 impl SourcePart for AtSource {
     fn prepare(&mut self, outlook: &Outlook<'_>) -> Result<usize, CaptureError> {
-        let planned = outlook.examined.iter().flat_map(|source| {
-            let each = owner(source).sockets();
-            each.map(|(key, number, _, socket)| (key, source.pid, source.host, number, socket.clone()))
-        });
-        self.planned = planned.collect();
+        let (mut keys, mut hosts) = (BTreeSet::new(), BTreeSet::new());
+        self.planned.clear();
+        for source in &outlook.examined {
+            for (key, number, _, socket) in owner(source).sockets() {
+                hosts.insert(source.host);
+                if keys.insert(key) {
+                    self.planned
+                        .push((key, source.pid, source.host, number, socket.clone()));
+                }
+            }
+        }
         if outlook
             .examined
             .iter()
@@ -101,7 +109,7 @@ impl SourcePart for AtSource {
         }
         if let Some(cgroup) = self.nest.cgroup().filter(|_| outlook.are_running) {
             // A new child may have the sockets, too.
-            self.sealed = Sealed::new(cgroup, &self.planned, outlook.is_complete);
+            self.sealed = Sealed::new(cgroup, &self.planned, hosts, outlook.is_complete);
         }
         // The freeze needs a copy of each socket.
         Ok(self.planned.len())
@@ -179,6 +187,8 @@ struct AtDestination {
     /// The namespace of all its sockets, unless that is the nest's.
     own_network: Option<File>,
     frozen: Vec<FrozenSocket>,
+    /// The indexes of those that no record has yet, by key.
+    unrecorded: BTreeMap<u64, usize>,
     /// The sockets that an earlier daemon has rebuilt, with the PID on the machine of their process.
     kept: Vec<(i32, Vec<SocketRecord>)>,
 }
@@ -221,6 +231,7 @@ impl DestinationPart for AtDestination {
 
     fn freeze(&mut self, sent: &mut Sent<'_>, common: &mut Common) -> Result<(), ArrivalError> {
         self.frozen = take(&mut sent.sockets);
+        self.unrecorded = self.frozen.iter().map(|it| it.key).zip(0..).collect();
         if !self.frozen.is_empty() || !self.arriving.is_empty() {
             let (started, network) = (Instant::now(), self.network()?);
             let rebuilt = self
@@ -239,7 +250,8 @@ impl DestinationPart for AtDestination {
     }
 
     fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
-        record.sockets = recovery::kept(&self.arriving, &self.frozen, process.blank.files());
+        let first = |key| self.frozen.get(self.unrecorded.remove(&key)?);
+        record.sockets = recovery::kept(&self.arriving, first, process.blank.files());
         record
             .sockets
             .iter_mut()

@@ -60,10 +60,8 @@ impl FrozenMove {
         for part in &mut self.held.parts {
             wanted += part.prepare(&outlook)?;
         }
-        let mut budget = dunlin_sys::open_files::left().saturating_sub(wanted) / 2;
-        for source in &mut self.prepared.process_set.running {
-            source.open_infos(&mut budget);
-        }
+        let budget = dunlin_sys::open_files::left().saturating_sub(wanted) / 2;
+        Source::open_infos(&mut self.prepared.process_set.running, budget);
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
         let file_root = self.prepared.process_set.file_root.clone();
         let around = self.prepared.process_set.between_children(|| {

@@ -13,7 +13,6 @@ use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::procfs::{ProcDir, socket_inode};
 use dunlin_sys::socket::{self, FAMILY_V4, FAMILY_V6, STREAM, tcp};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -30,13 +29,19 @@ pub struct SocketRecord {
     callers: Vec<Caller>,
 }
 
-/// The records of a process's sockets, for storage.
-pub fn kept(arriving: &Arriving, frozen: &[FrozenSocket], files: &Files) -> Vec<SocketRecord> {
-    let news: BTreeMap<u64, &FrozenSocket> = frozen.iter().map(|new| (new.key, new)).collect();
+/// The records of a process's sockets, for storage. `first` gives the state for a key, unless another process has the
+/// record of that socket.
+pub fn kept<'a>(
+    arriving: &Arriving,
+    mut first: impl FnMut(u64) -> Option<&'a FrozenSocket>,
+    files: &Files,
+) -> Vec<SocketRecord> {
     let mut all = Vec::new();
     for (description, number) in files.descriptions.iter().zip(files.numbers()) {
-        let made = arriving.socket(description.key);
-        if let (Some(number), Some(new), Some(socket)) = (number, news.get(&description.key), made) {
+        if let Some(number) = number
+            && let Some(new) = first(description.key)
+            && let Some(socket) = arriving.socket(description.key)
+        {
             let callers = match &new.state {
                 SocketState::Listening { callers, .. } => callers.clone(),
                 _ => Vec::new(),

@@ -1,17 +1,19 @@
 //! The file root of the processes of one move, at its source or at its destination.
 
 use super::{FileRoots, View};
-use dunlin_files::control::{FileSet, Order};
+use dunlin_files::control::{FileSet, Fulfilled, Order};
 use dunlin_files::link::Link;
-use dunlin_files::mount::Mounted;
+use dunlin_files::mount::{Mounted, handle_of};
 use dunlin_process::files::sandbox::Sandbox;
 use dunlin_process::files::{FileRoot, OffsetPlace, Record, RootView, proc_fd};
 use dunlin_proto::ids::Slot;
+use dunlin_proto::members::NodeKey;
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::holders::{self, FuseHandle};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, makedev, statx};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -44,6 +46,8 @@ pub struct Root {
 struct Loans {
     link: OnceLock<Link>,
     files: Mutex<HashMap<[u64; 3], Lent>>,
+    /// See [`Root::ask_for_openings`].
+    openings: Mutex<HashMap<FuseHandle, u64>>,
 }
 
 impl Root {
@@ -83,6 +87,45 @@ impl Root {
         }
         let link = self.roots.link()?;
         Ok(self.loans.link.get_or_init(|| link))
+    }
+
+    /// Asks each view once for the openings of these stopped processes, which have these PIDs on the machine. The answers
+    /// replace earlier ones, and hold until the processes run.
+    pub fn ask_for_openings(&self, hosts: impl Iterator<Item = i32>) -> io::Result<()> {
+        const SINCE_VERSION: u32 = 2;
+        let mut openings = lock(&self.loans.openings);
+        openings.clear();
+        let mut by_device: HashMap<u64, HashSet<FuseHandle>> = HashMap::new();
+        for handle in hosts.filter_map(holders::table).flatten().filter_map(|it| it.fuse) {
+            by_device.entry(handle.device).or_default().insert(handle);
+        }
+        for (device, handles) in by_device {
+            let service = self.roots.service()?;
+            let Some(set) = self
+                .set_with(device, service.key)
+                .filter(|_| service.version >= SINCE_VERSION)
+            else {
+                continue;
+            };
+            let order = Order::PlainOpenings(set, handles.iter().map(|it| (it.node, it.handle)).collect());
+            let (Fulfilled::Numbers(numbers), _) = self.link()?.ask(&order, None)? else {
+                return Err(io::ErrorKind::InvalidData.into());
+            };
+            openings.extend(handles.iter().copied().zip(numbers).filter(|it| it.1 != 0));
+        }
+        Ok(())
+    }
+
+    /// The files that have this device number, unless an earlier service has shown them. Its handles mean other files now.
+    fn set_with(&self, device: u64, service: NodeKey) -> Option<FileSet> {
+        if let Some(view) = self.roots.view_with(device) {
+            return (view.service == service).then_some(view.mounted.set);
+        }
+        let volumes = lock(&self.roots.volumes);
+        let volume = volumes
+            .values()
+            .find(|it| it.mounted.device == device && it.service == service)?;
+        Some(volume.mounted.set)
     }
 
     fn mounted(&self) -> Option<&Mounted> {
@@ -189,6 +232,17 @@ impl FileRoot for Root {
         Ok((opening, records.collect()))
     }
 
+    fn lend_descriptions(&self, all: &[(u64, OwnedFd)]) -> io::Result<Vec<u64>> {
+        let orders = all
+            .iter()
+            .map(|(number, it)| (Order::LendOpening(self.own_set(), *number), it.as_fd()));
+        self.link()?.lend_all(&Vec::from_iter(orders))
+    }
+
+    fn plain_opening(&self, handle: FuseHandle) -> Option<u64> {
+        lock(&self.loans.openings).get(&handle).copied()
+    }
+
     fn find(&self, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
         let reclaim = || self.link()?.reclaim(&Order::ReclaimNode(number));
         match (self.mounted(), &self.sandbox) {
@@ -207,7 +261,11 @@ impl FileRoot for Root {
         view.open_blank(link, file, flags)
     }
 
-    fn bind(&self, all: &[(BorrowedFd<'_>, u64, &Rights)]) -> io::Result<()> {
+    fn handle_of(&self, description: BorrowedFd<'_>) -> io::Result<u64> {
+        handle_of(description)
+    }
+
+    fn bind(&self, all: &[(u64, u64, &Rights)]) -> io::Result<()> {
         let (view, link) = self.in_view()?;
         view.bind_openings(link, all)
     }

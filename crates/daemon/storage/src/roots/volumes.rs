@@ -42,7 +42,7 @@ impl Record for VolumeRecord {
 pub(super) struct VolumeMount {
     pub mounted: Mounted,
     pub path: PathBuf,
-    service: NodeKey,
+    pub service: NodeKey,
 }
 
 impl FileRoots {

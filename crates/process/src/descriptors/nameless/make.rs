@@ -39,6 +39,8 @@ pub(super) struct MadeFile {
     is_filled: bool,
     /// The key of the description that uses the original descriptor of the new file.
     first: Option<u64>,
+    /// The attributes that it has got last. Each process that has the file brings the same.
+    applied: Option<NamelessFile>,
 }
 
 impl Made {
@@ -79,12 +81,18 @@ impl Made {
                     hidden,
                     is_filled: false,
                     first: None,
+                    applied: None,
                 };
                 if self.0.insert(file.id, one).is_some() {
                     renewed.push(file.id);
                 }
             }
-            if let Some(one) = self.0.get_mut(&file.id) {
+            if let Some(one) = self
+                .0
+                .get_mut(&file.id)
+                .filter(|one| one.applied.as_ref() != Some(file))
+            {
+                one.applied = Some(file.outline());
                 if let Some(extents) = &file.contents {
                     contents::write(&one.file, file.length, extents)?;
                     one.is_filled = true;
@@ -99,6 +107,11 @@ impl Made {
             }
         }
         Ok(Ok(renewed))
+    }
+
+    /// Has the next update set all attributes again, because a new mapping changes the time of access.
+    pub fn forget_attributes(&mut self) {
+        self.0.values_mut().for_each(|one| one.applied = None);
     }
 
     /// Opens a file for a mapping.

@@ -1,19 +1,10 @@
-//! The state of the address space, the files and the pages that are sent with the essence.
+//! The pages that are sent with the essence.
 
 use super::TIMESPEC_BYTES;
-use crate::capture::descriptors::{add_mapped, find_mapped};
 use crate::capture::freeze::Frozen;
-use crate::capture::{descriptors, mapped_locks};
-use dunlin_process::descriptors::Files;
-use dunlin_process::descriptors::glimpse::{Glimpse, glimpse_after};
-use dunlin_process::descriptors::met::Met;
-use dunlin_process::descriptors::nameless::NamelessFile;
-use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Pages, ThreadImage};
-use dunlin_process::space::{MappingKind, Space};
-use dunlin_process::surroundings::Surroundings;
+use dunlin_process::space::MappingKind;
 use dunlin_process::tracee::sleep;
-use dunlin_proto::control::Obstacle;
 use dunlin_sys::PAGE;
 use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::ptrace::registers::from_words;
@@ -21,80 +12,6 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 
 impl Frozen {
-    /// Returns the descriptor table and the files that travel, if they are not as in the plan. `space` is the address space,
-    /// if that has changed.
-    pub(super) fn files_now(
-        &mut self,
-        space: Option<&Space>,
-        around: &Surroundings<'_>,
-        met: &mut Met,
-        obstacles: &mut Vec<Obstacle>,
-    ) -> Result<Option<Files>, CaptureError> {
-        let source = &mut self.source;
-        let glimpses = glimpse_after(&source.dir, &source.glimpses, &source.infos)?;
-        obstacles.extend(source.readings.obstacles(source.pid, &glimpses));
-        // The program may have closed a locked descriptor since the plan.
-        let is_gone = |old: &Glimpse| {
-            !glimpses
-                .binary_search_by_key(&old.number, |it| it.number)
-                .is_ok_and(|at| glimpses[at].link == old.link && glimpses[at].info.locks == old.info.locks)
-        };
-        if space.is_some_and(|now| now.files != source.plan.image.space.files)
-            || source.glimpses.iter().any(|it| it.link.is_absolute() && is_gone(it))
-        {
-            obstacles.extend(mapped_locks::look_again(
-                (source.pid, source.host),
-                &source.listing,
-                around,
-            ));
-        }
-        let owner = descriptors::Owner {
-            pid: source.pid,
-            host: source.host,
-            around,
-        };
-        // The destination has the content of the plan. Without it, files are equal if nothing has changed.
-        let outlines = source
-            .plan
-            .image
-            .files
-            .nameless
-            .iter()
-            .map(NamelessFile::outline)
-            .collect();
-        let nameless = std::mem::replace(&mut source.plan.image.files.nameless, outlines);
-        let planned = &source.plan.image.files;
-        // Something that was closed while the plan was made is missing in it, even if the same file is open again now.
-        let same = glimpses == source.glimpses
-            && glimpses.len() == planned.table.len()
-            && planned
-                .descriptions
-                .iter()
-                .all(|description| description.owner.is_none())
-            && met.share_as(source.host, &glimpses, planned.keys())?;
-        let space = space.unwrap_or(&source.plan.image.space);
-        if same && !descriptors::is_volatile(planned) && space.carried().next().is_none() {
-            descriptors::shared_since(&owner, &glimpses, planned, obstacles)?;
-            return Ok(None);
-        }
-        let mut files = if same {
-            planned.clone()
-        } else {
-            let before = Some((source.glimpses.as_slice(), planned));
-            descriptors::read(&owner, &glimpses, before, met, obstacles)?
-        };
-        descriptors::refresh(&owner, &glimpses, &nameless, &mut files, met, obstacles)?;
-        let carried = find_mapped(&source.dir, space)?;
-        add_mapped(&owner, carried, &nameless, &mut files.nameless, met, obstacles)?;
-        descriptors::shared_since(&owner, &glimpses, &files, obstacles)?;
-        source.glimpses = glimpses;
-        if files == source.plan.image.files {
-            return Ok(None);
-        }
-        source.plan.image.files = files.clone();
-        Ok(Some(files))
-    }
-
     /// Reads the pages that will certainly be touched at once: those around the stack pointers, thread-local storage,
     /// rseq areas, robust lists, and the words that the kernel clears when a thread ends. Also those that the pager must
     /// not serve.

@@ -7,7 +7,7 @@ use dunlin_process::descriptors::socket::Socket;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Table;
 use dunlin_sys::mutex::{IgnorePoison, lock};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,7 +22,7 @@ pub struct EarlyLooks(pub(super) BTreeMap<u64, (i32, i32, OwnedFd, Looked)>);
 pub struct EarlyLook<'a> {
     pub(super) datapath: &'a Datapath,
     sealed: &'a Sealed,
-    pub(super) planned: Vec<&'a (u64, Pid, i32, i32, Socket)>,
+    pub(super) planned: &'a [(u64, Pid, i32, i32, Socket)],
     /// The index of the first socket that no thread has taken.
     pub(super) next: AtomicUsize,
     pub(super) found: Mutex<EarlyLooks>,
@@ -35,11 +35,10 @@ impl<'a> EarlyLook<'a> {
         planned: &'a [(u64, Pid, i32, i32, Socket)],
         sealed: &'a Sealed,
     ) -> EarlyLook<'a> {
-        let mut seen_keys = BTreeSet::new();
         EarlyLook {
             datapath,
             sealed,
-            planned: planned.iter().filter(|(key, ..)| seen_keys.insert(*key)).collect(),
+            planned,
             next: AtomicUsize::new(0),
             found: Mutex::default(),
         }

@@ -28,8 +28,13 @@ pub struct Sealed {
 
 impl Sealed {
     /// Seals the planned connections of running processes in a control group. `is_unshared` tells that no other process
-    /// can have them.
-    pub fn new(cgroup: &Path, planned: &[(u64, Pid, i32, i32, Socket)], is_unshared: impl Fn() -> bool) -> Sealed {
+    /// than `hosts` can have them.
+    pub fn new(
+        cgroup: &Path,
+        planned: &[(u64, Pid, i32, i32, Socket)],
+        hosts: BTreeSet<i32>,
+        is_unshared: impl Fn() -> bool,
+    ) -> Sealed {
         let connections = planned
             .iter()
             .filter(|(.., socket)| is_tcp(socket) && socket.remote.is_some());
@@ -52,8 +57,7 @@ impl Sealed {
             if !is_unshared() {
                 return Err(io::Error::other("a child that stays may have them"));
             }
-            let hosts: BTreeSet<i32> = planned.iter().map(|(_, _, host, ..)| *host).collect();
-            hosts.into_iter().try_for_each(await_calls)?;
+            hosts.iter().copied().try_for_each(await_calls)?;
             connections.retain(|key, (host, number, socket)| {
                 take_descriptor(*host, *number)
                     .is_ok_and(|fd| seals.is_intact(fd.as_fd(), *key) && has_options(fd.as_fd(), socket))
