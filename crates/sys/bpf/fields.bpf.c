@@ -22,6 +22,9 @@ enum member {
   PIPE_WRITERS,
   AREA_START,
   AREA_FILE,
+  AREA_END,
+  AREA_FLAGS,
+  AREA_POLICY,
   LOCKS_WHOLE,
   LOCKS_RECORDS,
   LOCK_LINK,
@@ -140,6 +143,18 @@ struct visit {
   void **meta;
   __u64 task, area;
 };
+
+SEC("iter/task_vma")
+int raw_mappings(struct visit *visit)
+{
+  __u64 area = visit->area;
+  if (!area)
+    return 0;
+  __u64 row[4] = {POINTER(area, AREA_START), POINTER(area, AREA_END), POINTER(area, AREA_FLAGS),
+                  POINTER(area, AREA_POLICY) != 0};
+  seq_write(*visit->meta, row, sizeof row);
+  return 0;
+}
 
 SEC("iter/task_vma")
 int locked_mappings(struct visit *visit)

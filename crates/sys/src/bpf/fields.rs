@@ -22,7 +22,7 @@ const ITERATOR: u32 = 28;
 /// The constant that stands for the first member's offset in a program.
 const FIRST_MEMBER: i32 = 0x7d11_0000;
 /// In the order of `enum member`. A second name is that of older kernels.
-const MEMBERS: [&str; 32] = [
+const MEMBERS: [&str; 35] = [
     "task_struct.files",
     "files_struct.fdt",
     "fdtable.fd",
@@ -41,6 +41,9 @@ const MEMBERS: [&str; 32] = [
     "pipe_inode_info.writers",
     "vm_area_struct.vm_start",
     "vm_area_struct.vm_file",
+    "vm_area_struct.vm_end",
+    "vm_area_struct.vm_flags",
+    "vm_area_struct.vm_policy",
     "file_lock_context.flc_flock",
     "file_lock_context.flc_posix",
     "file_lock.c.flc_list or file_lock.fl_list",
@@ -86,10 +89,24 @@ pub struct LockedMapping {
     pub is_certain: bool,
 }
 
+/// A mapping as the kernel stores it.
+#[derive(Debug, Clone, Copy)]
+pub struct RawMapping {
+    /// Its first address.
+    pub start: u64,
+    /// The address after the last.
+    pub end: u64,
+    /// The bits that `smaps` shows as VmFlags and ProtectionKey.
+    pub flags: u64,
+    /// Whether mbind(2) has given it a policy.
+    pub has_policy: bool,
+}
+
 struct Readers {
     next_watch: io::Result<OwnedFd>,
     multicast_device: io::Result<OwnedFd>,
     file_field: io::Result<OwnedFd>,
+    raw_mappings: io::Result<OwnedFd>,
     locked_mappings: io::Result<OwnedFd>,
     table_entries: io::Result<OwnedFd>,
     /// Since Linux 6.13, a file stores its references less one.
@@ -132,6 +149,7 @@ impl Readers {
             next_watch: program("next_watch", RAW_TRACEPOINT, (0, 0)),
             multicast_device: program("multicast_device", RAW_TRACEPOINT, (0, 0)),
             file_field: program("file_field", RAW_TRACEPOINT, (0, 0)),
+            raw_mappings: iterator("raw_mappings", "bpf_iter_task_vma"),
             locked_mappings: iterator("locked_mappings", "bpf_iter_task_vma"),
             table_entries: iterator("table_entries", "bpf_iter_task_file"),
             unstored_references: types.offset("file.f_ref").is_some().into(),
@@ -232,6 +250,19 @@ pub(crate) fn locked_mappings(process: i32) -> io::Result<Vec<LockedMapping>> {
         start,
         description: tag as u32,
         is_certain: verdict == LOCKED,
+    };
+    Ok(rows.map(|row| parse(row.map(u64::from_ne_bytes))).collect())
+}
+
+/// All mappings of a process. Unlike `smaps`, this walks no page table.
+pub fn raw_mappings(process: i32) -> io::Result<Vec<RawMapping>> {
+    let bytes = iterate(&loaded(&READERS)?.raw_mappings, process)?;
+    let rows = bytes.as_chunks::<8>().0.as_chunks::<4>().0.iter();
+    let parse = |[start, end, flags, policy]: [u64; 4]| RawMapping {
+        start,
+        end,
+        flags,
+        has_policy: policy != 0,
     };
     Ok(rows.map(|row| parse(row.map(u64::from_ne_bytes))).collect())
 }
