@@ -112,8 +112,6 @@ pub struct Source {
     refuge: Option<Refuge>,
     writes: ahead::Writes,
     inherited: Vec<Run>,
-    /// Whether `listing` is newer than the plan.
-    looked_again: bool,
     /// The addresses of the code of the kernel's vDSO.
     vdso_code: Option<(u64, u64)>,
     /// The stack pointer of the first thread when it was stopped for the plan.
@@ -328,7 +326,6 @@ impl Source {
             refuge,
             writes: watched.map_or(ahead::Writes::Unwatched, ahead::Writes::Watchable),
             inherited: Vec::new(),
-            looked_again: false,
             vdso_code,
             first_sp,
             unlike: None,

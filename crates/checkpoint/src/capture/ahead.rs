@@ -8,7 +8,6 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan;
 use dunlin_process::memory::dirty::{Content, DirtyError, DirtyTracker, is_direct_reader};
 use dunlin_process::memory::runs::{Run, both, without};
-use dunlin_process::memory::space;
 use dunlin_process::space::MappingKind;
 use dunlin_sys::foothold::{Foothold, take_descriptor};
 use dunlin_sys::ptrace::Stopped;
@@ -114,14 +113,6 @@ impl Source {
     pub fn has_memory(&self) -> bool {
         // For a living address space, the kernel returns an entry for every address. For a dead one it returns none.
         self.pagemap.read_at(&mut [0; 8], 0).is_ok_and(|n| n == 8)
-    }
-
-    /// Lists the mappings again shortly before the freeze, because the program may have made new ones since the plan.
-    /// Reading their flags during the freeze would take too long.
-    pub fn look_again(&mut self) -> Result<(), CaptureError> {
-        self.listing = space::listing(&self.dir)?;
-        self.looked_again = true;
-        Ok(())
     }
 
     /// Whether writes are being tracked.
