@@ -2,6 +2,7 @@
 
 mod caches;
 mod content;
+mod descriptors;
 mod durability;
 mod faults;
 mod following;

@@ -88,6 +88,9 @@ pub enum Order {
     Bind(FileSet, Vec<(u64, u64, Rights)>),
     /// The record locks that the process with this PID on the machine can set again through this handle.
     Records(FileSet, u64, i32),
+    /// [`IDENTIFY`] for many handles, each after its node. The answer has their openings, or 0 for one that may have record locks
+    /// or shares its offset.
+    PlainOpenings(FileSet, Vec<(u64, u64)>),
     /// The answer comes with a descriptor that is readable while files have changed of which no client has been told. It has
     /// none if the service lets nobody cache.
     NewChanges,
@@ -229,6 +232,8 @@ pub enum Fulfilled {
     Welcome(ServiceIdentity),
     /// A node or an opening.
     Number(u64),
+    /// Several of them.
+    Numbers(Vec<u64>),
     /// A path.
     Path(Vec<u8>),
     /// Locks.

@@ -244,6 +244,7 @@ impl Service {
                 self.view(set)?.expect(thread, expectation);
             }
             Order::Bind(set, all) => self.view(set)?.bind(all)?,
+            Order::PlainOpenings(set, all) => return Ok(Fulfilled::Numbers(self.view(set)?.plain_openings(&all))),
             Order::Records(set, handle, process) => {
                 return self.view(set)?.records(handle, process).map(Fulfilled::Locks);
             }

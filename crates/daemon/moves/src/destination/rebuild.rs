@@ -60,7 +60,10 @@ impl RebuiltArrival {
         state.set_patience(Limits::of(site.blanks.len()).parked);
         let mut all: Vec<Loading> = Vec::with_capacity(site.blanks.len());
         for process in prepared.processes {
-            let frozen: FrozenProcess = state.read()?;
+            let mut frozen: FrozenProcess = state.read()?;
+            if let Some(files) = &mut frozen.essence.files {
+                files.complete(&process.plan.image.files)?;
+            }
             if frozen.essence.lineage.pid != process.target.pid {
                 return Err(ArrivalError::Protocol(
                     "the essence is not of the processes that were prepared",
