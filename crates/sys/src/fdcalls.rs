@@ -19,6 +19,14 @@ pub fn begin_writeback(fd: BorrowedFd<'_>) {
     unsafe { libc::sync_file_range(fd.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
+/// Starts to write a range of a file to its disk. If it `waits`, the disk has got it, but perhaps only in its cache.
+pub fn write_back(fd: BorrowedFd<'_>, range: &std::ops::Range<u64>, waits: bool) -> Result<(), Errno> {
+    let how = libc::SYNC_FILE_RANGE_WRITE | if waits { libc::SYNC_FILE_RANGE_WAIT_AFTER } else { 0 };
+    let (start, length) = (range.start as i64, (range.end - range.start) as i64);
+    // SAFETY: numbers only.
+    check(unsafe { libc::sync_file_range(fd.as_raw_fd(), start, length, how) }.into()).map(drop)
+}
+
 /// See truncate(2). It opens no file, so a watch reports no IN_CLOSE_WRITE.
 pub fn truncate(path: impl rustix::path::Arg, size: u64) -> rustix::io::Result<()> {
     path.into_with_c_str(|path| {

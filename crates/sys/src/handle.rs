@@ -5,7 +5,7 @@ use crate::{Errno, check};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// The handle of a file. Its bytes contain the inode's number and generation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Handle {
     /// The type of the handle, as the file system numbers it.
     pub kind: i32,

@@ -1,5 +1,9 @@
 //! Reports the files in some directories that other processes write to. See fanotify(7). Needs CAP_SYS_ADMIN.
 
+mod names;
+
+pub use names::{NameChange, NameWatch};
+
 use crate::check;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};

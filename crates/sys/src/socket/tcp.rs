@@ -13,7 +13,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 
-pub use info::{Backlog, Buffers, Info, State, backlog, buffers, has_dropped, info, make_send_room, set_buffers};
+pub use info::{
+    Backlog, Buffers, Info, State, backlog, buffers, has_dropped, info, least_round_trip, make_send_room, set_buffers,
+};
 pub use rebuild::{Finish, connect_again, finish, listen, prepare, rebuild, rebuild_receiver, rebuild_sender};
 
 const TCP: i32 = libc::IPPROTO_TCP;

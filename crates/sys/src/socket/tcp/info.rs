@@ -140,6 +140,13 @@ pub fn backlog(socket: BorrowedFd<'_>) -> io::Result<Backlog> {
     })
 }
 
+/// The shortest round trip of a connection in the last minutes.
+pub fn least_round_trip(socket: BorrowedFd<'_>) -> io::Result<std::time::Duration> {
+    let raw: RawInfo = get_numbers(socket, TCP, libc::TCP_INFO)?;
+    // tcpi_min_rtt is at byte 148.
+    Ok(std::time::Duration::from_micros(raw.words[35].into()))
+}
+
 /// The sizes of a socket's buffers, and whether the program has fixed them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Buffers {

@@ -1,0 +1,86 @@
+//! Reports the names in some directories at which any process has changed something.
+
+use crate::check;
+use crate::handle::{self, Handle};
+use rustix::io::Errno;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+
+const OF_ENTRIES: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVE;
+const METADATA: usize = size_of::<libc::fanotify_event_metadata>();
+
+/// A fanotify group that makes nobody wait.
+#[derive(Debug)]
+pub struct NameWatch(OwnedFd);
+
+/// One or more changes at a name.
+#[derive(Debug)]
+pub struct NameChange<'a> {
+    /// Where the name is.
+    pub directory: Handle,
+    /// It is `.` for the attributes of a directory, which itself need not be watched.
+    pub name: &'a [u8],
+    /// Whether the name was made, removed or renamed. Otherwise only its file has changed.
+    pub is_of_entry: bool,
+}
+
+impl NameWatch {
+    /// A group that watches no directory yet.
+    pub fn new() -> io::Result<NameWatch> {
+        let flags = libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_UNLIMITED_MARKS | libc::FAN_REPORT_DFID_NAME;
+        // SAFETY: a call on plain integers.
+        let fd = check(unsafe { libc::fanotify_init(flags, 0) }.into())?;
+        // SAFETY: the kernel has just returned this descriptor.
+        Ok(NameWatch(unsafe { OwnedFd::from_raw_fd(fd as i32) }))
+    }
+
+    /// Watches a directory, and returns the handle of its changes. It fails on a file system without handles, and for
+    /// some subvolumes of Btrfs.
+    pub fn add(&self, directory: impl AsFd) -> io::Result<Handle> {
+        let (group, fd) = (self.0.as_raw_fd(), directory.as_fd().as_raw_fd());
+        let mask = OF_ENTRIES | libc::FAN_MODIFY | libc::FAN_ATTRIB | libc::FAN_ONDIR | libc::FAN_EVENT_ON_CHILD;
+        // SAFETY: without a path, the call takes only integers.
+        check(unsafe { libc::fanotify_mark(group, libc::FAN_MARK_ADD, mask, fd, std::ptr::null()) }.into())?;
+        Ok(handle::of(directory.as_fd())?)
+    }
+
+    /// Passes on the changes from before this call. Returns `false` if the kernel has left some out.
+    pub fn drain(&self, mut changed: impl FnMut(NameChange<'_>)) -> bool {
+        // The kernel counts at least the metadata of each event.
+        let Ok(mut left) = rustix::io::ioctl_fionread(&self.0).map(|bytes| bytes as usize / METADATA) else {
+            return false;
+        };
+        let mut buffer = [0; 8 << 10];
+        while left > 0 {
+            let mut events = match rustix::io::read(&self.0, &mut buffer) {
+                Ok(length) => &buffer[..length],
+                Err(error) => return error == Errno::AGAIN,
+            };
+            while !events.is_empty() {
+                let Some(change) = take(&mut events) else { return false };
+                changed(change);
+                left = left.saturating_sub(1);
+            }
+        }
+        true
+    }
+}
+
+/// `None` for an event without a name, such as that of an overflow.
+fn take<'a>(events: &mut &'a [u8]) -> Option<NameChange<'a>> {
+    let word = |bytes: &[u8], at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
+    let (event, rest) = events.split_at_checked(word(events, 0)? as usize)?;
+    *events = rest;
+    // A header of 4 bytes and the ID of the file system come before a `struct file_handle` and the name.
+    let info = event.get(METADATA..)?;
+    (*info.first()? == libc::FAN_EVENT_INFO_TYPE_DFID_NAME).then_some(())?;
+    let (bytes, name) = info.get(20..)?.split_at_checked(word(info, 12)? as usize)?;
+    Some(NameChange {
+        directory: Handle {
+            kind: word(info, 16)? as i32,
+            bytes: bytes.to_vec(),
+        },
+        name: name.split(|byte| *byte == 0).next()?,
+        is_of_entry: u64::from_ne_bytes(*event[8..].first_chunk()?) & OF_ENTRIES != 0,
+    })
+}
