@@ -14,9 +14,10 @@ use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::rights::Rights;
 use dunlin_transport::Channel;
-use rustix::event::PollFlags;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::{Errno, Result};
 use std::io::{self, Write};
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
@@ -59,6 +60,8 @@ pub(crate) struct Lanes {
 
 struct Pool {
     route: Route,
+    /// Becomes readable when a volume leaves the node of that route, which may then never answer.
+    rerouted: Option<Arc<OwnedFd>>,
     /// For new connections. Its number changes when the server's node dies.
     greeting: Greeting,
     is_dead: bool,
@@ -90,6 +93,7 @@ impl Lanes {
                 FileSet::Root(node) => Route::To(node),
                 FileSet::Volume(_) => Route::Unknown,
             },
+            rerouted: None,
             greeting: Greeting {
                 client: dunlin_sys::random(),
                 pins: Vec::new(),
@@ -163,6 +167,10 @@ impl Lanes {
     pub fn set_route(&self, route: Route) {
         let mut pool = lock(&self.pool);
         if pool.route.node() != route.node() {
+            let next = matches!(route, Route::To(_)).then(|| eventfd(0, EventfdFlags::CLOEXEC).ok());
+            if let Some(bell) = std::mem::replace(&mut pool.rerouted, next.flatten().map(Arc::new)) {
+                let _ = rustix::io::write(bell, &1u64.to_ne_bytes());
+            }
             pool.route = route;
             pool.idle.clear();
             self.changed.notify_all();
@@ -257,7 +265,9 @@ impl Lanes {
     fn deliver(&self, client: u64, request: FileRequest, waiting: Waiting<'_>) -> Result<FileReply> {
         let (mut request, mut was_sent) = (Some(request), false);
         loop {
-            let route = lock(&self.pool).route.clone();
+            let pool = lock(&self.pool);
+            let (route, rerouted) = (pool.route.clone(), pool.rerouted.clone());
+            drop(pool);
             if let Route::Here(volume) = &route {
                 let greeting = Some(lock(&self.pool).greeting.clone())
                     .filter(|it| it.client == client)
@@ -286,7 +296,7 @@ impl Lanes {
                 taken => taken?,
             };
             was_sent = true;
-            match self.exchange((client, node), &mut channel, &bytes, waiting) {
+            match self.exchange((client, node), rerouted.as_deref(), &mut channel, &bytes, waiting) {
                 Ok(reply) => {
                     self.put((client, node), channel);
                     return Ok(reply);
@@ -300,14 +310,21 @@ impl Lanes {
     fn exchange(
         &self,
         ends: Ends,
+        rerouted: Option<&OwnedFd>,
         channel: &mut Channel,
         request: &[u8],
         waiting: Waiting<'_>,
     ) -> io::Result<FileReply> {
         self.outlet.send(channel, request)?;
-        while !dunlin_sys::poll::until(&*channel, PollFlags::IN, Instant::now() + TICK)? {
+        loop {
+            let bell = rerouted.map(|it| PollFd::new(it, PollFlags::IN));
+            let mut fds = Vec::from_iter([PollFd::new(&*channel, PollFlags::IN)].into_iter().chain(bell));
+            let ready = rustix::io::retry_on_intr(|| poll(&mut fds, Timespec::try_from(TICK).ok().as_ref()))?;
+            if !fds[0].revents().is_empty() {
+                break;
+            }
             waiting();
-            if lock(&self.pool).ends() != ends {
+            if ready > 0 || lock(&self.pool).ends() != ends {
                 return Err(io::ErrorKind::HostUnreachable.into());
             }
         }
