@@ -176,6 +176,14 @@ pub enum VolumeOrder {
     Prune,
     /// It is no volume any more.
     Forget,
+    /// The next copy to this node is only kept close to the volume. It stops with the connection, unless `EndLead` has come.
+    Lead(Slot),
+    /// Waits a moment until that copy is close, comes no closer, or has failed. Before, the answer is the bytes that are left.
+    AwaitLead,
+    /// With `true`, that copy is completed and offered. With `false`, it is discarded.
+    EndLead(bool),
+    /// Waits a moment until the volume is neither copied nor offered.
+    AwaitHandover,
 }
 
 /// What a service must know of a volume.

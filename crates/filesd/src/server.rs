@@ -30,7 +30,8 @@ mod turns;
 mod turnstile;
 mod watches;
 
-pub use holdings::SessionState;
+pub(crate) use holdings::Staged;
+pub use holdings::{HeldFile, SessionState};
 pub(crate) use movable::Movable;
 pub(crate) use own_cache::Period;
 pub(crate) use tracking::{BLOCK, Dirt};
@@ -165,10 +166,9 @@ impl Server {
         let is_lock_file =
             locks::all_of(&file)?.iter().any(|(_, lock)| lock.write == Some(true)) && file_system(&file).is_none();
         let number = self.table.lend_opening(holder, node, file)?;
-        self.table
-            .opening(number)?
-            .writes_through
-            .fetch_or(is_lock_file, Ordering::Relaxed);
+        let opening = self.table.opening(number)?;
+        opening.writes_through.fetch_or(is_lock_file, Ordering::Relaxed);
+        opening.may_have_locks.store(true, Ordering::Relaxed);
         Ok(number)
     }
 

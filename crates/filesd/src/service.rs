@@ -12,7 +12,7 @@ use crate::client::{View, waits};
 use crate::daemon::Daemon;
 use crate::server::Server;
 use crate::server::guards::Guard;
-use crate::volumes::Volume;
+use crate::volumes::{Leader, Volume};
 use dunlin_files::barrier::Flag;
 use dunlin_files::control::{self, FileSet, Fulfilled, Order, ServiceIdentity, Traffic};
 use dunlin_files::errno;
@@ -59,6 +59,7 @@ struct Visit {
     holders: Vec<(Arc<Server>, u64)>,
     expected: BTreeSet<(FileSet, u32)>,
     guard: Option<Guard>,
+    leader: Option<Leader>,
 }
 
 impl Visit {
@@ -208,7 +209,7 @@ impl Service {
             Order::Unpin(set, path) => self.view(set)?.unpin(&path),
             Order::Volume(id, order) => {
                 return Ok(self
-                    .tend(id, order, fd, returned)
+                    .tend(id, order, fd, &mut visit.leader, returned)
                     .unwrap_or_else(|why| Fulfilled::Refused(why.to_string())));
             }
             Order::LendNode(set) => {

@@ -3,14 +3,22 @@
 //!
 //! The daemon decides, by the register and by the [`Standing`] that it gets here.
 
+mod census;
 mod content;
 mod disk;
+mod lead;
 mod outsiders;
+mod packing;
 mod receiver;
 mod renaming;
 mod sender;
+mod staging;
 pub mod steps;
 mod tree;
+mod window;
+mod writeback;
+
+pub(crate) use lead::{Aim, Leader};
 
 use crate::daemon::Daemon;
 use crate::server::{Passage, Server};
@@ -22,6 +30,7 @@ use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::{CopyKind, Standing, VolumeId, VolumeRole};
 use dunlin_sys::mutex::{lock, lock_after};
 use dunlin_transport::Channel;
+use lead::Lead;
 use outsiders::{Fence, Outsiders};
 use receiver::{Receiver, tell};
 use rustix::io::Errno;
@@ -65,6 +74,8 @@ struct State {
     failure: Option<(Slot, String)>,
     /// While the volume is offered.
     fence: Option<Fence>,
+    /// Steers the next copy.
+    lead: Weak<Lead>,
 }
 
 /// What a thread does to the disk.
@@ -75,6 +86,10 @@ enum Work {
 }
 
 impl State {
+    fn can_send(&self) -> bool {
+        self.standing.role == VolumeRole::Serving && self.work.is_none()
+    }
+
     fn end_server(&mut self) {
         if let Some(server) = self.server.take() {
             server.set_passage(Passage::Ended);
@@ -140,6 +155,7 @@ impl Volume {
                 is_lost: false,
                 failure: None,
                 fence: None,
+                lead: Weak::new(),
             }),
             changed: Condvar::new(),
             left: AtomicU64::new(0),
@@ -155,16 +171,36 @@ impl Volume {
         VolumeStatus {
             standing: state.standing,
             sending: match state.work {
-                Some(Work::Sending(to, _)) => Some((to, self.left.load(Ordering::Relaxed))),
+                Some(Work::Sending(to, _)) => Some((to, self.left())),
                 _ => None,
             },
             failure: state.failure.clone(),
-            has_old_copy: self.disk.has_copy() && !matches!(state.work, Some(Work::Receiving(..))),
-            has_open_files: state
-                .server
-                .as_ref()
-                .is_some_and(|it| !it.table.all_openings().is_empty()),
+            // To find an emptied directory empty can take long, and the vote waits for this.
+            has_old_copy: state.standing.role == VolumeRole::Idle
+                && self.disk.has_copy()
+                && !matches!(state.work, Some(Work::Receiving(..))),
+            has_open_files: state.server.as_ref().is_some_and(|it| it.table.has_openings()),
         }
+    }
+
+    /// The bytes that are left of the present round.
+    pub fn left(&self) -> u64 {
+        self.left.load(Ordering::Relaxed)
+    }
+
+    pub fn await_handover(&self, within: Duration) {
+        let is_leaving = |it: &State| {
+            matches!(it.work, Some(Work::Sending(..))) || matches!(it.standing.role, VolumeRole::Offered(_))
+        };
+        drop(lock_after(&self.state, &self.changed, within, is_leaving));
+    }
+
+    /// Lets the next copy to this node go ahead of a move. That of the last move may be about to end.
+    pub fn lead(&self, to: Slot) -> io::Result<Leader> {
+        let mut state = lock_after(&self.state, &self.changed, NEWS_WITHIN, |it| !it.can_send());
+        let lead = state.can_send().then(|| Arc::new(Lead::new(to))).ok_or(Errno::BUSY)?;
+        state.lead = Arc::downgrade(&lead);
+        Ok(Leader(lead))
     }
 
     /// EAGAIN if this node has none in time, and EIO if it will have none.
@@ -214,9 +250,15 @@ impl Volume {
         };
         if seen.copy == CopyKind::Whole {
             self.disk.bring_up()?;
-            server.table.settle_change_times();
+            let store = || {
+                self.disk
+                    .sync_entries()
+                    .and_then(|()| self.store(&mut state, CopyKind::Live, epoch))
+            };
+            server.table.settle_change_times(store)?;
+        } else {
+            self.store(&mut state, CopyKind::Live, epoch)?;
         }
-        self.store(&mut state, CopyKind::Live, epoch)?;
         // The disk may be full when the files are set aside. If it is full now, they are served nevertheless.
         let _ = self.disk.aside(COPY);
         server.set_passage(Passage::Open);
@@ -293,7 +335,7 @@ impl Volume {
     /// Fails if a copy of so many bytes would be refused here.
     pub fn check_room(&self, taken: u64) -> io::Result<()> {
         let state = lock(&self.state);
-        if state.standing.copy != CopyKind::Old {
+        if state.standing.copy != CopyKind::Old || self.disk.is_placed() {
             return Ok(());
         }
         self.disk.check_empty()?;
@@ -324,8 +366,9 @@ impl Volume {
     /// Begins to copy the volume. In the end it is offered, or has a failure.
     pub fn send(self: &Arc<Self>, to: Slot, channel: Channel) -> io::Result<()> {
         let mut state = lock(&self.state);
-        let is_free = state.standing.role == VolumeRole::Serving && state.work.is_none();
-        let server = state.server.clone().filter(|_| is_free).ok_or(Errno::AGAIN)?;
+        let server = state.server.clone().filter(|_| state.can_send()).ok_or(Errno::AGAIN)?;
+        let lead = state.lead.upgrade().filter(|it| it.to == to);
+        state.lead = Weak::new();
         let (this, epoch, socket) = (self.clone(), state.standing.epoch, channel.socket().try_clone()?);
         dunlin_sys::threads::spawn("volume", move || {
             let (tree, server, left) = (this.disk.tree(), &*server, &this.left);
@@ -337,15 +380,21 @@ impl Volume {
                 epoch,
                 left,
                 outsiders: this.outsiders(),
+                lead: lead.as_deref(),
             }
             .send(channel);
             let mut state = lock(&this.state);
             state.work = None;
-            state.failure = sent.as_ref().err().map(|error| (to, error.to_string()));
-            state.fence = sent.ok().filter(|_| !state.is_lost);
-            if state.failure.is_none() {
-                state.standing.role = VolumeRole::Offered(to);
+            match &sent {
+                Ok(_) => (state.failure, state.standing.role) = (None, VolumeRole::Offered(to)),
+                Err(error) if lead.as_ref().is_some_and(|it| it.aim() != Aim::HandOver) => {
+                    tracing::info!(%error, "the copy ahead of a move has ended");
+                }
+                Err(error) => state.failure = Some((to, error.to_string())),
             }
+            state.fence = sent.ok().filter(|_| !state.is_lost);
+            lead.inspect(|it| it.release_move());
+            this.changed.notify_all();
             this.daemon.wish(Wish::Volumes);
         })?;
         state.work = Some(Work::Sending(to, socket));
@@ -390,6 +439,11 @@ impl Volume {
         drop(state);
         let server = self.root.for_volume(self.directory()?, false)?;
         let received = Receiver::new(&self.disk, &server).and_then(|it| it.receive(channel, epoch, taken));
+        if received.is_err()
+            && let Err(error) = self.disk.take_back(epoch)
+        {
+            tracing::warn!(%error, "an unfinished copy stays in the directory of its volume");
+        }
         let mut state = lock(&self.state);
         state.server = Some(server);
         let stored = received.and_then(|()| self.store(&mut state, CopyKind::Whole, epoch));

@@ -11,6 +11,7 @@ use rustix::io::{Errno, Result};
 use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How long a reply may still be on its way to a client.
@@ -65,14 +66,58 @@ pub enum SessionState {
     Permit { holder: u64, node: u64, writes: bool },
 }
 
+/// The number of a [`SessionState::Node`] or a [`SessionState::Opening`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub enum HeldFile {
+    Node(u64),
+    Opening(u64),
+}
+
+/// Such a state with its open file. To inherit it takes no system call.
+pub(crate) enum Staged {
+    Node(u64, InodeEntry, Holds, Vec<u64>),
+    Opening(u64, u64, OwnedFd, Holds),
+}
+
+impl Staged {
+    /// `selected` is opened with O_PATH.
+    pub fn new(holding: SessionState, selected: &OwnedFd) -> Result<Staged> {
+        match holding {
+            SessionState::Node { number, holds, mappers } => {
+                let own = fs::open(link_of(selected), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+                Ok(Staged::Node(number, InodeEntry::of(own)?.0, holds, mappers))
+            }
+            SessionState::Opening {
+                number,
+                node,
+                flags,
+                holds,
+            } => Ok(Staged::Opening(number, node, open(selected, flags)?, holds)),
+            _ => Err(Errno::INVAL),
+        }
+    }
+}
+
+fn open(selected: &OwnedFd, flags: u32) -> Result<OwnedFd> {
+    let kept = OFlags::ACCMODE | OFlags::APPEND | OFlags::SYNC | OFlags::NOATIME;
+    match FileType::from_raw_mode(stat_of(selected)?.stx_mode.into()) {
+        FileType::RegularFile | FileType::Directory => {
+            let how = OFlags::from_bits_retain(flags) & kept | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            fs::open(link_of(selected), how, Mode::empty())
+        }
+        _ => Err(Errno::NXIO),
+    }
+}
+
 impl Server {
-    /// All holdings, each with the file that must be selected for it. The calls must be held.
-    pub fn holdings(&self) -> Result<Vec<(Option<Inode>, SessionState)>> {
+    /// The sessions with their lanes. The calls must be held.
+    pub fn clients(&self) -> Result<Vec<SessionState>> {
         let (sessions, deadline) = (lock(&self.sessions).clone(), Instant::now() + SENT_WITHIN);
         let mut all = Vec::new();
         for (&node, session) in &sessions {
             let (client, holder) = (session.client, session.holder);
-            all.push((None, SessionState::Session { node, client, holder }));
+            all.push(SessionState::Session { node, client, holder });
             for (lane, last) in (0..).zip(&session.lanes) {
                 let (number, reply) = loop {
                     match last.try_lock() {
@@ -81,33 +126,43 @@ impl Server {
                         Err(_) => std::thread::sleep(SENT_WITHIN / 1000),
                     }
                 };
-                all.extend((number > 0).then_some((
-                    None,
-                    SessionState::Lane {
-                        node,
-                        lane,
-                        number,
-                        reply,
-                    },
-                )));
+                all.extend((number > 0).then_some(SessionState::Lane {
+                    node,
+                    lane,
+                    number,
+                    reply,
+                }));
             }
         }
-        let about = |file: &OwnedFd| Result::Ok((Some(Inode::of(&stat_of(file)?)), fs::fcntl_getfl(file)?.bits()));
+        Ok(all)
+    }
+
+    /// The nodes and the openings, each with the file that must be selected for it.
+    pub fn held_files(&self) -> Result<Vec<(HeldFile, (Inode, SessionState))>> {
+        let mut all = Vec::new();
         for (number, node, holds) in self.table.all_nodes() {
             let mappers = self.oplocks.mappers(node.key.inode(), number);
-            all.push((Some(node.key.inode()), SessionState::Node { number, holds, mappers }));
+            let state = SessionState::Node { number, holds, mappers };
+            all.push((HeldFile::Node(number), (node.key.inode(), state)));
         }
         for (number, opening, holds) in self.table.all_openings() {
-            let ((file, flags), node) = (about(&opening.file)?, opening.node);
-            all.push((
-                file,
-                SessionState::Opening {
-                    number,
-                    node,
-                    flags,
-                    holds,
-                },
-            ));
+            let (flags, node) = (fs::fcntl_getfl(&opening.file)?.bits(), opening.node);
+            let state = SessionState::Opening {
+                number,
+                node,
+                flags,
+                holds,
+            };
+            all.push((HeldFile::Opening(number), (opening.inode()?, state)));
+        }
+        Ok(all)
+    }
+
+    /// The same for the locks and the oplocks. The calls must be held.
+    pub fn held_locks(&self) -> Result<Vec<(Option<Inode>, SessionState)>> {
+        let (sessions, mut all) = (lock(&self.sessions).clone(), Vec::new());
+        let about = |file: &OwnedFd| Result::Ok((Some(Inode::of(&stat_of(file)?)), fs::fcntl_getfl(file)?.bits()));
+        for (number, opening) in self.table.lockers() {
             let each = locks::all_of(&opening.file)?.into_iter();
             all.extend(each.map(|(locker, lock)| {
                 (
@@ -144,19 +199,21 @@ impl Server {
         Ok(all)
     }
 
+    pub fn inherit_staged(&self, staged: Staged) -> Result<()> {
+        match staged {
+            Staged::Node(number, entry, holds, mappers) => {
+                for holder in mappers.into_iter().filter(|it| self.table.has_holder(*it)) {
+                    self.oplocks.send_sizes(entry.key.inode(), (holder, number));
+                }
+                self.table.inherit_node(number, entry, holds)
+            }
+            Staged::Opening(number, node, file, holds) => self.table.inherit_opening(number, node, file, holds),
+        }
+    }
+
     /// Takes a holding of the last server. `selected` is opened with O_PATH.
     pub fn inherit(&self, holding: SessionState, selected: Result<&OwnedFd>) -> Result<()> {
-        const KEPT: OFlags = OFlags::ACCMODE
-            .union(OFlags::APPEND)
-            .union(OFlags::SYNC)
-            .union(OFlags::NOATIME);
-        let open = |flags| match FileType::from_raw_mode(stat_of(selected?)?.stx_mode.into()) {
-            FileType::RegularFile | FileType::Directory => {
-                let how = OFlags::from_bits_retain(flags) & KEPT | OFlags::NONBLOCK | OFlags::CLOEXEC;
-                fs::open(link_of(selected?), how, Mode::empty())
-            }
-            _ => Err(Errno::NXIO),
-        };
+        let open = |flags| open(selected?, flags);
         match holding {
             SessionState::Session { node, client, holder } => {
                 self.table.inherit_holder(holder);
@@ -171,30 +228,21 @@ impl Server {
                 let session = lock(&self.sessions).get(&node).cloned().ok_or(Errno::INVAL)?;
                 *lock(session.lanes.get(lane as usize).ok_or(Errno::INVAL)?) = (number, reply);
             }
-            SessionState::Node { number, holds, mappers } => {
-                let own = fs::open(link_of(selected?), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-                let entry = InodeEntry::of(own)?.0;
-                for holder in mappers.into_iter().filter(|it| self.table.has_holder(*it)) {
-                    self.oplocks.send_sizes(entry.key.inode(), (holder, number));
-                }
-                self.table.inherit_node(number, entry, holds)?;
+            SessionState::Node { .. } | SessionState::Opening { .. } => {
+                self.inherit_staged(Staged::new(holding, selected?)?)?
             }
-            SessionState::Opening {
-                number,
-                node,
-                flags,
-                holds,
-            } => self.table.inherit_opening(number, node, open(flags)?, holds)?,
             SessionState::Records { of, flags, pid } => {
                 self.table.set_records(of, Arc::new(open(flags)?), pid);
                 self.table.mark_records(of, of.1);
             }
-            SessionState::Lock {
-                opening,
-                locker: Locker::Whole,
-                lock,
-            } => locks::set_whole(&self.table.opening(opening)?.file, lock)?,
-            SessionState::Lock { opening, lock, .. } => locks::set(&self.table.opening(opening)?.file, lock)?,
+            SessionState::Lock { opening, locker, lock } => {
+                let opening = self.table.opening(opening)?;
+                opening.may_have_locks.store(true, Ordering::Relaxed);
+                match locker {
+                    Locker::Whole => locks::set_whole(&opening.file, lock)?,
+                    Locker::Description | Locker::Process(_) => locks::set(&opening.file, lock)?,
+                }
+            }
             SessionState::Record { of, lock } => locks::set(&*self.table.records(of).ok_or(Errno::INVAL)?, lock)?,
             SessionState::Claim { holder, node } => {
                 self.oplocks.lockouts.join(&self.table, (holder, node), &open(0)?)?

@@ -13,6 +13,7 @@ use dunlin_sys::procfs::fdinfo::{FdInfo, LockKind};
 use rustix::fs::{self, FlockOperation, Mode, OFlags};
 use rustix::io::Result;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 /// Held while a record lock is set, because the description of a process may be replaced for that.
@@ -31,6 +32,7 @@ impl Server {
 impl CallContext<'_> {
     pub(super) fn lock(&self, number: u64, locker: Locker, wanted: RangeLock, pid: Option<i32>) -> Result<()> {
         let opening = self.table.held_opening(self.holder, number)?;
+        opening.may_have_locks.store(true, Ordering::Relaxed);
         match locker {
             Locker::Whole => set_whole(&opening.file, wanted),
             Locker::Description => self

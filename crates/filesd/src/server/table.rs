@@ -24,7 +24,7 @@ use rustix::process::{Resource, getrlimit};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// A user other than root may cause one in so many of the descriptors that the service can have.
 const SHARES: u64 = 3;
@@ -63,6 +63,9 @@ pub(crate) struct OpenFile {
     pub rhythm: Mutex<Rhythm>,
     /// Whether each write must reach its file server at once, because its program opens the file through another client.
     pub writes_through: AtomicBool,
+    /// Whether a program has brought it, or a lock of it was ever asked for.
+    pub may_have_locks: AtomicBool,
+    inode: OnceLock<Inode>,
 }
 
 impl OpenFile {
@@ -74,6 +77,15 @@ impl OpenFile {
             lease: Mutex::default(),
             rhythm: Mutex::default(),
             writes_through: AtomicBool::new(false),
+            may_have_locks: AtomicBool::new(false),
+            inode: OnceLock::new(),
+        }
+    }
+
+    pub fn inode(&self) -> Result<Inode> {
+        match self.inode.get() {
+            Some(known) => Ok(*known),
+            None => stat_of(&self.file).map(|stat| *self.inode.get_or_init(|| Inode::of(&stat))),
         }
     }
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 pub(crate) const BLOCK: u64 = 16 << 10;
 /// A file with more changed blocks than this is compared instead.
 const MOST_BLOCKS: u64 = 1 << 20;
+const FIRST_CREDIT: i64 = 512 << 10;
 /// The longest wait of a write that is slowed.
 const SLOWED_BY: Duration = Duration::from_millis(250);
 
@@ -82,9 +83,10 @@ impl Tracking {
         self.credited.notify_all();
     }
 
-    /// From now on, writers get half the speed of the copy.
+    /// From now on, writers get half the speed of the copy, and a little for the time in which that sends nothing.
     pub fn slow_writers(&self) {
-        *lock(&self.credit) = Some(0);
+        *lock(&self.credit) = Some(FIRST_CREDIT);
+        self.credited.notify_all();
     }
 
     pub fn copied(&self, bytes: u64) {

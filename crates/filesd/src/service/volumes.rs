@@ -2,7 +2,7 @@
 
 use super::Service;
 use crate::client::Route;
-use crate::volumes::Volume;
+use crate::volumes::{Aim, Leader, Volume};
 use dunlin_files::control::{FileSet, Fulfilled, VolumeOrder};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::description_locks::marks::Mark;
@@ -11,6 +11,10 @@ use rustix::io::{Errno, Result};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long an order waits for a copy. The daemon tells of the progress in between.
+const MOMENT: Duration = Duration::from_millis(200);
 
 impl Service {
     pub(super) fn volume(&self, id: VolumeId) -> Result<Arc<Volume>> {
@@ -22,6 +26,7 @@ impl Service {
         id: VolumeId,
         order: VolumeOrder,
         fd: Result<OwnedFd>,
+        leader: &mut Option<Leader>,
         returned: &mut Option<OwnedFd>,
     ) -> io::Result<Fulfilled> {
         let volume = self.volume(id);
@@ -50,6 +55,17 @@ impl Service {
             VolumeOrder::Measure => return volume?.measure().map(Fulfilled::Number),
             VolumeOrder::CheckRoom(taken) => volume?.check_room(taken)?,
             VolumeOrder::Prune => volume?.prune()?,
+            VolumeOrder::Lead(to) => *leader = Some(volume?.lead(to)?),
+            VolumeOrder::AwaitLead => {
+                if !leader.as_ref().ok_or(Errno::INVAL)?.0.await_release(MOMENT) {
+                    return Ok(Fulfilled::Number(volume?.left()));
+                }
+            }
+            VolumeOrder::EndLead(hands_over) => {
+                let aim = if hands_over { Aim::HandOver } else { Aim::Discard };
+                leader.take().ok_or(Errno::INVAL)?.0.decide(aim);
+            }
+            VolumeOrder::AwaitHandover => volume?.await_handover(MOMENT),
             VolumeOrder::Forget => {
                 self.server.covers.remove(id);
                 lock(&self.marks).remove(&id);

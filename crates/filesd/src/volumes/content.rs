@@ -1,35 +1,48 @@
 //! Sends steps to the receiver of a volume, and with them the parts of a file that its copy lacks.
 
+use super::packing::Packer;
 use super::steps::{CopyStep, MAX_COMPARED, Receipt};
 use super::tree::read_at;
+use super::window::Window;
 use crate::server::{BLOCK, Dirt};
 use dunlin_files::wire::{MAX_DATA, MAX_FRAME};
 use dunlin_proto::frame;
 use dunlin_transport::Channel;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
-use std::io::{self, Write};
+use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 /// Small steps are collected up to this size.
 const SEND_FROM: usize = 128 << 10;
+/// Fewer bytes are not compressed.
+const PACK_FROM: usize = 16 << 10;
+/// So much is read and compressed while the link sends what it has. Version 1 writes back only after [`MAX_DATA`].
+const WRITE_AT_ONCE: usize = 256 << 10;
 /// After so many bytes, the receiver is asked whether it still takes them.
 const CHECK_AFTER: usize = 128 << 20;
 
 pub(super) struct Feed<'a> {
+    /// Whether the receiver knows the steps after [`CopyStep::Seal`].
+    pub is_recent: bool,
     channel: Channel,
+    window: Window,
+    packer: Packer,
     unsent: Vec<u8>,
     unchecked: usize,
-    /// Gets the number of bytes of content that were just sent or found equal.
-    copied: &'a dyn Fn(u64),
+    /// Gets the number of bytes of content that were just sent or found equal. Its error ends the copy.
+    copied: &'a dyn Fn(u64) -> io::Result<()>,
 }
 
 impl<'a> Feed<'a> {
-    pub fn new(channel: Channel, copied: &'a dyn Fn(u64)) -> Feed<'a> {
+    pub fn new(channel: Channel, copied: &'a dyn Fn(u64) -> io::Result<()>) -> Feed<'a> {
         Feed {
+            is_recent: false,
             channel,
+            window: Window::new(),
+            packer: Packer::default(),
             unsent: Vec::new(),
             unchecked: 0,
             copied,
@@ -55,10 +68,18 @@ impl<'a> Feed<'a> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.channel.write_all(&self.unsent)?;
         self.unchecked += self.unsent.len();
+        if self.is_recent
+            && self.window.is_slow()
+            && self.unsent.len() >= PACK_FROM
+            && let Some(packed) = self.packer.pack(&self.unsent)
+        {
+            self.unsent.clear();
+            frame::append(&packed, &mut self.unsent)?;
+        }
+        self.window.write(&mut self.channel, &self.unsent)?;
         self.unsent.clear();
-        self.channel.flush()
+        Ok(())
     }
 
     pub fn receipt(&mut self) -> io::Result<Receipt> {
@@ -102,7 +123,8 @@ impl<'a> Feed<'a> {
             Err(Errno::NXIO) => Ok(end),
             found => found.map(|offset| offset.min(end)),
         };
-        let most = if compares { MAX_COMPARED } else { MAX_DATA as u64 };
+        let written = if self.is_recent { WRITE_AT_ONCE } else { MAX_DATA };
+        let most = if compares { MAX_COMPARED } else { written as u64 };
         while start < end {
             let data = find(SeekFrom::Data(start))?;
             if data > start {
@@ -120,7 +142,7 @@ impl<'a> Feed<'a> {
                     true => self.send_differences(file, offset, length)?,
                     false => self.send(&CopyStep::Write(offset, read_at(file, offset, length)?))?,
                 }
-                (self.copied)(length);
+                (self.copied)(length)?;
             }
         }
         Ok(())

@@ -13,14 +13,20 @@ use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The first word of the file `state`. The volume's number, the kind of the copy and the epoch follow.
 const VERSION: &str = "1";
-const KINDS: [(CopyKind, &str); 3] = [
-    (CopyKind::Live, "live"),
-    (CopyKind::Whole, "whole"),
-    (CopyKind::Old, "old"),
+/// Each with whether the copy [is placed](Disk::place).
+const KINDS: [((CopyKind, bool), &str); 5] = [
+    ((CopyKind::Live, false), "live"),
+    ((CopyKind::Whole, false), "whole"),
+    ((CopyKind::Old, false), "old"),
+    ((CopyKind::Whole, true), "ready"),
+    ((CopyKind::Old, true), "early"),
 ];
+/// So many entries are renamed while the calls are held.
+const FEW_ENTRIES: usize = 128;
 pub(super) const COPY: &str = dunlin_files::local::VOLUME_COPY;
 pub(super) const SPARE: &str = "spare";
 /// The file with the [`Protections`] of a whole copy, if that has any. Its name ends in its version.
@@ -32,6 +38,7 @@ pub(super) struct Disk {
     directory: OwnedFd,
     /// `.dunlin-volume`, which only root can enter.
     private: OwnedFd,
+    is_placed: AtomicBool,
 }
 
 fn subdirectory(above: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
@@ -59,7 +66,7 @@ fn check_empty(directory: &OwnedFd) -> io::Result<()> {
     })
 }
 
-fn parse(text: &str) -> Option<(VolumeId, CopyKind, u64)> {
+fn parse(text: &str) -> Option<(VolumeId, (CopyKind, bool), u64)> {
     let [VERSION, id, kind, epoch] = Vec::from_iter(text.split_whitespace())[..] else {
         return None;
     };
@@ -90,6 +97,7 @@ impl Disk {
             user,
             directory,
             private,
+            is_placed: AtomicBool::new(false),
         };
         let unreadable = || io::Error::other(format!("{VOLUME_DIRECTORY}/state is damaged, or of a later version"));
         let stored = match std::fs::read_to_string(disk.path("state")) {
@@ -97,7 +105,13 @@ impl Disk {
             text => Some(parse(&text?).ok_or_else(unreadable)?),
         };
         let kind = match stored {
-            Some((of, kind, epoch)) if of == id => return Ok((disk, kind, epoch)),
+            Some((of, (kind, is_placed), epoch)) if of == id => {
+                disk.is_placed.store(is_placed, Ordering::Relaxed);
+                if kind == CopyKind::Old {
+                    disk.take_back(epoch)?;
+                }
+                return Ok((disk, kind, epoch));
+            }
             // It may be all that is left of that one.
             _ if disk.has_copy() => {
                 return Err(io::Error::other(format!(
@@ -145,14 +159,14 @@ impl Disk {
         }
     }
 
-    /// Keeps these for [`Disk::bring_up`]. The caller syncs.
-    pub fn note_protections(&self, all: &Protections) -> io::Result<()> {
+    /// Keeps these for [`Disk::bring_up`]. Returns whether the caller has something to sync.
+    pub fn note_protections(&self, all: &Protections) -> io::Result<bool> {
         if !all.is_empty() {
-            return std::fs::write(self.path(PROTECTIONS), form::encode(&Vec::from_iter(all))?);
+            return std::fs::write(self.path(PROTECTIONS), form::encode(&Vec::from_iter(all))?).map(|()| true);
         }
         match fs::unlinkat(&self.private, PROTECTIONS, AtFlags::empty()) {
-            Err(Errno::NOENT) => Ok(()),
-            removed => Ok(removed?),
+            Err(Errno::NOENT) => Ok(false),
+            removed => Ok(removed.map(|()| true)?),
         }
     }
 
@@ -169,7 +183,7 @@ impl Disk {
     }
 
     pub fn has_copy(&self) -> bool {
-        std::fs::read_dir(self.path(COPY)).is_ok_and(|mut entries| entries.next().is_some())
+        self.is_placed() || std::fs::read_dir(self.path(COPY)).is_ok_and(|mut entries| entries.next().is_some())
     }
 
     pub fn check_empty(&self) -> io::Result<()> {
@@ -199,9 +213,21 @@ impl Disk {
             .ok_or_else(|| io::Error::other(why()))
     }
 
-    /// The file has one sector and is overwritten in place, which also works on a full disk.
     pub fn store(&self, kind: CopyKind, epoch: u64) -> io::Result<()> {
-        let word = KINDS.iter().find(|it| it.0 == kind).map_or("", |it| it.1);
+        match kind {
+            CopyKind::Old if self.is_placed() => self.take_back(epoch),
+            _ => self.write_state((kind, kind == CopyKind::Whole && self.is_placed()), epoch),
+        }
+    }
+
+    fn write_state(&self, kind: (CopyKind, bool), epoch: u64) -> io::Result<()> {
+        self.write_word(KINDS.iter().find(|it| it.0 == kind).map_or("", |it| it.1), epoch)?;
+        self.is_placed.store(kind.1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// The file has one sector and is overwritten in place, which also works on a full disk.
+    fn write_word(&self, word: &str, epoch: u64) -> io::Result<()> {
         let (line, path) = (
             format!("{VERSION} {:19} {word:5} {epoch:19}\n", self.id.0),
             self.path("state"),
@@ -215,23 +241,57 @@ impl Disk {
         Ok(fs::fsync(&self.private)?)
     }
 
-    /// Puts a whole copy in place.
+    pub fn is_placed(&self) -> bool {
+        self.is_placed.load(Ordering::Relaxed)
+    }
+
+    /// Moves the entries of an unfinished copy into the directory, if they are many. [`COPY`] keeps the properties of the
+    /// top. The caller syncs.
+    pub fn place(&self, epoch: u64) -> io::Result<()> {
+        let copy = self.aside(COPY)?;
+        if entries_of(&copy)?.count() <= FEW_ENTRIES {
+            return Ok(());
+        }
+        let properties = properties_of(&copy)?;
+        self.check_empty()?;
+        self.write_state((CopyKind::Old, true), epoch)?;
+        self.move_entries(&copy, &self.directory)?;
+        set_properties(&copy, &properties)
+    }
+
+    /// Makes a placed copy an old one.
+    pub fn take_back(&self, epoch: u64) -> io::Result<()> {
+        if !self.is_placed() {
+            return Ok(());
+        }
+        self.write_state((CopyKind::Old, true), epoch)?;
+        self.set_aside()?;
+        self.write_state((CopyKind::Old, false), epoch)
+    }
+
+    /// Puts a whole copy in place. [`Disk::sync_entries`] must follow.
     pub fn bring_up(&self) -> io::Result<()> {
         let copy = self.aside(COPY)?;
         let properties = properties_of(&copy)?;
-        self.move_entries(&copy, &self.directory)?;
+        if !self.is_placed() {
+            self.move_entries(&copy, &self.directory)?;
+        }
         set_properties(&self.directory, &properties)?;
         // The vote is over, so the volume must come up.
         if let Err(error) = self.protect() {
             tracing::error!(%error, "files of a volume have lost the flags of chattr +i or +a");
         }
-        Ok(fs::fsync(&self.directory).and_then(|()| fs::fsync(&copy))?)
+        Ok(())
     }
 
     pub fn set_aside(&self) -> io::Result<()> {
-        let copy = self.aside(COPY)?;
-        self.move_entries(&self.directory, &copy)?;
-        Ok(fs::fsync(&self.directory).and_then(|()| fs::fsync(&copy))?)
+        self.move_entries(&self.directory, &self.aside(COPY)?)?;
+        self.sync_entries()
+    }
+
+    pub fn sync_entries(&self) -> io::Result<()> {
+        fs::fsync(&self.directory)?;
+        Ok(fs::fsync(subdirectory(&self.private, COPY)?)?)
     }
 
     /// What a process outside the nest has put in the way is kept under another name.
@@ -259,6 +319,7 @@ impl Disk {
 
     /// Makes it a plain directory, unless something is set aside.
     pub fn forget(&self) -> io::Result<()> {
+        self.take_back(0)?;
         if !self.has_copy() {
             self.remove(COPY).and(self.remove(SPARE))?;
             self.note_protections(&Protections::new())?;
@@ -275,7 +336,10 @@ mod tests {
 
     #[test]
     fn the_stored_state_of_version_1_is_read_and_no_later_one() {
-        assert_eq!(parse("1   77 whole   5\n"), Some((VolumeId(77), CopyKind::Whole, 5)));
+        assert_eq!(
+            parse("1   77 whole   5\n"),
+            Some((VolumeId(77), (CopyKind::Whole, false), 5))
+        );
         assert_eq!([parse("2 77 whole 5\n"), parse("1 77 whole"), parse("")], [None; 3]);
     }
 }

@@ -91,6 +91,9 @@ impl Outsiders<'_> {
 
     /// Fails for a writer that /proc has not shown. The server's calls must be held, so that it opens no file meanwhile.
     pub fn confirm(&self, server: &Server, fence: &mut Fence) -> io::Result<()> {
+        if fence.doubtful.is_empty() {
+            return Ok(());
+        }
         let files: HashSet<FileId> = fence.doubtful.iter().map(|it| it.0).collect();
         let mut own = server.table.descriptors(|it| files.contains(&it));
         let inquiry = Inquiry::new(files, Access::Write, &[self.daemon.pid()]);

@@ -1,12 +1,14 @@
 //! Carries out the steps of a volume's owner on the copy that is set aside here.
 
 use super::disk::{COPY, Disk, SPARE};
-use super::steps::{CopyStep, MAX_COMPARED, Receipt, Shape, Spot};
+use super::packing::Unpacker;
+use super::steps::{CopyStep, HeldFile, MAX_COMPARED, Receipt, Shape, Spot};
 use super::tree::protections::{self, Protections};
 use super::tree::{Tree, read_at, reopen, set_properties};
-use crate::server::{BLOCK, Server};
+use super::writeback::Writeback;
+use crate::server::{BLOCK, Server, Staged};
 use dunlin_files::local::{Inode, is_reserved, link_of, stat_at};
-use dunlin_files::wire::{MAX_DATA, MAX_FRAME};
+use dunlin_files::wire::MAX_FRAME;
 use dunlin_proto::frame;
 use dunlin_sys::rights::Rights;
 use dunlin_transport::Channel;
@@ -16,7 +18,6 @@ use rustix::thread::CapabilitySet;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Write};
-use std::num::NonZeroU64;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
@@ -38,6 +39,9 @@ pub(super) struct Receiver<'a> {
     numbers: HashMap<Inode, u64>,
     files: HashMap<u64, Inode>,
     protections: Protections,
+    staged: HashMap<HeldFile, Staged>,
+    unpacker: Unpacker,
+    writeback: Writeback,
 }
 
 pub(super) fn tell(channel: &mut Channel, receipt: &Receipt) -> io::Result<()> {
@@ -61,11 +65,13 @@ impl<'a> Receiver<'a> {
             numbers: HashMap::new(),
             files: HashMap::new(),
             protections: Protections::new(),
+            staged: HashMap::new(),
+            unpacker: Unpacker::default(),
+            writeback: Writeback::default(),
         })
     }
 
-    /// Answers [`CopyStep::Begin`], and returns when the copy is whole and durable.
-    pub fn receive(mut self, channel: &mut Channel, epoch: u64, taken: u64) -> io::Result<()> {
+    fn tell_of_old_copy(&mut self, channel: &mut Channel, taken: u64) -> io::Result<()> {
         let mut old = self.tree().scan(|_| Ok(true))?;
         protections::lift_all(self.tree(), &old)?;
         // The copy is changed in place, which must not reach a backup that `cp -l` has made.
@@ -81,25 +87,59 @@ impl<'a> Receiver<'a> {
         for some in Vec::from_iter(names).chunks(NAMES_AT_ONCE) {
             tell(channel, &Receipt::Has(some.to_vec()))?;
         }
-        tell(channel, &Receipt::Done)?;
+        tell(channel, &Receipt::Has(Vec::new()))?;
+        tell(channel, &Receipt::Done)
+    }
+
+    /// Answers [`CopyStep::Begin`], and returns when the copy is whole and durable.
+    pub fn receive(mut self, channel: &mut Channel, epoch: u64, taken: u64) -> io::Result<()> {
+        let had_copy = self.disk.has_copy();
+        self.tell_of_old_copy(channel, taken)?;
         loop {
-            let done = match self.rights().lend(|| self.copy_files(channel))? {
-                Ok(CopyStep::Inherit(holding)) => {
-                    let top = (self.spot == Spot::TOP).then_some(self.disk.tree().top);
-                    let selected = top.or(self.selected.as_ref()).ok_or(Errno::BADF);
-                    self.server.inherit(holding, selected).map_err(io::Error::from)
+            let step = self.rights().lend(|| self.copy_files(channel))?;
+            match step.map_err(|error| self.spot.blame(error))? {
+                CopyStep::Approach => {
+                    self.disk.place(epoch)?;
+                    if self.disk.is_placed() {
+                        self.writeback.changes_any();
+                    }
                 }
-                Ok(CopyStep::Seal) => break,
-                other => other.and(Err(io::ErrorKind::InvalidData.into())),
-            };
-            done.map_err(|error| self.spot.blame(error))?;
+                CopyStep::Discard => {
+                    if !had_copy {
+                        self.disk.remove(COPY)?;
+                    }
+                    return self
+                        .disk
+                        .remove(SPARE)
+                        .and(Err(io::ErrorKind::ConnectionAborted.into()));
+                }
+                CopyStep::Seal => break,
+                other => self.take_over(other).map_err(|error| self.spot.blame(error))?,
+            }
         }
-        self.numbers.retain(|file, number| self.files.get(number) == Some(file));
         self.server.table.inherit_numbers(self.numbers, epoch);
         self.disk.remove(SPARE)?;
-        self.disk.check_empty()?;
-        self.disk.note_protections(&self.protections)?;
-        Ok(fs::syncfs(&self.copy)?)
+        if !self.disk.is_placed() {
+            self.disk.check_empty()?;
+        }
+        if self.disk.note_protections(&self.protections)? {
+            self.writeback.changes_any();
+        }
+        self.writeback.sync(&self.copy)
+    }
+
+    /// Carries out a step about what the clients hold.
+    fn take_over(&mut self, step: CopyStep) -> Result<(), Errno> {
+        let top = (self.spot == Spot::TOP).then_some(self.disk.tree().top);
+        let selected = top.or(self.selected.as_ref()).ok_or(Errno::BADF);
+        match step {
+            CopyStep::Inherit(holding) => self.server.inherit(holding, selected),
+            CopyStep::Stage(key, holding) => {
+                Staged::new(holding, selected?).map(|it| drop(self.staged.insert(key, it)))
+            }
+            CopyStep::InheritStaged => self.staged.drain().try_for_each(|it| self.server.inherit_staged(it.1)),
+            _ => Err(Errno::PROTO),
+        }
     }
 
     /// The user's quota holds. The capabilities stand for what an owner could do by chmod(2), and keep a file's group.
@@ -117,25 +157,26 @@ impl<'a> Receiver<'a> {
     /// Returns the first step that is not about the files.
     fn copy_files(&mut self, channel: &mut Channel) -> io::Result<CopyStep> {
         loop {
-            match frame::read_within(channel, MAX_FRAME)? {
+            match self.unpacker.next(channel)? {
                 CopyStep::Make(spot, shape) => self.make(spot, &shape)?,
                 CopyStep::Link(old, new) => {
                     let (file, (directory, name)) = (self.open(&old)?, self.place_of(&new)?);
+                    self.writeback.changes(&file)?;
                     fs::linkat(CWD, link_of(&file), directory, name, AtFlags::SYMLINK_FOLLOW)?;
                 }
                 CopyStep::Remove(spot) => self.remove(&spot)?,
                 CopyStep::Select(spot) => {
                     self.spot = spot;
-                    self.selected = Some(self.open(&self.spot)?);
+                    self.selected = Some(match self.spot == Spot::TOP {
+                        true => self.copy.try_clone()?,
+                        false => self.open(&self.spot)?,
+                    });
                 }
                 CopyStep::Resize(size) => self.content()?.set_len(size)?,
                 CopyStep::Write(offset, bytes) => {
                     let file = self.content()?;
                     file.write_all_at(&bytes, offset)?;
-                    if bytes.len() == MAX_DATA {
-                        // This starts the write-back, so that the disk works beside the link.
-                        let _ = fs::fadvise(&file, offset, NonZeroU64::new(MAX_DATA as u64), fs::Advice::DontNeed);
-                    }
+                    self.writeback.wrote(file, offset..offset + bytes.len() as u64)?;
                 }
                 CopyStep::Punch(offset, length) => {
                     fs::fallocate(
@@ -155,6 +196,8 @@ impl<'a> Receiver<'a> {
                 CopyStep::Finish(properties, number) => {
                     let selected = self.selected.as_ref().ok_or(Errno::BADF)?;
                     self.tree().check_owner(properties.owner.0)?;
+                    // Each change of content ends with this step.
+                    self.writeback.changes(selected)?;
                     set_properties(selected, &properties)?;
                     let stat = stat_at(selected, b"")?;
                     let (file, own) = (Inode::of(&stat), (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec));
@@ -166,7 +209,11 @@ impl<'a> Receiver<'a> {
                         self.server.table.inherit_change_time(served, own, original);
                     }
                     self.numbers.insert(file, number);
-                    self.files.insert(number, file);
+                    if let Some(removed) = self.files.insert(number, file).filter(|it| *it != file)
+                        && self.numbers.get(&removed) == Some(&number)
+                    {
+                        self.numbers.remove(&removed);
+                    }
                     match properties.protection {
                         0 => self.protections.remove(&file.1),
                         flags => self.protections.insert(file.1, flags),
@@ -174,24 +221,26 @@ impl<'a> Receiver<'a> {
                 }
                 CopyStep::Check => tell(channel, &Receipt::Done)?,
                 CopyStep::Sync => {
-                    fs::syncfs(&self.copy)?;
+                    self.writeback.sync(&self.copy)?;
                     tell(channel, &Receipt::Done)?;
                 }
-                other @ (CopyStep::Begin(..) | CopyStep::Inherit(_) | CopyStep::Seal) => return Ok(other),
+                CopyStep::Unstage(key) => drop(self.staged.remove(&key)),
+                other => return Ok(other),
             }
         }
     }
 
     fn tree(&self) -> Tree<'_> {
-        Tree {
-            top: &self.copy,
-            ..self.disk.tree()
-        }
+        let placed = self.disk.tree();
+        let top = if self.disk.is_placed() { placed.top } else { &self.copy };
+        Tree { top, ..placed }
     }
 
     fn open(&self, spot: &Spot) -> io::Result<OwnedFd> {
         match (spot, self.nameless.get(spot)) {
             (_, Some(file)) => file.try_clone(),
+            // A placed copy is beside the reserved names.
+            (Spot::Named(path), _) if !is_plain(path) => Err(io::ErrorKind::InvalidData.into()),
             (Spot::Named(path), _) => Ok(self.tree().open(path)?.0),
             (Spot::Spare(file), _) => Ok(Tree {
                 top: &self.spare,
@@ -204,13 +253,12 @@ impl<'a> Receiver<'a> {
 
     fn place_of(&mut self, spot: &Spot) -> io::Result<(OwnedFd, Vec<u8>)> {
         (self.spot, self.selected) = (spot.clone(), None);
-        match (spot, spot.split()) {
-            (Spot::Spare(file), _) => Ok((self.spare.try_clone()?, spare_name(*file))),
-            (_, Some((above, name))) if above != Spot::TOP || !is_reserved(name) => {
-                Ok((self.open(&above)?, name.into()))
-            }
-            _ => Err(io::ErrorKind::InvalidData.into()),
-        }
+        let (directory, name) = match (spot, spot.split()) {
+            (Spot::Spare(file), _) => (self.spare.try_clone()?, spare_name(*file)),
+            (_, Some((above, name))) if above != Spot::TOP || !is_reserved(name) => (self.open(&above)?, name.into()),
+            _ => return Err(io::ErrorKind::InvalidData.into()),
+        };
+        self.writeback.changes(&directory).map(|()| (directory, name))
     }
 
     fn content(&self) -> io::Result<File> {
@@ -252,6 +300,11 @@ impl<'a> Receiver<'a> {
             removed => removed,
         }?)
     }
+}
+
+fn is_plain(path: &[u8]) -> bool {
+    let mut names = path.split(|byte| *byte == b'/');
+    !names.clone().next().is_some_and(is_reserved) && !names.any(|name| matches!(name, b"." | b".."))
 }
 
 fn spare_name(Inode(device, number): Inode) -> Vec<u8> {

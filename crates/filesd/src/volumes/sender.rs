@@ -1,21 +1,23 @@
 //! Copies a volume in rounds while it is used. Each round sends what has changed during the one before. The last one holds
 //! the calls.
 
+use super::census::{Census, Difference};
 use super::content::Feed;
+use super::lead::{Aim, Lead};
 use super::outsiders::{Fence, Outsiders};
 use super::renaming;
-use super::steps::{CopyStep, Receipt, Shape, Spot};
-use super::tree::{Inventory, Look, MAX_NAMES, Tree, has_vanished, properties_of, reopen};
+use super::staging::Staging;
+use super::steps::{CopyStep, Receipt, SessionState, Shape, Spot};
+use super::tree::{Look, MAX_NAMES, Tree, properties_of, reopen};
 use crate::server::{BLOCK, Dirt, Movable, Passage, Server};
 use dunlin_files::local::{Inode, stat_at};
-use dunlin_sys::write_watch::WriteWatch;
 use dunlin_transport::Channel;
 use rustix::fs::OFlags;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The most bytes that are sent while the calls are held. Each round that fails to halve the work allows as much more.
 const LAST_ROUND: u64 = 2 << 20;
@@ -26,6 +28,14 @@ const MAX_ROUNDS: usize = 64;
 pub(super) const PATIENCE: Duration = Duration::from_secs(300);
 /// The same while the calls are held, and how long those under way may take.
 const HELD_PATIENCE: Duration = Duration::from_secs(4);
+/// A call that takes longer than this, such as a large fsync(2), so often gets time to end while the others go on.
+const BRIEF_HOLDS: (Duration, u32) = (Duration::from_millis(20), 8);
+/// The pause between the rounds of a copy that is close. A round that takes less counts as close.
+const REST: Duration = Duration::from_millis(250);
+/// After so many rounds that leave three quarters of the work, the writers are too fast for a copy ahead.
+const MAX_FUTILE: u32 = 2;
+/// How long moved programs may catch up with their clients, so that no request waits for the freeze and the last round.
+const AFTER_FREEZE: Duration = Duration::from_millis(200);
 
 /// A volume that is to be copied.
 pub(super) struct Original<'a> {
@@ -36,18 +46,21 @@ pub(super) struct Original<'a> {
     /// Gets the bytes that are left of the present round.
     pub left: &'a AtomicU64,
     pub outsiders: Outsiders<'a>,
+    /// If the copy goes ahead of a move.
+    pub lead: Option<&'a Lead>,
 }
 
 struct Sender<'a> {
     original: &'a Original<'a>,
     feed: Feed<'a>,
-    watch: WriteWatch,
     /// What the copy has after the present round, but for `dirt`.
-    copy: Inventory,
+    census: Census,
     dirt: HashMap<Inode, Dirt>,
-    /// The files that clients hold and that have no name.
-    nameless: HashMap<Inode, OwnedFd>,
+    staging: Staging,
 }
+
+/// The steps for the names of a round, and about how many bytes it has.
+type Plan = (Vec<CopyStep>, u64);
 
 impl Original<'_> {
     /// Afterwards the other node has a whole copy, and the calls are held. After an error they go on.
@@ -63,76 +76,176 @@ impl Original<'_> {
                 self.left.load(Ordering::Relaxed).saturating_sub(bytes),
                 Ordering::Relaxed,
             );
+            self.check_wanted()
         };
         let mut sender = Sender {
             original: self,
             feed: Feed::new(channel, &copied),
-            watch: WriteWatch::new().map_err(|error| io::Error::other(format!("fanotify: {error}")))?,
-            copy: Inventory::default(),
+            census: Census::new()?,
             dirt: HashMap::new(),
-            nameless: HashMap::new(),
+            staging: Staging::default(),
         };
-        let result = sender.begin().and_then(|()| sender.catch_up());
+        let result = sender.run().inspect_err(|_| turnstile.set(Passage::Open));
         tracking.end();
-        // To close a group waits for a grace period of the kernel.
-        let (watch, copy) = (sender.watch, sender.copy);
-        dunlin_files::spawn("copied", move || drop((watch, copy)));
-        result.inspect_err(|_| turnstile.set(Passage::Open))
+        if sender.feed.is_recent && self.lead.is_some_and(|it| it.aim() == Aim::Discard) {
+            let _ = sender
+                .feed
+                .set_patience(HELD_PATIENCE)
+                .and_then(|()| sender.feed.confirm(&CopyStep::Discard));
+        }
+        // To close a group waits for a grace period of the kernel, and to free many names takes a CPU from the vote.
+        let unused = (sender.census, sender.staging);
+        crate::reactor::after(REST, "copied", move || drop(unused));
+        result
+    }
+
+    fn check_wanted(&self) -> io::Result<()> {
+        match self.lead.map(Lead::aim) {
+            Some(Aim::Discard | Aim::Stop) => Err(io::Error::other("its programs have not moved")),
+            Some(Aim::KeepClose | Aim::HandOver) | None => Ok(()),
+        }
     }
 }
 
 impl Sender<'_> {
-    fn begin(&mut self) -> io::Result<()> {
+    fn run(&mut self) -> io::Result<Fence> {
+        let first = self.begin()?;
+        let mut work = self.round(first)?;
+        if let Some(lead) = self.original.lead {
+            work = self.keep_close(lead, work)?;
+            std::thread::sleep(AFTER_FREEZE);
+        }
+        self.catch_up(work)
+    }
+
+    fn begin(&mut self) -> io::Result<Plan> {
         let original = self.original;
         self.hold_calls()?;
         original.movable.tracking.take();
         self.resume_calls()?;
-        let (now, mut old) = (self.scan()?, Vec::new());
+        let (now, mut old) = (
+            self.census
+                .take(original.tree, original.server, std::iter::empty())?
+                .now,
+            Vec::new(),
+        );
         original.outsiders.check(&now)?;
         self.feed.receipt()?;
         self.feed.send(&CopyStep::Begin(original.epoch, now.taken()))?;
         loop {
             match self.feed.receipt()? {
+                Receipt::Has(none) if none.is_empty() && !self.feed.is_recent => self.feed.is_recent = true,
                 Receipt::Has(some) if old.len() <= MAX_NAMES => old.extend(some),
                 Receipt::Done => break,
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             }
         }
-        self.copy = renaming::pair(old, &now);
-        self.distrust_all();
-        Ok(())
+        let before = renaming::pair(old, &now);
+        distrust(&mut self.dirt, before.files.keys());
+        Ok(self.plan_for(Difference { before, now }))
     }
 
-    fn catch_up(&mut self) -> io::Result<Fence> {
-        let (Original { outsiders, server, .. }, mut fence) = (self.original, None);
-        let (mut last, mut allowed) = (u64::MAX, LAST_ROUND);
-        for _ in 0..MAX_ROUNDS {
-            let may_be_last = last <= allowed;
-            if may_be_last {
-                let mut raised = fence.take().map_or_else(|| outsiders.fence(server), Ok)?;
-                self.hold_calls()?;
-                outsiders.confirm(server, &mut raised)?;
-                fence = Some(raised);
+    /// Sends a round that is not the last, and returns its work.
+    fn round(&mut self, (steps, work): Plan) -> io::Result<u64> {
+        self.send_round(&steps)?;
+        self.feed
+            .confirm(if work > 0 { &CopyStep::Sync } else { &CopyStep::Check })?;
+        Ok(work)
+    }
+
+    /// Follows the changes until the programs have moved, and slows no writer. Returns the work of the last round.
+    fn keep_close(&mut self, lead: &Lead, mut last: u64) -> io::Result<u64> {
+        let (mut futile, mut is_close) = (0, last <= LAST_ROUND);
+        loop {
+            if is_close || futile == MAX_FUTILE {
+                lead.release_move();
+                lead.rest(REST);
             }
-            let (steps, work) = self.plan()?;
-            self.original.left.store(work, Ordering::Relaxed);
+            if lead.aim() != Aim::KeepClose {
+                return self.original.check_wanted().map(|()| last);
+            }
+            if futile == MAX_FUTILE {
+                // More rounds would only take the link from the memory.
+                self.note_events();
+                self.feed.confirm(&CopyStep::Check)?;
+                continue;
+            }
+            let (began, plan) = (Instant::now(), self.plan()?);
+            let work = self.round(plan)?;
+            is_close = work <= LAST_ROUND || began.elapsed() < REST;
+            futile = if is_close {
+                0
+            } else {
+                futile + u32::from(work > last / 4 * 3)
+            };
+            last = work;
+        }
+    }
+
+    fn catch_up(&mut self, mut last: u64) -> io::Result<Fence> {
+        let (Original { outsiders, server, .. }, mut fence) = (self.original, None);
+        // A round after a pause does not show how fast the writers are.
+        let (mut allowed, mut has_paused) = (LAST_ROUND, self.original.lead.is_some());
+        for _ in 0..MAX_ROUNDS {
+            if last <= allowed && fence.is_none() {
+                (fence, has_paused) = (Some(self.approach()?), true);
+            }
+            let may_be_last = last <= allowed && !has_paused;
+            if let Some(fence) = fence.as_mut().filter(|_| may_be_last) {
+                self.hold_calls()?;
+                outsiders.confirm(server, fence)?;
+            }
+            let (held_at, (steps, work)) = (Instant::now(), self.plan()?);
             if let Some(fence) = fence.take_if(|_| may_be_last && work <= allowed) {
-                return self.send_round(&steps).and_then(|()| self.seal()).map(|()| fence);
+                self.send_round(&steps).and_then(|()| self.seal())?;
+                tracing::info!(work, took = ?held_at.elapsed(), "the last round of a volume is sent");
+                return Ok(fence);
             }
             self.resume_calls()?;
-            if work > allowed.max(last / 2) {
+            if !std::mem::take(&mut has_paused) && work > allowed.max(last / 2) {
                 self.original.movable.tracking.slow_writers();
                 allowed += LAST_ROUND;
             }
-            self.send_round(&steps)?;
-            self.feed.confirm(&CopyStep::Sync)?;
-            last = work;
+            last = self.round((steps, work))?;
+            if fence.is_some() {
+                self.stage()?;
+            }
         }
         Err(io::Error::other("its files change faster than they are copied"))
     }
 
+    /// Does all that grows with the volume or with its open files, while the calls go on.
+    fn approach(&mut self) -> io::Result<Fence> {
+        if self.feed.is_recent {
+            self.feed.send(&CopyStep::Approach)?;
+            self.feed.confirm(&CopyStep::Sync)?;
+        }
+        let fence = self.original.outsiders.fence(self.original.server)?;
+        // No event tells of a new link outside the volume, or of a new mount.
+        self.census.distrust();
+        let plan = self.plan()?;
+        self.round(plan)?;
+        self.stage().map(|()| fence)
+    }
+
+    fn stage(&mut self) -> io::Result<()> {
+        if self.feed.is_recent {
+            self.staging
+                .update(self.original.server, &self.census, &mut self.feed)?;
+        }
+        self.feed.confirm(&CopyStep::Check)
+    }
+
     fn hold_calls(&self) -> io::Result<()> {
-        match self.original.movable.turnstile.hold(HELD_PATIENCE) {
+        let (turnstile, (brief, times)) = (&self.original.movable.turnstile, BRIEF_HOLDS);
+        for attempt in 1..=times {
+            if turnstile.hold(brief) {
+                break;
+            }
+            turnstile.set(Passage::Open);
+            std::thread::sleep(brief * attempt);
+        }
+        match turnstile.hold(HELD_PATIENCE) {
             true => self.feed.set_patience(HELD_PATIENCE),
             false => Err(io::Error::other("a call on one of its files does not end")),
         }
@@ -143,58 +256,37 @@ impl Sender<'_> {
         self.feed.set_patience(PATIENCE)
     }
 
-    fn distrust_all(&mut self) {
-        for file in self.copy.files.keys() {
-            self.dirt.entry(*file).or_default().is_unknown = true;
-        }
-    }
-
-    /// Notes what other processes have written. Returns whether they have.
-    fn note_outsiders(&mut self) -> bool {
+    /// Empties the kernel's queues. Returns whether another process has written, or any has changed something.
+    fn note_events(&mut self) -> bool {
         let mut written = Vec::new();
         let is_complete = self
-            .watch
+            .census
+            .writes
             .drain(|file| written.push(stat_at(&file, b"").map(|it| Inode::of(&it))));
-        for file in written.iter().flatten() {
-            self.dirt.entry(*file).or_default().is_unknown = true;
-        }
+        distrust(&mut self.dirt, written.iter().flatten());
         if !is_complete || written.iter().any(Result::is_err) {
-            self.distrust_all();
+            distrust(&mut self.dirt, self.census.all.files.keys());
         }
-        !is_complete || !written.is_empty()
+        self.census.note_events() || !is_complete || !written.is_empty()
     }
 
-    fn scan(&mut self) -> io::Result<Inventory> {
-        let Original { tree, server, .. } = self.original;
-        let mut all = tree.scan(|directory| self.watch.add(directory).map(|()| true))?;
-        let (nodes, openings) = (server.table.all_nodes(), server.table.all_openings());
-        let unlisted = Vec::from_iter(nodes.iter().filter(|it| !all.files.contains_key(&it.1.key.inode())));
-        self.nameless.clear();
-        for held in unlisted
-            .iter()
-            .map(|it| &it.1.file)
-            .chain(openings.iter().map(|it| &it.1.file))
-        {
-            let (file, look) = tree.look(held, b"")?;
-            if !all.files.contains_key(&file) {
-                all.add(Spot::Spare(file), file, look);
-                self.nameless.insert(file, reopen(held, OFlags::PATH)?);
-            }
-        }
-        Ok(all)
-    }
-
-    /// Returns the steps for the names, and about how many bytes the round has.
-    fn plan(&mut self) -> io::Result<(Vec<CopyStep>, u64)> {
-        let tracking = &self.original.movable.tracking;
-        for (file, dirt) in tracking.take() {
+    fn plan(&mut self) -> io::Result<Plan> {
+        let original = self.original;
+        for (file, dirt) in original.movable.tracking.take() {
             self.dirt.entry(file).or_default().merge(dirt);
         }
-        self.note_outsiders();
-        let now = self.scan()?;
+        self.note_events();
+        let difference = self
+            .census
+            .take(original.tree, original.server, self.dirt.keys().copied())?;
+        Ok(self.plan_for(difference))
+    }
+
+    fn plan_for(&mut self, Difference { before: copy, now }: Difference) -> Plan {
+        let tracking = &self.original.movable.tracking;
         for (spot, file) in &now.names {
-            let (before, look) = (self.copy.files.get(file), &now.files[file]);
-            if before != Some(look) || self.copy.names.get(spot) != Some(file) {
+            let (before, look) = (copy.files.get(file), &now.files[file]);
+            if before != Some(look) || copy.names.get(spot) != Some(file) {
                 // No event tells of truncate(2), or of a write through a link outside the volume.
                 let was_written = |it: &Look| (it.size, it.modified) != (look.size, look.modified);
                 self.dirt.entry(*file).or_insert_with(|| Dirt {
@@ -203,10 +295,22 @@ impl Sender<'_> {
                 });
             }
         }
-        let steps = renaming::steps(&self.copy, &now);
+        for (_, file) in copy
+            .names
+            .iter()
+            .filter(|(spot, file)| now.names.get(*spot) != Some(*file))
+        {
+            // A directory may have been seen under two names, and only the other one was finished.
+            self.dirt.entry(*file).or_default();
+            self.staging.replace(*file);
+        }
+        let steps = renaming::steps(&copy, &now);
+        self.census.put(now);
+        let now = &self.census.all;
         for step in &steps {
             if let CopyStep::Make(spot, _) = step {
                 self.dirt.entry(now.names[spot]).or_default().cut(0);
+                self.staging.replace(now.names[spot]);
             }
             // The step changes the times of its directory.
             if let CopyStep::Make(spot, _) | CopyStep::Link(_, spot) | CopyStep::Remove(spot) = step
@@ -230,20 +334,18 @@ impl Sender<'_> {
             taken.min(tail + dirt.blocks.len() as u64 * BLOCK)
         });
         let work = bytes.sum::<u64>() + (steps.len() + self.dirt.len()) as u64 * PER_FILE;
-        self.copy = now;
-        Ok((steps, work))
-    }
-
-    /// One spot of each of these files.
-    fn spots(&self, mut files: HashSet<Inode>) -> Vec<(Inode, Spot)> {
-        let found = self.copy.names.iter().filter(|(_, file)| files.remove(file));
-        found.map(|(spot, file)| (*file, spot.clone())).collect()
+        self.original.left.store(work, Ordering::Relaxed);
+        (steps, work)
     }
 
     /// A file that has lost its name since the scan keeps its dirt.
     fn send_round(&mut self, steps: &[CopyStep]) -> io::Result<()> {
         steps.iter().try_for_each(|step| self.feed.send(step))?;
-        for (file, spot) in self.spots(self.dirt.keys().copied().collect()) {
+        let spot_of = |file: &Inode| Some((self.census.spots_of(*file).next()?.clone(), *file));
+        let mut files = Vec::from_iter(self.dirt.keys().filter_map(spot_of));
+        files.sort_unstable();
+        for (spot, file) in files {
+            self.original.check_wanted()?;
             let Some((found, look)) = self.find(file, &spot).map_err(|error| spot.blame(error))? else {
                 continue;
             };
@@ -251,7 +353,8 @@ impl Sender<'_> {
             self.feed.send(&CopyStep::Select(spot.clone()))?;
             if look.shape == Shape::Regular {
                 let content = reopen(&found, OFlags::RDONLY).map_err(|error| spot.blame(error))?;
-                self.feed.send_content(&content, self.copy.files[&file].size, &dirt)?;
+                self.feed
+                    .send_content(&content, self.census.all.files[&file].size, &dirt)?;
             }
             let mut properties = properties_of(&found).map_err(|error| spot.blame(error))?;
             properties.changed = Some(self.original.server.table.change_time(file, look.changed));
@@ -260,39 +363,61 @@ impl Sender<'_> {
                 self.original.server.table.number_of(file),
             ))?;
             // The server's own writes fill the kernel's queue too.
-            self.note_outsiders();
+            self.note_events();
         }
+        // Each pass over a map costs its capacity.
+        self.dirt.shrink_to_fit();
         Ok(())
     }
 
     fn find(&self, file: Inode, spot: &Spot) -> io::Result<Option<(OwnedFd, Look)>> {
         let tree = self.original.tree;
-        let found = match spot {
-            Spot::Spare(_) => self.nameless[&file].try_clone()?,
-            Spot::Named(path) => match tree.open(path) {
-                Err(error) if has_vanished(&error) => return Ok(None),
-                opened => opened?.0,
-            },
+        let found = match self.census.nameless.get(&file) {
+            Some(held) => Some((held.try_clone()?, file, tree.look(held, b"")?.1)),
+            None => tree.find(spot)?,
         };
-        let (present, look) = tree.look(&found, b"")?;
-        Ok((present == file && look.shape == self.copy.files[&file].shape).then_some((found, look)))
+        let same =
+            found.filter(|(_, present, look)| *present == file && look.shape == self.census.all.files[&file].shape);
+        Ok(same.map(|(found, _, look)| (found, look)))
     }
 
     fn seal(&mut self) -> io::Result<()> {
-        let changed = || io::Error::other("a process outside the nest changes its files");
-        let holdings = self.original.server.holdings()?;
-        let spots = self.spots(holdings.iter().filter_map(|it| it.0).collect());
-        let spots: HashMap<_, _> = spots.into_iter().collect();
-        for (file, holding) in holdings {
-            if let Some(file) = file {
-                self.feed
-                    .send(&CopyStep::Select(spots.get(&file).ok_or_else(changed)?.clone()))?;
+        let server = self.original.server;
+        server
+            .clients()?
+            .into_iter()
+            .try_for_each(|it| self.bequeath(None, it))?;
+        if !self.feed.is_recent {
+            for (_, (file, holding)) in server.held_files()? {
+                self.bequeath(Some(file), holding)?;
             }
-            self.feed.send(&CopyStep::Inherit(holding))?;
+        } else if self.staging.update(server, &self.census, &mut self.feed)? {
+            self.feed.send(&CopyStep::InheritStaged)?;
+        } else {
+            return Err(changed_outside());
+        }
+        for (file, holding) in server.held_locks()? {
+            self.bequeath(file, holding)?;
         }
         self.feed.confirm(&CopyStep::Seal)?;
-        (!self.note_outsiders() && self.dirt.is_empty())
+        (!self.note_events() && self.dirt.is_empty())
             .then_some(())
-            .ok_or_else(changed)
+            .ok_or_else(changed_outside)
     }
+
+    fn bequeath(&mut self, file: Option<Inode>, holding: SessionState) -> io::Result<()> {
+        if let Some(file) = file {
+            let spot = self.census.spots_of(file).next().ok_or_else(changed_outside)?;
+            self.feed.send(&CopyStep::Select(spot.clone()))?;
+        }
+        self.feed.send(&CopyStep::Inherit(holding))
+    }
+}
+
+fn distrust<'a>(dirt: &mut HashMap<Inode, Dirt>, files: impl Iterator<Item = &'a Inode>) {
+    files.for_each(|file| dirt.entry(*file).or_default().is_unknown = true);
+}
+
+fn changed_outside() -> io::Error {
+    io::Error::other("a process outside the nest changes its files")
 }

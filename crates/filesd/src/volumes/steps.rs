@@ -2,8 +2,11 @@
 //!
 //! The receiver begins with a [`Receipt`]. The owner then sends [`CopyStep`]s. A step that fails is told in place of the
 //! next receipt, and nothing is done after it.
+//!
+//! A receiver that knows the steps after [`CopyStep::Seal`] says so by an empty [`Receipt::Has`]. Version 1 never sends
+//! one, and ignores it.
 
-pub use crate::server::SessionState;
+pub use crate::server::{HeldFile, SessionState};
 pub use dunlin_files::local::Inode;
 
 use dunlin_files::wire::FileTime;
@@ -33,6 +36,14 @@ impl Spot {
         Some((Spot::Named(parts.next().unwrap_or_default().to_vec()), name))
     }
 
+    /// A name in this directory.
+    pub(super) fn join(&self, name: &[u8]) -> Spot {
+        match self {
+            Spot::Named(path) if !path.is_empty() => Spot::Named([&path[..], b"/", name].concat()),
+            Spot::Named(_) | Spot::Spare(_) => Spot::Named(name.into()),
+        }
+    }
+
     /// Adds the file's name to an error.
     pub(super) fn blame(&self, error: impl Into<io::Error>) -> io::Error {
         let error = error.into();
@@ -60,6 +71,13 @@ pub enum Shape {
     Symlink(Vec<u8>),
     /// What mknod(2) makes of this type and device.
     Special(u32, u64),
+}
+
+impl Shape {
+    /// It is empty unless the file is a symbolic link.
+    pub(super) fn target(&self) -> &[u8] {
+        if let Shape::Symlink(target) = self { target } else { &[] }
+    }
 }
 
 /// What a file has beside its content.
@@ -112,6 +130,18 @@ pub enum CopyStep {
     Inherit(SessionState),
     /// The copy is whole. The receipt is `Done`, when that is stored.
     Seal,
+    /// The frames of other steps, with their length, as a block of LZ4.
+    Packed(u32, #[serde(with = "dunlin_proto::bytes")] Vec<u8>),
+    /// The last round is near. Does now what would take long after the vote.
+    Approach,
+    /// Opens the selected file for a node or an opening, and keeps it.
+    Stage(HeldFile, SessionState),
+    /// Undoes that.
+    Unstage(HeldFile),
+    /// Takes over all that is staged.
+    InheritStaged,
+    /// The volume stays. Removes the copy, unless there was an old one. The receipt is `Failed`.
+    Discard,
 }
 
 /// What the receiver answers.

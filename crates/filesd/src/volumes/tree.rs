@@ -67,6 +67,25 @@ impl Inventory {
         fits
     }
 
+    pub fn has_directory(&self, spot: &Spot) -> bool {
+        self.names
+            .get(spot)
+            .is_some_and(|file| self.files[file].shape == Shape::Directory)
+    }
+
+    /// All names at any depth in a directory other than the top.
+    pub fn below(&self, directory: &Spot) -> impl Iterator<Item = &Spot> {
+        let range = match directory {
+            // `0` is the byte after `/`.
+            Spot::Named(path) => Some([b"/", b"0"].map(|end| Spot::Named([&path[..], &end[..]].concat()))),
+            Spot::Spare(_) => None,
+        };
+        range
+            .into_iter()
+            .flat_map(|[from, to]| self.names.range(from..to))
+            .map(|it| it.0)
+    }
+
     /// The names of the files that also have a name elsewhere.
     pub fn linked_outside(&self) -> Vec<Spot> {
         let mut inside = HashMap::<_, u32>::new();
@@ -170,8 +189,24 @@ impl Tree<'_> {
         Ok((Inode::of(&stat), look))
     }
 
+    /// The file that has a name now, with O_PATH.
+    pub fn find(self, spot: &Spot) -> io::Result<Option<(OwnedFd, Inode, Look)>> {
+        let Spot::Named(path) = spot else { return Ok(None) };
+        let found = match self.open(path) {
+            Err(error) if has_vanished(&error) => return Ok(None),
+            opened => opened?.0,
+        };
+        let (file, look) = self.look(&found, b"")?;
+        Ok(Some((found, file, look)))
+    }
+
     /// Lists all files. `enters` gets each directory before it is read, and returns whether to go on.
     pub fn scan(self, mut enters: impl FnMut(&OwnedFd) -> io::Result<bool>) -> io::Result<Inventory> {
+        self.scan_paths(|directory, _| enters(directory))
+    }
+
+    /// The same, with the path of each directory.
+    pub fn scan_paths(self, mut enters: impl FnMut(&OwnedFd, &[u8]) -> io::Result<bool>) -> io::Result<Inventory> {
         let (mut all, mut unread, mut path_bytes) = (Inventory::default(), vec![Vec::new()], 0);
         let (top, look) = self.look(self.top, b"").map_err(|error| Spot::TOP.blame(error))?;
         all.add(Spot::TOP, top, look);
@@ -180,7 +215,7 @@ impl Tree<'_> {
                 Err(error) if has_vanished(&error) => continue,
                 opened => opened.map_err(|error| Spot::Named(above.clone()).blame(error))?,
             };
-            if !enters(&directory)? {
+            if !enters(&directory, &above)? {
                 break;
             }
             for name in names_in(&directory)? {
@@ -194,12 +229,7 @@ impl Tree<'_> {
                     Err(error) if has_vanished(&error) => continue,
                     found => found.map_err(|error| spot.blame(error))?,
                 };
-                path_bytes += path.len()
-                    + if let Shape::Symlink(target) = &look.shape {
-                        target.len()
-                    } else {
-                        0
-                    };
+                path_bytes += path.len() + look.shape.target().len();
                 if all.names.len() >= MAX_NAMES || path_bytes > MAX_PATH_BYTES {
                     let most = MAX_PATH_BYTES >> 20;
                     return Err(io::Error::other(format!(

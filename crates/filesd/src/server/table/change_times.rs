@@ -30,13 +30,15 @@ impl Table {
         lock(&self.inner).change_times.copied.insert(file, (own, original));
     }
 
-    /// Returns when each change gives a later ctime than the copy has.
-    pub fn settle_change_times(&self) {
+    /// Returns when each change gives a later ctime than the copy has. `meanwhile` must change no file of it.
+    pub fn settle_change_times<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
         let settled = now(ClockId::Realtime);
         lock(&self.inner).change_times.settled = Some(settled);
+        let result = meanwhile();
         for _ in (0..MAX_WAIT_MS).take_while(|_| now(ClockId::RealtimeCoarse) <= settled) {
             std::thread::sleep(Duration::from_millis(1));
         }
+        result
     }
 
     /// The ctime that programs see of a file which has this one on the disk.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The user who has caused an entry, and how often each holder holds it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +63,27 @@ impl Table {
 
     pub fn all_openings(&self) -> Vec<(u64, Arc<OpenFile>, Holds)> {
         listed(&lock(&self.inner).openings)
+    }
+
+    /// The same two without their holders.
+    pub fn all_files(&self) -> (Vec<Arc<InodeEntry>>, Vec<Arc<OpenFile>>) {
+        let inner = lock(&self.inner);
+        let nodes = inner.nodes.values().map(|it| it.value.clone()).collect();
+        (nodes, inner.openings.values().map(|it| it.value.clone()).collect())
+    }
+
+    pub fn has_openings(&self) -> bool {
+        !lock(&self.inner).openings.is_empty()
+    }
+
+    /// The openings that may have locks.
+    pub fn lockers(&self) -> Vec<(u64, Arc<OpenFile>)> {
+        let inner = lock(&self.inner);
+        let found = inner
+            .openings
+            .iter()
+            .filter(|(_, it)| it.value.may_have_locks.load(Ordering::Relaxed));
+        found.map(|(number, it)| (*number, it.value.clone())).collect()
     }
 
     pub fn all_records(&self) -> HashMap<RecordsOf, Records> {
