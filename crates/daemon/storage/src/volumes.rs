@@ -3,10 +3,13 @@
 //! `dunlin_cluster::volumes` decides who serves a volume, and the file service does the work. This room mounts the volumes of
 //! the register, and has each copied to the node of its program.
 
+mod ahead;
 mod commands;
 mod handover;
 mod images;
 mod paths;
+
+pub use ahead::CopiesAhead;
 
 use crate::roots::FileRoots;
 use dunlin_cluster::register::Amendment;
@@ -28,6 +31,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -65,6 +69,7 @@ pub struct Volumes {
     voting: Mutex<()>,
     /// Held while an image is fetched or copied.
     expecting: Mutex<()>,
+    is_hurried: AtomicBool,
 }
 
 fn failed(error: io::Error) -> Failure {
@@ -83,6 +88,7 @@ impl Volumes {
             attempts: Mutex::default(),
             voting: Mutex::default(),
             expecting: Mutex::default(),
+            is_hurried: AtomicBool::new(false),
         })
     }
 

@@ -73,7 +73,7 @@ impl Service {
 
 impl FileRoots {
     /// Starts the service if there is none.
-    pub(super) fn service(self: &Arc<Self>) -> io::Result<ServiceIdentity> {
+    pub(crate) fn service(self: &Arc<Self>) -> io::Result<ServiceIdentity> {
         let mut known = lock(&self.service.identity);
         if let Some(identity) = *known {
             return Ok(identity);

@@ -1,8 +1,9 @@
 //! Has volumes copied to the nodes of their programs, and away from a node that is drained.
 
+use super::ahead::LEADS_SINCE;
 use super::{Volumes, failed, paths};
 use dunlin_cluster::services::is_open;
-use dunlin_files::control::Traffic;
+use dunlin_files::control::{Traffic, VolumeOrder};
 use dunlin_peers::consensus::disk_fault;
 use dunlin_peers::events::What;
 use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
@@ -21,7 +22,7 @@ pub(super) const MAKE_WAY: &str = "each node needs room and an empty directory o
 /// The pause after the first copy that has failed. It doubles with each one.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
-/// How often a drain looks at a copy, and tells of it.
+/// How often a drain looks at a volume that it cannot wait for, and tells of a copy.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 const TELL_EVERY: Duration = Duration::from_secs(1);
 /// How often a drain tries one node. The first attempts may meet what a move has left behind, or a busy disk.
@@ -157,16 +158,8 @@ impl Volumes {
         let (mut begun, mut told, mut busy) = (0, Instant::now(), Instant::now());
         loop {
             let (turn, status, owner) = (lock(&self.attempts), self.status(id)?, self.find(id)?.1.owner);
-            let mut note = None;
             match (status.sending, status.standing.role) {
-                (Some((to, left)), _) => {
-                    busy = Instant::now();
-                    note = Some(format!(
-                        "volume {path}: {} MiB left for {}",
-                        left.div_ceil(1 << 20),
-                        self.tasks.peers.name(to)
-                    ));
-                }
+                (Some(_), _) => busy = Instant::now(),
                 (None, VolumeRole::Idle) if owner != self.tasks.peers.own() => {
                     drop(turn);
                     tell(format!("volume {path} is on {} now", self.tasks.peers.name(owner)));
@@ -191,11 +184,24 @@ impl Volumes {
                 (None, _) => {}
             }
             drop(turn);
-            if let Some(note) = note.filter(|_| told.elapsed() > TELL_EVERY) {
+            if told.elapsed() > TELL_EVERY
+                && let Some(note) = self.progress_of(id)
+            {
                 told = Instant::now();
                 tell(note);
             }
-            std::thread::sleep(LOOK_EVERY);
+            let is_leaving = status.sending.is_some() || matches!(status.standing.role, VolumeRole::Offered(_));
+            match is_leaving && self.roots.service()?.version >= LEADS_SINCE {
+                true => drop(self.roots.tend(id, VolumeOrder::AwaitHandover)?),
+                false => std::thread::sleep(LOOK_EVERY),
+            }
         }
+    }
+
+    /// A sentence on a volume that this node is copying.
+    pub fn progress_of(&self, id: VolumeId) -> Option<String> {
+        let ((to, left), (path, _)) = (self.status(id).ok()?.sending?, self.find(id).ok()?);
+        let to = self.tasks.peers.name(to);
+        Some(format!("volume {path}: {} MiB left for {to}", left.div_ceil(1 << 20)))
     }
 }
