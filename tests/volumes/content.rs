@@ -10,7 +10,7 @@ use dunlin_proto::control::RunSpec;
 use std::process::Command;
 
 /// What `tree.py` finds on a node's disk.
-fn on_disk(disks: &Disks<'_>, node: &str) -> String {
+pub(super) fn on_disk(disks: &Disks<'_>, node: &str) -> String {
     let mut command = Command::new(PYTHON);
     let output = command
         .arg(program("tree.py"))

@@ -54,7 +54,8 @@ enum Fault {
     DaemonsKilled,
 }
 
-/// Has a handover between n1 and n2 for each fault, while a program on n3 writes.
+/// Has a handover between n1 and n2 for each fault, while a program on n3 writes. From the second on, the volume has so many
+/// entries that they are put in place before the vote.
 fn nothing_is_lost(name: &str, faults: &[(When, Fault)]) {
     let options = Options {
         rate_bits: Some(100_000_000),
@@ -121,6 +122,7 @@ fn nothing_is_lost(name: &str, faults: &[(When, Fault)]) {
         for node in [from, to] {
             assert_eq!(shell(&lab, node, &format!("cd {DATA}; cksum ballast")), sum, "{node}");
         }
+        shell(&lab, "n3", &format!("cd {DATA}; touch $(seq 130); sync ."));
     }
 }
 

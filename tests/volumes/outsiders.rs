@@ -11,7 +11,7 @@ use dunlin_lab::{Lab, Options};
 const WRITER: &str = "
 import contextlib, os, socket, sys
 pair, count = socket.socketpair(), 0
-with open(sys.argv[1], 'w') as file:
+with open(sys.argv[1], 'a') as file:
     socket.send_fds(pair[0], [b'x'], [file.fileno()])
 print(flush=True)
 input()
@@ -23,13 +23,19 @@ with contextlib.suppress(PermissionError, FileNotFoundError):
         os.close(fd)
 print(count)";
 
+/// Starts [`WRITER`] on n1.
+pub(super) fn hidden_writer(lab: &Lab, file: &std::path::Path) -> Outside {
+    let mut writer = Outside::on(lab, "n1", &[PYTHON, "-c", WRITER, file.to_str().unwrap()]);
+    writer.line();
+    writer
+}
+
 #[test]
 fn a_hidden_writer_keeps_the_volume_and_a_late_one_gets_an_error() {
     let lab = Lab::up("volume-outsider", &Options::default());
     let disks = Disks::new(&lab, [32; 3]);
     let (pid, log) = (sleeper(&lab, "n1"), disks.path("n1", DATA).join("log"));
-    let mut writer = Outside::on(&lab, "n1", &[PYTHON, "-c", WRITER, log.to_str().unwrap()]);
-    writer.line();
+    let mut writer = hidden_writer(&lab, &log);
     must(&lab, &["move", &pid.to_string(), "n2"]);
     until("the writer is named", || {
         listed(&lab)["faults"].to_string().contains("log has a writer")
