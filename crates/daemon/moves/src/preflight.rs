@@ -35,7 +35,8 @@ pub struct Preflight {
     arrivals: Arc<Arrivals>,
     files: Arc<SharedFiles>,
     open_files: Arc<OpenFiles>,
-    volumes: Arc<Volumes>,
+    /// The directories that follow processes.
+    pub volumes: Arc<Volumes>,
     /// Finds the trees that must move along.
     pub partners: partners::Partners,
 }

@@ -6,6 +6,7 @@
 
 mod dependencies;
 mod evacuation;
+mod families;
 pub mod mark;
 mod programs;
 mod recall;
@@ -104,6 +105,7 @@ impl Drain {
     /// The same for a closed node that shuts down. It leaves no mark. Returns no obstacles if the time is over; a move
     /// that is under way then goes on.
     pub fn on_shutdown(self: &Arc<Self>) -> Vec<Obstacle> {
+        self.moves.preflight.volumes.hurry();
         let seconds = self.tasks.config.drain_seconds;
         let within = seconds.map_or(SHUTDOWN_WITHIN, |seconds| Duration::from_secs(seconds.into()));
         let (this, (tell, result)) = (self.clone(), mpsc::channel());

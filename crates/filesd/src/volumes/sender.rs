@@ -150,6 +150,7 @@ impl Sender<'_> {
         self.send_round(&steps)?;
         self.feed
             .confirm(if work > 0 { &CopyStep::Sync } else { &CopyStep::Check })?;
+        self.original.left.store(0, Ordering::Relaxed);
         Ok(work)
     }
 

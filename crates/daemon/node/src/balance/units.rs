@@ -90,6 +90,17 @@ impl Balance {
         }
     }
 
+    /// Has a process move with its tree during `attempt`, unless more is known of it.
+    pub fn as_tree<T>(&self, root: Pid, attempt: impl FnOnce() -> T) -> T {
+        let assumed = (Instant::now(), Unit::Tree(root));
+        let is_assumed = *lock(&self.units).refused.entry(root).or_insert(assumed.clone()) == assumed;
+        let result = attempt();
+        if is_assumed {
+            lock(&self.units).refused.remove(&root);
+        }
+        result
+    }
+
     /// Has each process examined anew.
     pub fn forget_refusals(&self) {
         lock(&self.units).refused.clear();

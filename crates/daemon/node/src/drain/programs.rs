@@ -9,6 +9,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_proto::load::NodeRow;
 use dunlin_tasks::processes::programs;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 /// How often the list of processes is gone through. Programs may start others meanwhile.
@@ -16,6 +17,9 @@ const ROUNDS: usize = 4;
 
 /// After so long without news, the next refusal is told at once. The last ones are told at the end anyway.
 const SILENT_FOR: Duration = Duration::from_secs(3);
+
+/// How often the copy of a volume is told of.
+const TELL_EVERY: Duration = Duration::from_secs(1);
 
 /// The loads of the nodes are used for so many times as long as it took to get them, which grows with their processes.
 const SURVEY_SHARE: u32 = 20;
@@ -65,7 +69,7 @@ impl Drain {
             self.moves.preflight.partners.local_server().map_err(nest_failure)?,
             None::<String>,
         );
-        for _ in 0..ROUNDS {
+        for round in 0..ROUNDS {
             self.balance.forget_passing();
             let mut found = here()?;
             self.balance.note_wishes(&found).map_err(nest_failure)?;
@@ -81,24 +85,35 @@ impl Drain {
             // not be moved together any more.
             found.sort_by_cached_key(|pid| std::cmp::Reverse(self.balance.depth(*pid)));
             let (mut remaining, mut survey, mut stayed) = (found.len() as u32, None, Stayed::new());
-            for pid in found.into_iter().take_while(|_| !is_late()) {
+            let families = if round == 0 { self.families(&found) } else { Vec::new() };
+            let turns = families
+                .iter()
+                .map(|it| (*it, true))
+                .chain(found.iter().map(|it| (*it, false)));
+            for (pid, is_family) in turns.take_while(|_| !is_late()) {
                 // It may have left with its tree.
                 if !self.balance.is_here(pid).map_err(nest_failure)? {
                     continue;
                 }
-                let is_light = self.is_light(pid);
+                let is_light = !is_family && self.is_light(pid);
                 survey.take_if(|it: &mut Survey| !is_light || it.good_until < Instant::now());
                 let kept = in_kept_tree(pid).or_else(|| scope.keeps?(pid));
-                let refused = |to: &str, why: &[Obstacle]| {
-                    if told_at.elapsed() > SILENT_FOR {
-                        told_at = Instant::now();
-                        tell(Progress::Note(format!("{pid} has not gone to {to}: {}", first_of(why))));
+                let send = |note: &mut dyn FnMut(String)| {
+                    let refused = |to: &str, why: &[Obstacle]| {
+                        if told_at.elapsed() > SILENT_FOR {
+                            told_at = Instant::now();
+                            note(format!("{pid} has not gone to {to}: {}", first_of(why)));
+                        }
+                    };
+                    let send =
+                        || self.send_somewhere((pid, meeting.as_deref()), scope, &mut survey, &mut stayed, refused);
+                    if is_family {
+                        self.balance.as_tree(pid, send)
+                    } else {
+                        send()
                     }
                 };
-                match kept.map_or_else(
-                    || self.send_somewhere((pid, meeting.as_deref()), scope, &mut survey, &mut stayed, refused),
-                    |why| Err(vec![why]),
-                ) {
+                match kept.map_or_else(|| self.tell_of_copies(pid, send, tell), |why| Err(vec![why])) {
                     Ok(moved) => {
                         stuck.remove(&pid);
                         stayed.clear();
@@ -144,6 +159,38 @@ impl Drain {
         let mut told = BTreeSet::new();
         let is_new = |obstacle: &Obstacle| told.insert((obstacle.pid, obstacle.to_string()));
         Ok(left.into_iter().flat_map(obstacles).filter(is_new).collect())
+    }
+
+    /// Passes on the notes of `send`, and tells meanwhile how far the volumes of a process's tree have gone ahead.
+    fn tell_of_copies(
+        &self,
+        pid: Pid,
+        send: impl FnOnce(&mut dyn FnMut(String)) -> Result<MoveReport, Vec<Obstacle>> + Send,
+        tell: &mut dyn FnMut(Progress),
+    ) -> Result<MoveReport, Vec<Obstacle>> {
+        let (volumes, mut note) = (&self.moves.preflight.volumes, |note| tell(Progress::Note(note)));
+        let following = BTreeSet::from_iter(self.balance.lineage(pid).flat_map(|it| volumes.following(it)));
+        if following.is_empty() {
+            return send(&mut note);
+        }
+        std::thread::scope(|scope| {
+            let (sender, notes) = channel();
+            let sending =
+                std::thread::Builder::new().spawn_scoped(scope, move || send(&mut |it| drop(sender.send(it))));
+            let sending =
+                sending.map_err(|why| vec![obstacle(pid, "move", "a thread", why.to_string(), "try again")])?;
+            loop {
+                match notes.recv_timeout(TELL_EVERY) {
+                    Ok(text) => note(text),
+                    Err(RecvTimeoutError::Timeout) => following
+                        .iter()
+                        .filter_map(|it| volumes.progress_of(*it))
+                        .for_each(&mut note),
+                    Err(RecvTimeoutError::Disconnected) => break,
+                }
+            }
+            sending.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     fn is_light(&self, pid: Pid) -> bool {

@@ -10,7 +10,6 @@ use dunlin_proto::control::{Failure, Obstacle};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::problem::Problem;
 use dunlin_tasks::lifecycle::{Dependency, RemainingObject};
-use std::cell::Cell;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -25,18 +24,21 @@ impl Drain {
     /// What still needs this node, after a wait for what is about to leave. This polls, because no kernel announces that
     /// a process has closed a descriptor or unmapped memory.
     pub(super) fn settled_needs(&self) -> Result<Vec<Obstacle>, Failure> {
-        let changing_at = Cell::new(Instant::now());
-        timers::retry(
-            SEGMENT_LINGERS,
-            LINGERS / 4,
-            || self.needs(),
-            |found: &Result<Vec<Obstacle>, _>| {
-                if found.as_ref().is_ok_and(|all| all.iter().all(|it| it.is_passing)) {
-                    changing_at.set(Instant::now());
-                }
-                !found.as_ref().is_ok_and(Vec::is_empty) && changing_at.get().elapsed() < LINGERS
-            },
-        )
+        let (began, mut pauses) = (Instant::now(), timers::backoff(LINGERS / 100, LINGERS / 4));
+        let mut changing_at = began;
+        loop {
+            let found = self.needs();
+            if found.as_ref().is_ok_and(|all| all.iter().all(|it| it.is_passing)) {
+                changing_at = Instant::now();
+            }
+            if found.as_ref().is_ok_and(Vec::is_empty)
+                || changing_at.elapsed() >= LINGERS
+                || began.elapsed() >= SEGMENT_LINGERS
+            {
+                return found;
+            }
+            std::thread::sleep(pauses.next().unwrap_or_default());
+        }
     }
 
     /// What the cluster loses while this node is off, although no program depends on it now.

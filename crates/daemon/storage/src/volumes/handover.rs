@@ -202,6 +202,6 @@ impl Volumes {
     pub fn progress_of(&self, id: VolumeId) -> Option<String> {
         let ((to, left), (path, _)) = (self.status(id).ok()?.sending?, self.find(id).ok()?);
         let to = self.tasks.peers.name(to);
-        Some(format!("volume {path}: {} MiB left for {to}", left.div_ceil(1 << 20)))
+        (left > 0).then(|| format!("volume {path}: {} MiB left for {to}", left.div_ceil(1 << 20)))
     }
 }
