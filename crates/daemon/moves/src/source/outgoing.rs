@@ -254,6 +254,7 @@ impl Work for Outgoing<'_> {
                     driver.push(SourceEvent::Failed(why.into()));
                     return Ok(());
                 }
+                self.progress.copy_volumes(&self.context, prepared, &self.members);
                 let event = match prepared.open(&self.context) {
                     Ok(payload) => SourceEvent::Prepared(payload),
                     Err(error) => SourceEvent::Failed(error.into()),
@@ -298,6 +299,8 @@ impl Work for Outgoing<'_> {
                 self.progress.steps = steps::take(Side::Source);
                 self.progress.resumed = Some(driver.resumed_at.unwrap_or_else(Instant::now));
                 self.progress.tell_phase(&self.context, MovePhase::Resume);
+                let volumes = &self.context.mover.preflight.volumes;
+                volumes.finish_copies(&mut self.progress.history.copies, &self.members);
                 if self.context.request.wait == WaitFor::Resumed {
                     self.progress.report_moved(&self.context, &self.members);
                 }

@@ -1,5 +1,6 @@
 //! Measures a move at its source, and reports it to the one who asked for the move.
 
+use crate::asker::Asker;
 use crate::memory::arrivals::GetPostCopy;
 use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::requests::GetClocks;
@@ -16,6 +17,7 @@ use dunlin_proto::control::{
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::PostCopy;
 use dunlin_storage::roots::waits::GetFileWaits;
+use dunlin_storage::volumes::CopiesAhead;
 use dunlin_tasks::processes::forecast::Extent;
 use std::time::{Duration, Instant};
 
@@ -37,6 +39,8 @@ pub(crate) struct MoveHistory {
     pub(crate) was_hindered: bool,
     /// Whether the move is aborted in place of its commit.
     pub(super) is_trial: bool,
+    /// The volumes that go ahead.
+    pub(super) copies: CopiesAhead,
     /// The process, as events name it.
     program: Program,
 }
@@ -49,6 +53,7 @@ impl MoveHistory {
             asked: Instant::now(),
             mode_reason: None,
             pre_copies: 0,
+            copies: CopiesAhead::default(),
             is_keeperless: false,
             is_for_forks: false,
             was_hindered: false,
@@ -96,10 +101,23 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// Sends memory ahead. Fails if the pause would then be longer than the request allows.
+    /// Begins to copy the volumes of processes that the destination has accepted. The balancer cannot wait for that.
+    pub(super) fn copy_volumes(&mut self, context: &Context, prepared: &PreparedMove, members: &[Pid]) {
+        let (set, volumes) = (&prepared.process_set, &context.mover.preflight.volumes);
+        if !self.history.is_trial && !set.is_stopped_first && set.asker != Asker::Balancer {
+            volumes.copy_ahead(&mut self.history.copies, members, context.plan.destination);
+        }
+    }
+
+    /// Waits for the volumes, and sends memory ahead. Fails if the pause would then be longer than the request allows.
     pub(super) fn approach(&mut self, context: &Context, prepared: &mut PreparedMove) -> Result<(), CaptureError> {
         let (request, processes) = (&context.request, dirs(&prepared.process_set.members));
         let are_running = !prepared.process_set.is_stopped_first;
+        if are_running {
+            let tell = |progress| drop(self.reporter.send(Report::Progress(progress)));
+            let volumes = &context.mover.preflight.volumes;
+            volumes.await_copies(&mut self.history.copies, request.pid, tell);
+        }
         let extent = are_running.then(|| Extent::of(&processes, request.mode != MoveMode::Demand));
         let left = prepared.send_ahead(context, self.reporter)?;
         self.extent = extent.filter(|_| !request.verify && request.mode != MoveMode::Precopy);

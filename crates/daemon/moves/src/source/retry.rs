@@ -98,6 +98,10 @@ impl Mover {
                 continue;
             }
             history.was_hindered |= matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.is_passing));
+            // The time for a volume does not count.
+            if history.copies.take_waited() {
+                attempts = Attempts::new(request.tree);
+            }
             let next = attempts.next(&outcome);
             let has_sent = history.pre_copies > sent_before;
             if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
