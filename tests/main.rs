@@ -44,6 +44,7 @@ mod names;
 mod namespaces;
 mod neighbours;
 mod network;
+mod old_plans;
 mod one_device;
 mod operators;
 mod orphans;

@@ -204,7 +204,9 @@ impl PreparedMove {
         }
         let mut ahead = running.iter_mut().filter(|source| source.is_sent_ahead());
         ahead.try_for_each(Source::relist)?;
-        Ok(rounds.catch_up(running)?.or(last))
+        let last = rounds.catch_up(running)?.or(last);
+        self.process_set.await_same_members()?;
+        Ok(last)
     }
 
     /// Gives the move up. The processes continue as if nothing had happened.

@@ -40,6 +40,8 @@ const CHILDREN_WITHIN: Duration = Duration::from_millis(150);
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 /// How many such moments a freeze waits for.
 const MAX_LOOKS: usize = 4;
+/// How long a pre-copy waits at most for new processes to end, and how often it looks.
+const NEWCOMERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 
 /// The processes of one move.
 pub(crate) struct ProcessSet {
@@ -66,6 +68,7 @@ pub(crate) struct ProcessSet {
     /// The last job signal from each node that each process has applied.
     last_applied: BTreeMap<Pid, LastApplied>,
     most_tasks: OnceLock<Option<u32>>,
+    began: Instant,
 }
 
 impl ProcessSet {
@@ -94,6 +97,7 @@ impl ProcessSet {
             stopped: Vec::new(),
             last_applied: BTreeMap::new(),
             most_tasks: OnceLock::new(),
+            began: Instant::now(),
         }
     }
 
@@ -239,6 +243,25 @@ impl ProcessSet {
             // The root itself has ended.
             Err(_) => Err(CaptureError::Gone),
         }
+    }
+
+    /// Fails if a running tree has other members after its pre-copy, so that it is not frozen in vain. Many new processes
+    /// end soon, and waiting for that is cheaper than another attempt.
+    pub(crate) fn await_same_members(&self) -> Result<(), CaptureError> {
+        let (patience, is_checked) = (
+            (self.began.elapsed() / 4).min(NEWCOMERS.0),
+            self.is_tree && !self.is_stopped_first,
+        );
+        let check = || match self.running.iter().skip(1).all(Source::has_memory) {
+            true if is_checked => self.refuse_newcomers(),
+            true => Ok(()),
+            false => Err(CaptureError::Changed(
+                "one of its processes has ended or executed another program",
+            )),
+        };
+        timers::retry(patience, NEWCOMERS.1, check, |found| {
+            matches!(found, Err(CaptureError::Forked))
+        })
     }
 
     /// The children of stopped members that are no members, by their PIDs on the machine.

@@ -21,10 +21,13 @@ use dunlin_sys::stall::{Subject, Task};
 use dunlin_tasks::processes::program;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it.
 const PRE_COPIES: u32 = 2;
+/// A tree gets so many while each takes less than this time. Its shared memory and its volumes are not sent again, and a
+/// short attempt is likely to fall between two changes of its members.
+const SHORT_PRE_COPIES: (u32, Duration) = (5, Duration::from_secs(3));
 /// A move touches all files, memory and pipes of its processes. A drain must not wait for one that stalls.
 const MOVE: Task = Task::per_call("move attempts", Duration::from_secs(20));
 
@@ -74,7 +77,7 @@ impl Mover {
         loop {
             let (sent_before, was_keeperless) = (history.pre_copies, history.is_keeperless);
             // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
-            let still = attempts.hold_still(&request);
+            let (still, began) = (attempts.hold_still(&request), Instant::now());
             let attempt = as_tracer(&format!("move-{}", request.pid), || {
                 self.admit(&request, asker, still)?;
                 Outgoing::run(self.clone(), request.clone(), &mut history, still, asker, sender)
@@ -105,7 +108,8 @@ impl Mover {
             let next = attempts.next(&outcome);
             let has_sent = history.pre_copies > sent_before;
             if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
-                if !has_sent || history.pre_copies >= PRE_COPIES {
+                let is_short = request.tree && began.elapsed() < SHORT_PRE_COPIES.1;
+                if !has_sent || history.pre_copies >= if is_short { SHORT_PRE_COPIES.0 } else { PRE_COPIES } {
                     tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
                     request.mode = MoveMode::Demand;
                     history.mode_reason = Some("its memory could not be sent ahead".into());
