@@ -17,7 +17,9 @@ mod file_pages;
 mod first_stop;
 pub mod forked;
 pub mod freeze;
+mod guards;
 mod handlers;
+mod hot_pages;
 mod locks;
 mod mapped;
 mod mapped_locks;
@@ -96,7 +98,7 @@ pub struct Source {
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
     readings: Readings,
-    file_pages: BTreeMap<u64, Vec<u8>>,
+    pages: file_pages::PlannedPages,
     /// The open fdinfo files of the first `glimpses`, if any.
     infos: Vec<File>,
     /// The table that the destination has, if the freeze has put another into `plan`.
@@ -184,7 +186,7 @@ impl Source {
         let sets = around.semaphores()?;
         let mut pause = Pause::begin(host)?;
         let (memory, refuge) = (pause.memory().try_clone()?, pause.refuge().cloned());
-        let first_sp = pause.own().registers.rsp;
+        let registers = pause.own().registers;
         let asked = filters::read(pid, &pause, nest_filters).and_then(|seccomp| {
             let trap = Trap::look(&dir)?;
             let check = |thread: &_, foothold: &_| sets.adjusted((pid, status.uids[1]), thread, foothold).map(drop);
@@ -198,6 +200,7 @@ impl Source {
             is_confined,
             key,
             watched,
+            for_file_pages,
         } = answered;
         ended?;
         foothold.arena.release();
@@ -291,6 +294,8 @@ impl Source {
                     stopped_by: None,
                 },
                 file_pages: Vec::new(),
+                parents_pages: Vec::new(),
+                hot_pages: Vec::new(),
                 segments: Vec::new(),
                 clocks_ns: clocks(clock_offsets),
                 hole,
@@ -315,7 +320,7 @@ impl Source {
             listing: observed.listing,
             readings: Readings::of(host, &observed.glimpses),
             glimpses: observed.glimpses,
-            file_pages: BTreeMap::new(),
+            pages: file_pages::PlannedPages::new(for_file_pages, registers),
             infos: Vec::new(),
             planned_files: Files::default(),
             tids: observed.threads.0,
@@ -327,7 +332,7 @@ impl Source {
             writes: watched.map_or(ahead::Writes::Unwatched, ahead::Writes::Watchable),
             inherited: Vec::new(),
             vdso_code,
-            first_sp,
+            first_sp: registers.rsp,
             unlike: None,
         };
         let living = source
@@ -339,14 +344,8 @@ impl Source {
         let numbering = crate::identities::read(&source.dir, &source.memory, &source.plan.image, &around.files);
         source.plan.numbering = numbering.map_err(|error| give_up(host, &source.foothold, error.into()))?;
         // If a mapping is removed meanwhile, the freeze will notice it.
-        source.plan.file_pages = source.read_file_pages().unwrap_or_default();
         source.plan.segments =
             shared::read_segments(&source.dir, &source.plan.image.space, &[], met).unwrap_or_default();
-        for run in &source.plan.file_pages {
-            for (i, page) in run.bytes.chunks(PAGE as usize).enumerate() {
-                source.file_pages.insert(run.address + i as u64 * PAGE, page.to_vec());
-            }
-        }
         Ok(source)
     }
 

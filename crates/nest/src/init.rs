@@ -263,6 +263,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
             open_files,
         },
         death_signals: gate.death_signals.clone(),
+        guarded_at: gate.guarded_at.clone(),
         reapers: gate.reapers.clone(),
         founders: gate.founders.clone(),
         store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone(), gate.views.clone()),

@@ -12,6 +12,7 @@ use crate::files::sandbox::MountTable;
 use crate::machine::origin::FirstMachine;
 use crate::memory::aio::AioContext;
 use crate::memory::contents::Contents;
+use crate::memory::edits::PageEdit;
 use crate::memory::forked::ForkedArea;
 use crate::namespaces::{CarriedKind, InnerPids};
 use crate::numbering::FileNumbering;
@@ -250,6 +251,8 @@ pub enum ForkedPart {
     Area(ForkedArea),
     /// Pages that at least two processes have.
     Pages(Pages),
+    /// The outline of a plan, for the files of the first process. Its own comes last, with the pages of its file mappings.
+    Plan(Box<Plan>),
     /// No more follows.
     End,
 }
@@ -281,6 +284,12 @@ pub struct Plan {
     pub image: ProcessImage,
     /// The pages that the program had written in private mappings of files.
     pub file_pages: Vec<Pages>,
+    /// More such pages, which are as in the plan of its parent: first address and number of pages.
+    #[serde(default)]
+    pub parents_pages: Vec<(u64, u64)>,
+    /// Single pages that are likely to be among [`Essence::hot_pages`]. They only serve as the base of edits.
+    #[serde(default)]
+    pub hot_pages: Vec<Pages>,
     /// The content of System V shared memory. Only one process of a move brings it.
     #[serde(default)]
     pub segments: Vec<SegmentContents>,
@@ -350,6 +359,12 @@ impl ProcessImage {
 }
 
 impl Plan {
+    /// The content of one of [`Plan::hot_pages`].
+    pub fn hot_page(&self, address: u64) -> Option<&[u8]> {
+        let at = self.hot_pages.binary_search_by_key(&address, |it| it.address).ok()?;
+        self.hot_pages[at].bytes.get(..dunlin_sys::PAGE_BYTES)
+    }
+
     /// A copy without the content of files and segments, which `examine` does not need.
     pub fn outline(&self) -> Plan {
         let image = &self.image;
@@ -365,6 +380,8 @@ impl Plan {
                 stopped_by: image.stopped_by,
             },
             file_pages: Vec::new(),
+            parents_pages: Vec::new(),
+            hot_pages: Vec::new(),
             segments: Vec::new(),
             clocks_ns: self.clocks_ns,
             hole: self.hole,
@@ -409,6 +426,12 @@ pub struct Essence {
     pub guards: Vec<(u64, u64)>,
     /// The pages of anonymous memory that the program will certainly touch at once.
     pub hot_pages: Vec<Pages>,
+    /// On the way, the first of `file_pages` are here.
+    #[serde(default)]
+    pub file_edits: Vec<PageEdit>,
+    /// The same for `hot_pages`.
+    #[serde(default)]
+    pub hot_edits: Vec<PageEdit>,
     /// The content of anonymous shared memory. Only one of the processes that share it brings it.
     pub shared: Vec<SharedBytes>,
     /// The System V shared memory that has changed since the plan.

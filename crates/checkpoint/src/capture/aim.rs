@@ -47,7 +47,7 @@ impl Source {
                 host: self.host,
                 space: &self.plan.image.space,
                 files: &self.plan.image.files,
-                file_pages: &self.file_pages,
+                file_pages: &self.pages.store,
                 had_database: self.plan.numbering.had_database,
             };
             obstacles.extend(subject.obstacle_of_older(self.pid));

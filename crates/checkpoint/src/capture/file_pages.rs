@@ -1,84 +1,221 @@
-//! Finds the pages that the pager cannot bring: guard pages, and pages that the program has written in private mappings of
-//! files. The kernel would fill such a page from the file if it were missing.
+//! Sends the pages that a program has written in private mappings of files. The pager cannot bring them, because the kernel
+//! fills a missing one from the file.
+//!
+//! So they travel with the plan in every mode. Their writes are tracked from then on, and the freeze reads only those that
+//! may have changed.
 
-use super::{MAX_LISTED_BYTES, Source};
-use dunlin_process::image::Pages;
-use dunlin_process::space::Mapping;
-use dunlin_sys::PAGE;
-use dunlin_sys::pagemap::{self, Query, Range};
+use super::Source;
+use super::guards::Guards;
+use dunlin_process::image::{Essence, Pages, ThreadImage};
+use dunlin_process::memory::dirty::DirtyTracker;
+use dunlin_process::memory::edits::{self, PageStore};
+use dunlin_process::memory::frames;
+use dunlin_process::memory::runs::{Run, addresses, both, joined, overlaps, without};
+use dunlin_process::space::{Mapping, MappingKind};
+use dunlin_sys::pagemap::{self, Kinds, Query, Range};
+use dunlin_sys::procfs::maps;
+use dunlin_sys::ptrace::Registers;
+use dunlin_sys::ptrace::registers::from_words;
+use dunlin_sys::uffd::Uffd;
 use dunlin_sys::vmcopy::{self, Span};
+use dunlin_sys::{PAGE, PAGE_BYTES};
+use rustix::mm::ProtFlags;
 use std::io;
 
-/// The largest mapping of a large process that is searched for guard pages.
-const MAX_GUARDED_BYTES: u64 = 64 << 20;
 /// How many pages are compared at once. They stay in the CPU's cache.
 const PIECE: usize = 16;
+/// Fewer pages are compared faster than their tracking ends.
+const LEAST_TRACKED: usize = 32;
+
+/// The pages that have gone with the plan.
+pub(super) struct PlannedPages {
+    /// Those of file mappings.
+    pub(super) store: PageStore,
+    runs: Vec<Run>,
+    pub(super) guards: Guards,
+    /// For the tracker. That of anonymous memory exists only in some modes.
+    uffd: Option<Uffd>,
+    /// With the pages that it has protected before they were read.
+    tracker: Option<(DirtyTracker, Vec<Run>)>,
+    /// Those of the first thread at its first stop.
+    registers: Registers,
+    takes_edits: bool,
+}
+
+impl PlannedPages {
+    pub(super) fn new(uffd: Option<Uffd>, registers: Registers) -> PlannedPages {
+        PlannedPages {
+            store: PageStore::new(),
+            runs: Vec::new(),
+            guards: Guards::Unknown,
+            uffd,
+            tracker: None,
+            registers,
+            takes_edits: false,
+        }
+    }
+}
 
 /// The result of a search in the freeze.
 pub(super) struct Found {
     /// The written pages of file mappings that differ from the plan, and the addresses of those that are gone.
     pub(super) changed: Vec<Pages>,
     pub(super) dropped: Vec<u64>,
-    /// The guard pages, where an access is a SIGSEGV, as first address and number of pages.
-    pub(super) guards: Vec<(u64, u64)>,
+    /// The guard pages, where an access is a SIGSEGV.
+    pub(super) guards: Vec<Run>,
 }
 
 impl Source {
-    /// Reads all written pages of file mappings.
-    pub(super) fn read_file_pages(&self) -> io::Result<Vec<Pages>> {
-        let read = |range: Range| {
-            let (address, mut bytes) = (range.start, vec![0; (range.end - range.start) as usize]);
-            vmcopy::read(&self.memory, address, &mut bytes)?;
-            Ok(Pages { address, bytes })
-        };
+    /// Adds the pages to the plans of a move, which has parents first. With `takes_edits`, the destination can take a page
+    /// from a parent's plan, and as a difference.
+    pub fn plan_pages<'a>(all: impl Iterator<Item = &'a mut Source>, takes_edits: bool) {
+        let mut done: Vec<&Source> = Vec::new();
+        for source in all {
+            let parent = done
+                .iter()
+                .find(|it| takes_edits && it.pid == source.plan.image.lineage.ppid);
+            source.read_file_pages(parent.map(|it| &it.pages.store));
+            source.pages.guards = source.all_guards();
+            source.pages.takes_edits = takes_edits;
+            if takes_edits {
+                source.plan.hot_pages = source.likely_hot_pages(&source.pages.registers);
+            }
+            done.push(source);
+        }
+    }
+
+    /// The program runs, so a page may be gone. The freeze finds all that the plan lacks.
+    fn read_file_pages(&mut self, parents: Option<&PageStore>) {
+        let content = runs(&self.scan(|m| m.kind.is_copied(), Query::CONTENT).unwrap_or_default());
+        self.pages.tracker = self.track(&content);
+        let (mut buffer, mut equal) = (vec![0; PIECE * PAGE_BYTES], Vec::new());
         // A run of the plan must lie in one mapping.
-        let copied = self.plan.image.space.mappings.iter().filter(|m| m.kind.is_copied());
-        let ranges = copied.flat_map(|m| pagemap::scan(&self.pagemap, m.start, m.end, Query::CONTENT));
-        ranges.map(|range| read(range?)).collect()
+        for (start, pages) in both(&self.mapped(|m| m.kind.is_copied()), &content) {
+            for first in (0..pages).step_by(PIECE) {
+                let (from, length) = (start + first * PAGE, PIECE.min((pages - first) as usize) * PAGE_BYTES);
+                // process_vm_readv(2) would pin the pages, and so give the process a copy of each that it shares.
+                if vmcopy::read(&self.memory, from, &mut buffer[..length]).is_err() {
+                    break;
+                }
+                for (address, page) in (from..).step_by(PAGE_BYTES).zip(buffer[..length].chunks(PAGE_BYTES)) {
+                    let known = parents.and_then(|it| it.get(&address)).filter(|it| it[..] == *page);
+                    self.pages
+                        .store
+                        .insert(address, known.cloned().unwrap_or_else(|| page.into()));
+                    match self.plan.file_pages.last_mut() {
+                        _ if known.is_some() => equal.push(address),
+                        Some(run) if address > start && run.address + run.bytes.len() as u64 == address => {
+                            run.bytes.extend_from_slice(page);
+                        }
+                        _ => self.plan.file_pages.push(Pages {
+                            address,
+                            bytes: page.to_vec(),
+                        }),
+                    }
+                }
+            }
+        }
+        self.plan.parents_pages = joined(equal);
+        self.pages.runs = joined(self.pages.store.keys().copied());
+    }
+
+    /// Protects the mappings that have these pages. Without that, the freeze compares them all.
+    fn track(&mut self, content: &[Run]) -> Option<(DirtyTracker, Vec<Run>)> {
+        let uffd = self.pages.uffd.take()?;
+        addresses(content).nth(LEAST_TRACKED)?;
+        // Memory of another kind may be there by now, and belongs to another userfaultfd.
+        let now = maps::parse(&self.dir.bytes("maps").ok()?).ok()?;
+        let is_there = |m: &Mapping| {
+            let at = now.binary_search_by_key(&m.start, |it| it.start);
+            at.is_ok_and(|at| now[at].end == m.end && now[at].has_file() && !now[at].shared)
+        };
+        let regions = self.mapped(|m| {
+            matches!(m.kind, MappingKind::PrivateFile { .. }) && overlaps(content, m.start, m.end) && is_there(m)
+        });
+        let mut tracker = DirtyTracker::new(uffd, self.pagemap.try_clone().ok()?, self.host).ok()?;
+        let found = tracker.collect_running(&regions).ok()?;
+        (!tracker.may_miss_writes()).then(|| (tracker, found.iter().map(|it| (it.start, it.pages)).collect()))
     }
 
     /// Searches the stopped process.
-    pub(super) fn search_pages(&self) -> io::Result<Found> {
-        let ranges = self.scan(|m| m.kind.is_copied(), Query::CONTENT)?.into_iter();
-        let written: Vec<u64> = ranges
-            .flat_map(|range| (range.start..range.end).step_by(PAGE as usize))
-            .collect();
-        let dropped = self
-            .file_pages
-            .keys()
-            .filter(|address| written.binary_search(address).is_err());
-        // The kernel walks the page table to find guard pages. So in a large process only smaller mappings are searched,
-        // such as thread stacks.
-        let is_small = self.plan.resident_bytes <= MAX_LISTED_BYTES;
-        let is_searched = |m: &Mapping| m.kind.has_guards() && (is_small || m.end - m.start <= MAX_GUARDED_BYTES);
-        let guards = self.scan(is_searched, Query::GUARDS)?.into_iter();
+    pub(super) fn search_pages(&self, threads: &[ThreadImage]) -> io::Result<Found> {
+        let (guards, found): (Vec<Range>, _) = self.private_pages()?.into_iter().partition(is_guard);
+        let content = runs(&found);
+        let suspects = without(&content, &self.unchanged(&found, threads)?);
         Ok(Found {
-            changed: self.changed(&written)?,
-            dropped: dropped.copied().collect(),
-            guards: guards
-                .map(|range| (range.start, (range.end - range.start) / PAGE))
-                .collect(),
+            changed: self.changed(&Vec::from_iter(addresses(&suspects)))?,
+            dropped: addresses(&without(&self.pages.runs, &content)).collect(),
+            guards: self.with_other_guards(runs(&guards))?,
         })
+    }
+
+    /// The written pages and the guard pages of file mappings.
+    fn private_pages(&self) -> io::Result<Vec<Range>> {
+        let query = Query {
+            none_of: Kinds::FILE | Kinds::ZERO,
+            report: Kinds::PRESENT | Kinds::WATCHED | Kinds::WRITTEN | Kinds::GUARD,
+            ..Query::CONTENT
+        };
+        let found = self.scan(|m| m.kind.is_copied(), query)?;
+        // A protected page that is dropped leaves a marker, which looks like a page in swap. A read resolves both.
+        let is_unclear = |it: &&Range| it.kinds == Kinds::WATCHED;
+        let unclear = runs(found.iter().filter(is_unclear));
+        if unclear.is_empty() {
+            return Ok(found);
+        }
+        let is_past_end = |address: &u64| vmcopy::read(&self.memory, *address, &mut [0]).is_err();
+        let cut_off = joined(addresses(&unclear).filter(is_past_end));
+        let mut found = self.scan(|m| m.kind.is_copied(), query)?;
+        found.retain(|it| !without(&runs([it]), &cut_off).is_empty());
+        Ok(found)
+    }
+
+    /// The pages that are as in the plan: they were protected before they were read, and still are. A mapping that was moved
+    /// or replaced is not watched.
+    fn unchanged(&self, found: &[Range], threads: &[ThreadImage]) -> io::Result<Vec<Run>> {
+        let Some((_, protected)) = &self.pages.tracker else {
+            return Ok(Vec::new());
+        };
+        let unwritten = runs(found.iter().filter(|it| it.kinds == Kinds::PRESENT | Kinds::WATCHED));
+        let clean = both(&both(&unwritten, protected), &self.pages.runs);
+        let is_in_call = |it: &ThreadImage| from_words(&it.registers).is_some_and(|it| it.orig_rax as i64 >= 0);
+        if threads.iter().all(is_in_call) {
+            return Ok(clean);
+        }
+        // A store to a dropped page takes two faults. The first leaves a protected copy of the file's page, and a thread may
+        // have been stopped before the second. No other process has such a copy.
+        let (writable, mut own) = (self.mapped(|m| m.protection & ProtFlags::WRITE.bits() != 0), Vec::new());
+        for (start, pages) in both(&clean, &writable) {
+            let frames = frames::shared(&self.pagemap, start..start + pages * PAGE)?;
+            let each = (start..).step_by(PAGE_BYTES).zip(frames);
+            own.extend(each.filter_map(|(address, frame)| frame.is_none().then_some(address)));
+        }
+        Ok(without(&clean, &joined(own)))
     }
 
     /// Those of the pages at these addresses that differ from the plan.
     fn changed(&self, written: &[u64]) -> io::Result<Vec<Pages>> {
-        let (mut changed, mut buffer) = (Vec::new(), [0; PIECE * PAGE as usize]);
+        let (mut changed, mut buffer) = (Vec::new(), [0; PIECE * PAGE_BYTES]);
         for piece in written.chunks(PIECE) {
             let runs = piece.chunk_by(|one, next| one + PAGE == *next);
             let spans: Vec<Span> = runs
                 .map(|run| Span {
                     address: run[0],
-                    len: run.len() * PAGE as usize,
+                    len: run.len() * PAGE_BYTES,
                 })
                 .collect();
-            let gathered = vmcopy::gather(self.host, &spans, &mut buffer).unwrap_or(0) / PAGE as usize;
-            for (index, (&address, page)) in piece.iter().zip(buffer.chunks_mut(PAGE as usize)).enumerate() {
+            let gathered = vmcopy::gather(self.host, &spans, &mut buffer).unwrap_or(0) / PAGE_BYTES;
+            for (index, (&address, page)) in piece.iter().zip(buffer.chunks_mut(PAGE_BYTES)).enumerate() {
                 // Only the file can read a mapping without PROT_READ.
                 if index >= gathered {
                     vmcopy::read(&self.memory, address, page)?;
                 }
-                if self.file_pages.get(&address).is_none_or(|planned| planned != page) {
+                if self
+                    .pages
+                    .store
+                    .get(&address)
+                    .is_none_or(|planned| planned[..] != *page)
+                {
                     changed.push(Pages {
                         address,
                         bytes: page.to_vec(),
@@ -89,12 +226,37 @@ impl Source {
         Ok(changed)
     }
 
+    /// Replaces the pages of an essence by their differences from the plan, if the destination takes those.
+    pub(super) fn shorten(&self, essence: &mut Essence) {
+        if self.pages.takes_edits {
+            let planned = |address| self.pages.store.get(&address).map(|it| &it[..]);
+            essence.file_edits = edits::shorten(&mut essence.file_pages, planned);
+            essence.hot_edits = edits::shorten(&mut essence.hot_pages, |address| self.plan.hot_page(address));
+        }
+    }
+
+    fn mapped(&self, is_wanted: impl Fn(&Mapping) -> bool) -> Vec<Run> {
+        let wanted = self.plan.image.space.mappings.iter().filter(|m| is_wanted(m));
+        wanted.map(|m| (m.start, (m.end - m.start) / PAGE)).collect()
+    }
+
     /// Scans some mappings, with one call for adjacent ones.
-    fn scan(&self, is_searched: impl Fn(&Mapping) -> bool, query: Query) -> io::Result<Vec<Range>> {
+    pub(super) fn scan(&self, is_searched: impl Fn(&Mapping) -> bool, query: Query) -> io::Result<Vec<Range>> {
         let mappings = self.plan.image.space.mappings.iter();
         let searched: Vec<&Mapping> = mappings.filter(|m| is_searched(m)).collect();
         let runs = searched.chunk_by(|one, next| one.end == next.start);
         let found = runs.flat_map(|run| pagemap::scan(&self.pagemap, run[0].start, run[run.len() - 1].end, query));
         Ok(found.collect::<Result<_, _>>()?)
     }
+}
+
+fn is_guard(range: &Range) -> bool {
+    range.kinds.contains(Kinds::GUARD)
+}
+
+pub(super) fn runs<'a>(ranges: impl IntoIterator<Item = &'a Range>) -> Vec<Run> {
+    ranges
+        .into_iter()
+        .map(|it| (it.start, (it.end - it.start) / PAGE))
+        .collect()
 }

@@ -26,6 +26,7 @@ pub(super) struct FirstAnswers {
     pub(super) is_confined: bool,
     pub(super) key: Option<String>,
     pub(super) watched: Option<Uffd>,
+    pub(super) for_file_pages: Option<Uffd>,
 }
 
 /// Plants the foothold and asks the process what only it can answer. After an error, the foothold is removed.
@@ -89,6 +90,8 @@ fn ask(
     let key = keys::own(thread, &foothold.arena)?;
     let checked = check(thread, foothold);
     let watched = watch.then(|| ahead::userfaultfd_of(thread, thread.tid(), foothold));
+    // Without it, the freeze compares those pages.
+    let for_file_pages = ahead::userfaultfd_of(thread, thread.tid(), foothold).ok();
     trap.put_back(thread, foothold, &answers.signals.actions)?;
     checked?;
     Ok(FirstAnswers {
@@ -96,6 +99,7 @@ fn ask(
         is_confined,
         key,
         watched: watched.transpose()?,
+        for_file_pages,
     })
 }
 

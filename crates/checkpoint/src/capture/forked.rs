@@ -1,13 +1,14 @@
 //! Reads the [forked memory](dunlin_process::memory::forked) of running processes, whose writes are being tracked.
 //!
-//! The kernel tells which pages are shared, but not with whom, and that can change at any time. So a process inherits a page
-//! only if its own content was compared with what is sent. The page then counts like any that was sent ahead.
+//! A process inherits a page if it has the frame from which the page was read, or equal content. The page then counts like
+//! any that was sent ahead.
 
 use crate::capture::Source;
-use dunlin_process::image::{ForkedPart, Pages};
+use dunlin_process::image::{ForkedPart, Pages, Plan};
 use dunlin_process::memory::forked::{ForkedArea, saved_bytes};
+use dunlin_process::memory::frames;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::pagemap::{self, Query};
+use dunlin_sys::pagemap::{self, Kinds, Query};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::{PAGE, PAGE_BYTES, vmcopy};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,10 +39,36 @@ pub fn groups<'a>(sources: impl Iterator<Item = &'a Source>) -> Vec<Vec<Pid>> {
         .collect()
 }
 
+/// The plans that the destination needs to map the files of a group's `first` process, which comes last and has its pages.
+/// `all` are the processes of the move. The first of them brings the file root, and the first member of a sandbox brings that.
+pub fn early_plans(all: &[Source], first: Pid) -> Vec<Plan> {
+    let Some(at) = all.iter().position(|it| it.pid == first) else {
+        return Vec::new();
+    };
+    // The /proc of a sandbox needs the task of its PID 1.
+    if all[at + 1..]
+        .iter()
+        .any(|it| it.plan.image.lineage.inner.is_init(it.pid))
+    {
+        return Vec::new();
+    }
+    let sandbox = all[..at].iter().position(|it| it.plan.mounts.is_some());
+    if sandbox.is_some() && all[at].plan.mounts.is_none() {
+        return Vec::new();
+    }
+    let before = (0..at).filter(|index| *index == 0 || Some(*index) == sandbox);
+    let own = Plan {
+        file_pages: all[at].plan.file_pages.clone(),
+        ..all[at].plan.outline()
+    };
+    before.map(|index| all[index].plan.outline()).chain([own]).collect()
+}
+
 /// Sends the pages that processes of a group have in common, and notes which ones each [inherits](Source::inherited).
 /// Pages that are not reached by the deadline travel for each process.
 pub fn send(
     group: &mut [&mut Source],
+    early_plans: Vec<Plan>,
     deadline: Instant,
     mut send: impl FnMut(&ForkedPart) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -59,6 +86,9 @@ pub fn send(
                 send(&ForkedPart::Pages(Pages { address, bytes }))?;
             }
         }
+    }
+    for plan in early_plans {
+        send(&ForkedPart::Plan(Box::new(plan)))?;
     }
     send(&ForkedPart::End)
 }
@@ -88,25 +118,37 @@ fn windows(group: &[&mut Source], area: ForkedArea) -> BTreeSet<u64> {
     starts
 }
 
-/// Puts the first shared version of each page of a window into `common`. Returns the pages that several processes inherit.
+/// Puts the most frequent version of each page of a window into `common`. Returns the pages that several processes inherit.
 fn compare(group: &mut [&mut Source], window: Range<u64>, common: &mut [u8], own: &mut [u8]) -> u64 {
+    let pages = ((window.end - window.start) / PAGE) as usize;
+    let bits = |is_set: &dyn Fn(usize) -> bool| (0..pages).fold(0, |all, at| all | u64::from(is_set(at)) << at);
+    // The program may have unmapped the pages, or ended.
+    let frames_of = |it: &Source| frames::shared(&it.pagemap, window.clone()).unwrap_or_else(|_| vec![None; pages]);
+    let frames = Vec::from_iter(group.iter().map(|it| frames_of(it)));
+    let chosen = Vec::from_iter((0..pages).map(|at| most_frequent(frames.iter().filter_map(|it| it[at]).collect())));
     let (mut once, mut twice, mut equal) = (0u64, 0u64, vec![0u64; group.len()]);
-    for (source, equal) in group.iter().zip(&mut equal) {
-        for part in parts(pagemap::shared_by_fork(&source.pagemap, window.clone()).unwrap_or(0)) {
-            // The program may have unmapped the pages, or ended.
-            if vmcopy::read(&source.memory, window.start + part.start as u64, &mut own[part.clone()]).is_err() {
-                continue;
-            }
-            for at in part.step_by(PAGE_BYTES) {
-                let (bit, common, own) = (
-                    1 << (at / PAGE_BYTES),
-                    &mut common[at..][..PAGE_BYTES],
-                    &own[at..][..PAGE_BYTES],
-                );
-                if once & bit == 0 {
-                    common.copy_from_slice(own);
+    for ((source, frames), equal) in group.iter().zip(&frames).zip(&mut equal) {
+        let held: u64 = bits(&|at| frames[at].is_some() && frames[at] == chosen[at]);
+        *equal = held & once & bits(&|at| frames[at] != Some(0));
+        if held != *equal {
+            let mut read = 0;
+            for part in parts(held & !*equal) {
+                if vmcopy::read(&source.memory, window.start + part.start as u64, &mut own[part.clone()]).is_ok() {
+                    read |= mask(part);
                 }
-                *equal |= if common == own { bit } else { 0 };
+            }
+            // A process must not choose the memory of a relative. A page that is still protected has had one content since
+            // before any frame was read, and here it has had that frame before and after the others were seen with it.
+            let now = frames_of(source);
+            read &= bits(&|at| now[at] == frames[at]) & unwritten(source, &window);
+            for at in parts(read).flat_map(|part| part.step_by(PAGE_BYTES)) {
+                let (bit, page) = (1 << (at / PAGE_BYTES), at..at + PAGE_BYTES);
+                if once & bit == 0 {
+                    common[page.clone()].copy_from_slice(&own[page]);
+                } else if common[page.clone()] != own[page] {
+                    continue;
+                }
+                *equal |= bit;
             }
         }
         twice |= once & *equal;
@@ -122,6 +164,29 @@ fn compare(group: &mut [&mut Source], window: Range<u64>, common: &mut [u8], own
         }
     }
     twice
+}
+
+fn most_frequent(mut frames: Vec<u64>) -> Option<u64> {
+    frames.sort_unstable();
+    Some(frames.chunk_by(|one, next| one == next).max_by_key(|it| it.len())?[0])
+}
+
+/// The pages of a window that have content, and were not written since the tracking began.
+fn unwritten(source: &Source, window: &Range<u64>) -> u64 {
+    let query = Query {
+        all_of: Kinds::WATCHED,
+        none_of: Query::CONTENT.none_of | Kinds::WRITTEN,
+        ..Query::CONTENT
+    };
+    let found = pagemap::scan(&source.pagemap, window.start, window.end, query).flatten();
+    found.fold(0, |all, it| {
+        all | mask((it.start - window.start) as usize..(it.end - window.start) as usize)
+    })
+}
+
+/// The bits of the pages that have these bytes of a window.
+fn mask(part: Range<usize>) -> u64 {
+    part.step_by(PAGE_BYTES).fold(0, |all, at| all | 1 << (at / PAGE_BYTES))
 }
 
 /// The bytes of a window whose pages have their bit set.

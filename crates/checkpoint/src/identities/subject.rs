@@ -6,6 +6,7 @@
 use dunlin_process::descriptors::file::{Named, NamedKind};
 use dunlin_process::descriptors::{Description, DescriptionKind, Files};
 use dunlin_process::files::{FileId, FileRef, identify};
+use dunlin_process::memory::edits::PageStore;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::space::{Mapping, MappingKind, Space};
 use dunlin_proto::control::Obstacle;
@@ -15,7 +16,7 @@ use dunlin_sys::stat_shim::table::{self, Numbers};
 use dunlin_sys::stat_shim::{legacy, walkers};
 use rustix::fs::{FileType, OFlags};
 use rustix::mm::ProtFlags;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The flags with which SQLite opens a database.
 const OF_DATABASE: OFlags = OFlags::RDWR.union(OFlags::NOFOLLOW);
@@ -26,7 +27,7 @@ pub(crate) struct Subject<'a> {
     pub space: &'a Space,
     pub files: &'a Files,
     /// The written pages of its private file mappings.
-    pub file_pages: &'a BTreeMap<u64, Vec<u8>>,
+    pub file_pages: &'a PageStore,
     /// Whether an earlier move has found a database open.
     pub had_database: bool,
 }

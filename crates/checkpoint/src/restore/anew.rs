@@ -48,7 +48,7 @@ pub(crate) fn stop_at_rest(mut running: Running) -> Result<Stopped, TraceError> 
 /// Such a task executes `exe` itself, but is stopped before the first instruction, and `None` is returned. If this
 /// daemon dies at that moment, the task dies too, and the move fails.
 ///
-/// With `keeps_memory`, only such a task executes anything. Any other one must be new.
+/// With `keeps_memory`, only such a task executes anything.
 pub(crate) fn start_anew(
     plan: &Plan,
     host: i32,

@@ -134,10 +134,13 @@ pub struct Acceptance {
     /// Whether it knows [`FrozenProcess::tmpfs_changes`].
     #[serde(default)]
     pub takes_tmpfs: bool,
+    /// Whether it knows [`Plan::parents_pages`] and the edits of an essence, forks file mappings, and replaces surrogates by forks.
+    #[serde(default)]
+    pub shares_pages: bool,
     /// Whether it reads packed frames.
     #[serde(default)]
     pub unpacks: bool,
-    /// The processes of a tree that have no surrogate there. Only they can get forked memory.
+    /// The processes of a tree that have no surrogate there. Without `shares_pages`, only they can get forked memory.
     #[serde(default)]
     pub newcomers: BTreeSet<Pid>,
     /// Confirms [`Proposal::is_trial`]. A destination of protocol 8 would make a real move.

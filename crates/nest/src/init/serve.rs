@@ -70,6 +70,7 @@ pub struct Server {
     /// From which run each session stems.
     pub founders: Arc<super::sessions::Founders>,
     pub death_signals: Arc<super::death_signals::DeathSignals>,
+    pub guarded_at: Arc<std::sync::Mutex<Option<std::time::Instant>>>,
     pub reapers: Arc<super::reapers::Reapers>,
     /// The leases of this node.
     pub beats: Beats,

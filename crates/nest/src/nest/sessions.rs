@@ -5,6 +5,7 @@ use super::failure::unexpected;
 use crate::wire::{Answer, Request};
 use dunlin_proto::ids::Pid;
 use std::io;
+use std::time::Duration;
 
 impl Nest {
     /// The first process of the run from which a session stems. `None` for the run's own session.
@@ -50,6 +51,18 @@ impl Nest {
         }
         match self.0.connection.ask(Request::DeathSignal(pid), &[])?.answer {
             Answer::DeathSignal(found) => Ok(found),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// For how long no program is known to have called MADV_GUARD_INSTALL. An init of 0.2.0 does not see that call.
+    pub fn since_guard_pages(&self) -> io::Result<Duration> {
+        const SINCE_VERSION: u32 = 10;
+        if self.0.version < SINCE_VERSION {
+            return Ok(Duration::ZERO);
+        }
+        match self.0.connection.ask(Request::GuardPages, &[])?.answer {
+            Answer::GuardPages(ago_ms) => Ok(ago_ms.map_or(Duration::MAX, Duration::from_millis)),
             other => Err(unexpected(other)),
         }
     }

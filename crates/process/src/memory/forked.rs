@@ -1,14 +1,19 @@
 //! Forked memory: private pages that the processes of a tree have shared since a fork(2). See docs/design/pager.md.
 
+use crate::files::FileRef;
+use crate::memory::edits::PageStore;
 use crate::memory::runs::{Run, overlaps};
-use crate::space::{Mapping, MappingKind};
+use crate::space::{Mapping, MappingKind, Space};
 use dunlin_sys::procfs::{ProcDir, sizes};
+use rustix::mm::ProtFlags;
 use serde::{Deserialize, Serialize};
 
 /// PROT_READ and PROT_WRITE.
-pub const READ_WRITE: u64 = 3;
+const READ_WRITE: u64 = 3;
 /// Less memory than this is not worth sending ahead.
-const LEAST_SAVED_BYTES: u64 = 32 << 20;
+const LEAST_SAVED_BYTES: u64 = 8 << 20;
+/// Smaller read-only mappings are left out. The destination writes to one of them, the table of the stat shim.
+const LEAST_READ_ONLY_BYTES: u64 = 512 << 10;
 
 /// Addresses with forked memory. A mapping that is to get some of it lies wholly within one area.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -25,7 +30,9 @@ impl ForkedArea {
     /// The area of a mapping. `None` if its pages always travel for each process.
     pub fn of(mapping: &Mapping) -> Option<ForkedArea> {
         let is_plain = mapping.kind == MappingKind::Anonymous && !mapping.flags.contains(b"gd");
-        (is_plain && u64::from(mapping.protection) == READ_WRITE).then(|| ForkedArea {
+        let is_constant =
+            mapping.protection == ProtFlags::READ.bits() && mapping.end - mapping.start >= LEAST_READ_ONLY_BYTES;
+        (is_plain && (is_constant || u64::from(mapping.protection) == READ_WRITE)).then(|| ForkedArea {
             start: mapping.start,
             end: mapping.end,
             is_unreserved: mapping.flags.contains(b"nr"),
@@ -54,13 +61,53 @@ impl ForkedArea {
     }
 }
 
+/// The private mappings of files that the first task of a group has got before it forked the others.
+#[derive(Debug)]
+pub struct ForkedFiles {
+    /// Has only those mappings.
+    pub space: Space,
+    /// Their written pages.
+    pub pages: PageStore,
+}
+
+impl ForkedFiles {
+    /// The file and offset of a mapping that a fork may bring.
+    pub fn behind<'a>(mapping: &Mapping, space: &'a Space) -> Option<(&'a FileRef, u64)> {
+        let MappingKind::PrivateFile { file, offset } = mapping.kind else {
+            return None;
+        };
+        let parts = || space.mappings.iter().filter(move |it| it.kind.file() == Some(file));
+        let file = space.files.get(file as usize)?;
+        let is_within = offset.saturating_add(mapping.end - mapping.start) < file.size.saturating_add(dunlin_sys::PAGE);
+        let is_plain =
+            file.carried.is_none() && !mapping.flags.contains(b"nr") && parts().all(|it| it.kind.is_copied());
+        // The kernel will not join it with its neighbours, as mremap(2) would need. Nobody remaps a library.
+        let stays_apart = parts().count() == 1 || parts().any(|it| it.protection & ProtFlags::EXEC.bits() != 0);
+        (is_within && is_plain && stays_apart).then_some((file, offset))
+    }
+
+    /// Whether a mapping of another process is one of them.
+    pub fn has(&self, mapping: &Mapping, space: &Space) -> bool {
+        let at = self.space.mappings.binary_search_by_key(&mapping.start, |it| it.start);
+        at.map(|at| &self.space.mappings[at]).is_ok_and(|held| {
+            let MappingKind::PrivateFile { file, offset } = held.kind else {
+                return false;
+            };
+            (held.end, held.protection) == (mapping.end, mapping.protection)
+                && ForkedFiles::behind(mapping, space) == Some((&self.space.files[file as usize], offset))
+        })
+    }
+}
+
 /// What a blank has kept of its forked memory.
 #[derive(Debug, Default)]
 pub struct Inherited {
     /// The mappings that it has kept.
     pub mappings: Vec<Run>,
-    /// The pages that they have.
+    /// The pages of anonymous memory that they have.
     pub pages: Vec<Run>,
+    /// Whether a fork has made the mappings. The first task of a group has made them itself.
+    pub is_copy: bool,
 }
 
 impl Inherited {
@@ -70,7 +117,7 @@ impl Inherited {
     }
 }
 
-/// How many bytes these processes save by forked memory. `None` if that is little, or less than a quarter of their
+/// How many bytes these processes save by forked memory. `None` if that is little, or less than a tenth of their
 /// anonymous memory. What they share with other processes counts, too.
 pub fn saved_bytes(processes: &[ProcDir]) -> Option<u64> {
     if processes.len() < 2 {
@@ -84,5 +131,5 @@ pub fn saved_bytes(processes: &[ProcDir]) -> Option<u64> {
     let apart = sum("Anonymous:");
     apart
         .checked_sub(sum("Pss_Anon:"))
-        .filter(|saved| *saved >= LEAST_SAVED_BYTES.max(apart / 4))
+        .filter(|saved| *saved >= LEAST_SAVED_BYTES.max(apart / 10))
 }

@@ -21,6 +21,24 @@ pub fn overlaps(runs: &[Run], start: u64, end: u64) -> bool {
     runs.get(at).is_some_and(|(first, _)| *first < end)
 }
 
+/// The address of each page.
+pub fn addresses(runs: &[Run]) -> impl Iterator<Item = u64> {
+    runs.iter()
+        .flat_map(|&(start, pages)| (0..pages).map(move |page| start + page * PAGE))
+}
+
+/// The runs of the pages at these ascending addresses.
+pub fn joined(addresses: impl IntoIterator<Item = u64>) -> Vec<Run> {
+    let mut runs: Vec<Run> = Vec::new();
+    for address in addresses {
+        match runs.last_mut() {
+            Some((start, pages)) if address - *start == *pages * PAGE => *pages += 1,
+            _ => runs.push((address, 1)),
+        }
+    }
+    runs
+}
+
 /// The pages that are in both lists.
 pub fn both(one: &[Run], other: &[Run]) -> Vec<Run> {
     without(one, &without(one, other))

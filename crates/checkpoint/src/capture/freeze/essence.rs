@@ -4,7 +4,6 @@
 //! certainly touch at once.
 
 mod aio;
-mod memory;
 mod tasks;
 
 use crate::capture::freeze::Frozen;
@@ -23,30 +22,25 @@ use dunlin_process::{parallel, steps};
 use dunlin_sys::ipc::saved::{ObjectId, SavedObject};
 use dunlin_sys::ipc::undo::SetAdjustments;
 use dunlin_sys::procfs::ProcDir;
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use tasks::Tasks;
 
-/// The size of the largest structure that a repeated call reads. It may extend over two pages.
-const TIMESPEC_BYTES: u64 = 16;
-
 impl Source {
     /// Adds the pages to an essence. The plan has the present mappings and descriptors by now.
     fn add_pages(&mut self, essence: &mut Essence) -> Result<(), CaptureError> {
-        let pages = self.search_pages()?;
-        // The plan has no pages if a mapping was removed while they were read.
-        let changed = || BTreeMap::from_iter(pages.changed.iter().map(|it| (it.address, it.bytes.clone())));
-        let unplanned = self.file_pages.is_empty().then(changed);
+        let pages = self.search_pages(&essence.threads)?;
         let subject = Subject {
             host: self.host,
             space: &self.plan.image.space,
             files: &self.plan.image.files,
-            file_pages: unplanned.as_ref().unwrap_or(&self.file_pages),
+            file_pages: &self.pages.store,
             had_database: self.plan.numbering.had_database,
         };
         essence.identities = subject.read();
         (essence.file_pages, essence.file_pages_dropped, essence.guards) = (pages.changed, pages.dropped, pages.guards);
+        essence.hot_pages = self.hot_pages(&essence.threads);
+        self.shorten(essence);
         Ok(())
     }
 }
@@ -80,7 +74,7 @@ impl Frozen {
         }
         essences.reverse();
         Frozen::side_by_side(all, &mut essences, Source::add_pages)?;
-        steps::mark("pages of file mappings");
+        steps::mark("hot pages and those of file mappings");
         Ok(essences)
     }
 
@@ -168,8 +162,6 @@ impl Frozen {
             self.source.plan.image.space = space.clone();
         }
         let (objects, adjustments) = self.own_objects(around, met)?;
-        let hot_pages = self.hot_pages(&images);
-        steps::mark("hot pages");
         let (dir, plan) = (&self.source.dir, &self.source.plan);
         let shared = shared::read(dir, &plan.image.space, met)?;
         let segments = shared::read_segments(dir, &plan.image.space, &plan.segments, met)?;
@@ -194,7 +186,9 @@ impl Frozen {
             file_pages: Vec::new(),
             file_pages_dropped: Vec::new(),
             guards: Vec::new(),
-            hot_pages,
+            hot_pages: Vec::new(),
+            file_edits: Vec::new(),
+            hot_edits: Vec::new(),
             shared,
             segments,
             aio,

@@ -2,9 +2,10 @@
 
 use super::{MADV_DONTNEED, add_advice};
 use dunlin_process::error::{During, RestoreError};
-use dunlin_process::memory::forked::{ForkedArea, Inherited, READ_WRITE};
-use dunlin_process::memory::runs::{Run, are_sound, both, overlaps, without};
-use dunlin_process::space::Mapping;
+use dunlin_process::memory::edits::PageStore;
+use dunlin_process::memory::forked::{ForkedArea, ForkedFiles, Inherited};
+use dunlin_process::memory::runs::{Run, are_sound, both, joined, overlaps, without};
+use dunlin_process::space::{Mapping, Space};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::ptrace::Stopped;
@@ -18,15 +19,25 @@ pub struct Forked<'a> {
     pub areas: &'a [ForkedArea],
     /// The pages whose content is that of the process.
     pub inherited: &'a [Run],
+    /// The mappings of files that the task has besides.
+    pub files: Option<&'a ForkedFiles>,
+    /// Whether a fork has made the task.
+    pub is_copy: bool,
 }
 
-/// Keeps the mappings with inherited pages. All other pages go, for they may be secrets of a relative.
+/// Keeps the mappings with inherited pages. All other pages go, for they may be secrets of a relative. The caller must
+/// overwrite those of `file_pages` that differ.
 pub fn inherit(
     pid: Pid,
     thread: &Stopped,
     foothold: &Foothold,
-    all: &[Mapping],
-    Forked { areas, inherited }: Forked<'_>,
+    (space, file_pages): (&Space, &PageStore),
+    Forked {
+        areas,
+        inherited,
+        files,
+        is_copy,
+    }: Forked<'_>,
 ) -> Result<Inherited, RestoreError> {
     const STEP: &str = "keeping its forked memory";
     if areas.is_empty() {
@@ -43,13 +54,23 @@ pub fn inherit(
         area.is_some_and(|area| area.has(it.start, it.end - it.start) && area.is_unreserved == it.is_unreserved)
             && overlaps(inherited, it.start, it.end)
     };
-    let kept: Vec<&Mapping> = all.iter().filter(|m| ForkedArea::of(m).is_some_and(is_kept)).collect();
-    let mappings: Vec<Run> = kept.iter().map(|m| run(m.start, m.end)).collect();
+    let runs = |all: &[&Mapping]| Vec::from_iter(all.iter().map(|m| run(m.start, m.end)));
+    let anonymous = Vec::from_iter(space.mappings.iter().filter(|m| ForkedArea::of(m).is_some_and(is_kept)));
+    let of_files = Vec::from_iter(
+        space
+            .mappings
+            .iter()
+            .filter(|m| files.is_some_and(|it| it.has(m, space))),
+    );
+    let held = runs(&Vec::from_iter(files.iter().flat_map(|it| &it.space.mappings)));
+    let written = files.iter().flat_map(|it| it.pages.keys().copied());
+    let foreign = joined(written.filter(|address| !file_pages.contains_key(address)));
+    let (mut mappings, file_mappings) = (runs(&anonymous), runs(&of_files));
     let steps = [
         ("munmap", nr::MUNMAP, without(&mapped, &mappings), 0),
+        ("munmap", nr::MUNMAP, without(&held, &file_mappings), 0),
         ("madvise", nr::MADVISE, without(&mappings, inherited), MADV_DONTNEED),
-        // This changes nothing, and fails if the task lacks the memory.
-        ("mprotect", nr::MPROTECT, mappings.clone(), READ_WRITE),
+        ("madvise", nr::MADVISE, both(&foreign, &file_mappings), MADV_DONTNEED),
     ];
     let with_room = |script| match Script::has_room(&script) {
         true => Ok(script),
@@ -65,11 +86,24 @@ pub fn inherit(
             script.call(name, number, &[start, pages * PAGE, how]);
         }
     }
-    for mapping in kept {
+    for mapping in anonymous.into_iter().chain(of_files) {
         script = with_room(script)?;
+        // This also fails if the task lacks the memory.
+        let arguments = [
+            mapping.start,
+            mapping.end - mapping.start,
+            u64::from(mapping.protection),
+        ];
+        script.call("mprotect", nr::MPROTECT, &arguments);
         add_advice(&mut script, mapping);
     }
     script.run(thread).during(pid, STEP)?;
     let pages = both(&mappings, inherited);
-    Ok(Inherited { mappings, pages })
+    mappings.extend(file_mappings);
+    mappings.sort_unstable();
+    Ok(Inherited {
+        mappings,
+        pages,
+        is_copy,
+    })
 }

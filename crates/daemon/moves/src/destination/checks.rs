@@ -178,6 +178,7 @@ impl Destination {
                 takes_changes: true,
                 takes_parts: true,
                 takes_tmpfs: true,
+                shares_pages: true,
                 unpacks: true,
                 is_trial: proposal.is_trial,
                 newcomers: proposal

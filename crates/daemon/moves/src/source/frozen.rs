@@ -148,6 +148,9 @@ impl FrozenMove {
         let (mut parts, mut members) = (std::mem::take(&mut self.held.parts), Vec::new());
         let processes = parts::capture(&mut parts, &mut stopped, &mut |stopped| {
             let mut processes = Vec::new();
+            Frozen::rule_out_guards(stopped, || {
+                context.mover.tasks.nest.since_guard_pages().unwrap_or_default()
+            });
             let essences = Frozen::essences(stopped, around, &mut self.prepared.process_set.met)?;
             let stale = Frozen::side_by_side(stopped, std::iter::repeat(()), |source, ()| {
                 let regions = source.is_sent_ahead().then(|| demanded(&source.plan));

@@ -115,7 +115,9 @@ impl PreparedMove {
         };
         let is_new = |source: &&Source| {
             self.process_set.stopped.is_empty()
-                && (self.acceptance.newcomers.contains(&source.pid) || is_replaced(source))
+                && (self.acceptance.shares_pages
+                    || self.acceptance.newcomers.contains(&source.pid)
+                    || is_replaced(source))
         };
         self.fork_groups = forked::groups(self.process_set.running.iter().filter(is_new));
         Ok(payload::encode(&Prepare {
@@ -135,6 +137,7 @@ impl PreparedMove {
         for source in self.process_set.examined() {
             state.write(&source.plan.image.lineage).map_err(unsent)?;
         }
+        Source::plan_pages(self.process_set.examined_mut(), self.acceptance.shares_pages);
         self.send_forked(nest, &mut state).map_err(unsent)?;
         let ahead = mode != MoveMode::Demand;
         for source in self.process_set.examined_mut() {
@@ -170,8 +173,14 @@ impl PreparedMove {
             }
         }
         for pids in &self.fork_groups {
+            let plans = self
+                .acceptance
+                .shares_pages
+                .then(|| forked::early_plans(&self.process_set.running, pids[0]));
             let mut group = Vec::from_iter(self.process_set.running.iter_mut().filter(|it| pids.contains(&it.pid)));
-            forked::send(&mut group, deadline, |part| state.write(part).map(drop))?;
+            forked::send(&mut group, plans.unwrap_or_default(), deadline, |part| {
+                state.write(part).map(drop)
+            })?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 //! - [`make`] lets a task execute the surrogate program.
 //! - [`relatives`] first makes the surrogates of parents and leaders that a new surrogate needs.
 //! - [`children`] makes the surrogates of an arriving process's children.
+//! - [`forked`] gives them the memory that the processes of a tree share.
 //! - [`namespaces`] clears the surrogates that a container has left behind.
 //! - [`orphans`] gives a subreaper the children that it has got on other nodes.
 //! - [`regroup`], [`replace`], [`terminal`] and [`end`] change and end existing surrogates.
@@ -13,6 +14,7 @@
 mod children;
 mod core_flag;
 mod end;
+mod forked;
 mod make;
 mod namespaces;
 mod orphans;

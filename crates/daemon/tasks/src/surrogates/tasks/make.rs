@@ -6,9 +6,8 @@
 
 use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
-use crate::surrogates::tasks::{Surrogates, impossible, inject, other};
+use crate::surrogates::tasks::{Surrogates, impossible, other};
 use dunlin_process::confinement::tasks::may_fork;
-use dunlin_process::memory::forked::ForkedArea;
 use dunlin_process::namespaces::InnerPids;
 use dunlin_process::surroundings::nest_pid;
 use dunlin_process::tracee::install::Wanted;
@@ -244,16 +243,6 @@ impl Surrogates {
         self.nest.register_surrogate(pid)?;
         surrogate::begin_anew(&child)?;
         child.detach(0).map_err(other)
-    }
-
-    /// Gives a surrogate empty memory. Returns `false` if it has no room there.
-    pub fn map(&self, host: i32, area: ForkedArea) -> io::Result<bool> {
-        const PR_SET_THP_DISABLE: u64 = 41;
-        self.with_stopped(host, |thread| {
-            // Otherwise each scattered page could take a huge one. The restore sets the process's own choice.
-            inject(thread, nr::PRCTL, [PR_SET_THP_DISABLE, 1, 0, 0, 0, 0])?;
-            Ok(inject(thread, nr::MMAP, area.mmap())? >= 0)
-        })
     }
 
     /// Makes a stopped task execute the surrogate program, and detaches it. `comm` is its [title]. `place` has the
