@@ -11,6 +11,7 @@ mod anew;
 mod blank;
 mod descriptors;
 mod examine;
+mod file_pages;
 mod findable;
 mod homecoming;
 mod mappings;
@@ -91,7 +92,7 @@ impl Blank {
         host: i32,
         expendable: bool,
         plan: &Plan,
-        forked: Forked<'_>,
+        (parent, forked): (Option<&Blank>, Forked<'_>),
         clock_offsets_ns: [(i64, i64); 2],
         kit: &mut Kit<'_>,
     ) -> Result<Blank, RestoreError> {
@@ -149,7 +150,8 @@ impl Blank {
             .during(pid, "parking the blank")?;
         steps::mark("starting blanks anew");
         let mut missing = plan.image.space.mappings.clone();
-        let inherited = mappings::inherit(pid, &thread, &foothold, &missing, forked)?;
+        let file_pages = file_pages::planned(plan, parent)?;
+        let inherited = mappings::inherit(pid, &thread, &foothold, (&plan.image.space, &file_pages), forked)?;
         missing.retain(|m| !inherited.overlaps(m.start, m.end));
         // Its old registers point into memory that is removed now. So after the script, the thread is parked again.
         let foothold = mappings::clear(pid, host, &thread, foothold, plan, &inherited)?;
@@ -174,7 +176,7 @@ impl Blank {
             tracee,
             image: plan.image.clone(),
             xsave: (plan.xstate_bytes != 0).then(|| plan.xsave.clone()),
-            file_pages: BTreeMap::new(),
+            file_pages,
             memory,
             inherited,
             clock_offsets: clocks::clock_offsets(&ProcDir::process(host)),
@@ -191,9 +193,7 @@ impl Blank {
         };
         blank.refuge = Refuge::find(host, blank.tracee.foothold.syscall_at).during(pid, "looking for a refuge")?;
         steps::mark("mappings");
-        for run in &plan.file_pages {
-            blank.write_file_pages(run)?;
-        }
+        blank.fill_file_pages(plan, forked)?;
         steps::mark("pages of file mappings");
         code::fetch(&blank.memory, &plan.code, &mut kit.common.fetched_for);
         steps::mark("page tables of code");

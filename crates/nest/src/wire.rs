@@ -218,6 +218,8 @@ pub enum Request {
     Confined,
     /// Asks whether a thread of this process has called PR_SET_PDEATHSIG. The answer is `DeathSignal`.
     DeathSignal(Pid),
+    /// Asks how long ago a program has last called MADV_GUARD_INSTALL. The answer is `GuardPages`.
+    GuardPages,
 }
 
 /// A program to start.
@@ -333,6 +335,8 @@ pub enum Answer {
     Confined(Vec<Pid>),
     /// A thread, and the signal that it has set.
     DeathSignal(Option<(Pid, i32)>),
+    /// That time in milliseconds, if any has.
+    GuardPages(Option<u64>),
 }
 
 /// An event in the nest.

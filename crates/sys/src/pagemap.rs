@@ -130,26 +130,6 @@ pub fn scan<Fd: AsFd>(fd: Fd, start: u64, end: u64, query: Query) -> Scan<Fd> {
     }
 }
 
-/// A bit for each of up to 64 pages. It is set for an anonymous page in memory that another process has too.
-pub fn shared_by_fork(pagemap: &File, addresses: std::ops::Range<u64>) -> std::io::Result<u64> {
-    const EXCLUSIVE: u64 = 1 << 56;
-    const FILE: u64 = 1 << 61;
-    const PRESENT: u64 = 1 << 63;
-    let mut entries = [[0; 8]; 64];
-    let entries = &mut entries[..((addresses.end - addresses.start) / PAGE) as usize];
-    pagemap.read_exact_at(entries.as_flattened_mut(), addresses.start / PAGE * 8)?;
-    let mut bits = 0;
-    // The kernel's page of zeros looks shared, too. The scan leaves it out.
-    for range in scan(pagemap, addresses.start, addresses.end, Query::CONTENT) {
-        let range = range?;
-        for page in (range.start - addresses.start) / PAGE..(range.end - addresses.start) / PAGE {
-            bits |=
-                u64::from(u64::from_ne_bytes(entries[page as usize]) & (PRESENT | FILE | EXCLUSIVE) == PRESENT) << page;
-        }
-    }
-    Ok(bits)
-}
-
 /// Whether this kernel reports guard pages (Linux 6.15). An older one fails if it is asked for them.
 fn shows_guards() -> bool {
     static SUPPORTED: OnceLock<bool> = OnceLock::new();

@@ -52,7 +52,9 @@ const F_NOTIFY: u32 = 1026;
 
 const MADV_REMOVE: u32 = libc::MADV_REMOVE as u32;
 /// MADV_WIPEONFORK and MADV_GUARD_INSTALL. userfaultfd(2) reports neither, so a page that arrives later would undo them.
-pub const HIDING_ADVICE: [u32; 2] = [libc::MADV_WIPEONFORK as u32, 102];
+pub const HIDING_ADVICE: [u32; 2] = [libc::MADV_WIPEONFORK as u32, MADV_GUARD_INSTALL];
+/// The advice that makes guard pages.
+pub const MADV_GUARD_INSTALL: u32 = 102;
 const MAPPING_KIND: u32 = (libc::MAP_SHARED | libc::MAP_ANONYMOUS) as u32;
 
 /// openat(2) is notified if it has the flags of shm_open(3) and sem_open(3): O_NOFOLLOW, and none but these. The name may

@@ -6,6 +6,7 @@ use super::subject::{Subject, is_code, tables};
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::files::FileId;
 use dunlin_process::image::{Essence, ProcessImage};
+use dunlin_process::memory::edits::PageStore;
 use dunlin_process::numbering::FileNumbering;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::space::{MappingKind, Space};
@@ -17,7 +18,7 @@ use dunlin_sys::stat_shim::table::{self, MAX_RULES, Rule, Table};
 use dunlin_sys::stat_shim::{OWN_CALL, legacy};
 use dunlin_sys::vmcopy::{self, Span};
 use dunlin_sys::{PAGE, verdict};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 
 /// A process that is being restored.
@@ -25,7 +26,7 @@ pub(crate) struct Arriving<'a> {
     pub tracee: &'a Tracee,
     pub memory: &'a File,
     pub image: &'a ProcessImage,
-    pub file_pages: &'a BTreeMap<u64, Vec<u8>>,
+    pub file_pages: &'a PageStore,
 }
 
 /// What the destination has found out before the freeze.

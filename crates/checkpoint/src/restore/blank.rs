@@ -5,6 +5,7 @@ use crate::restore::rehearsal::Rehearsal;
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::image::{Pages, ProcessImage, ThreadImage};
 use dunlin_process::machine::xsave::{self, Misfit};
+use dunlin_process::memory::edits::PageStore;
 use dunlin_process::memory::forked::Inherited;
 use dunlin_process::memory::runs::Run;
 use dunlin_process::obstacle::{obstacle, passing};
@@ -31,7 +32,7 @@ pub struct Blank {
     pub(crate) image: ProcessImage,
     /// The layout of the source's XSAVE areas, if it has told it.
     pub(crate) xsave: Option<Vec<Component>>,
-    pub(crate) file_pages: BTreeMap<u64, Vec<u8>>,
+    pub(crate) file_pages: PageStore,
     pub(crate) memory: File,
     pub(crate) inherited: Inherited,
     /// How far its clocks are ahead of this daemon's, in nanoseconds.
@@ -164,7 +165,7 @@ impl Blank {
             .write_all_at(&run.bytes, run.address)
             .during(self.tracee.pid, "writing pages of file mappings")?;
         for (i, bytes) in run.bytes.chunks(PAGE_BYTES).enumerate() {
-            self.file_pages.insert(run.address + i as u64 * PAGE, bytes.to_vec());
+            self.file_pages.insert(run.address + i as u64 * PAGE, bytes.into());
         }
         Ok(())
     }

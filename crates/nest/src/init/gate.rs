@@ -21,7 +21,9 @@ use dunlin_sys::ipc::operation::Operation;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::seccomp::{Answer, Answerer, HIDING_ADVICE, Listener, Notification, Notified, Route};
+use dunlin_sys::seccomp::{
+    Answer, Answerer, HIDING_ADVICE, Listener, MADV_GUARD_INSTALL, Notification, Notified, Route,
+};
 use dunlin_sys::vmcopy::{Span, gather};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::VecDeque;
@@ -30,6 +32,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
+use std::time::Instant;
 
 /// How many threads read paths.
 pub const READERS: usize = 2;
@@ -49,6 +52,8 @@ pub struct Gate {
     pub founders: Arc<Founders>,
     pub reapers: Arc<Reapers>,
     pub death_signals: Arc<DeathSignals>,
+    /// When a program has last made guard pages.
+    pub guarded_at: Arc<Mutex<Option<Instant>>>,
     pub movers: Arc<Movers>,
     users: Arc<Users>,
     /// A copy of the listener for the readers.
@@ -72,6 +77,7 @@ impl Gate {
             views: Arc::default(),
             reapers: Arc::default(),
             death_signals: Arc::default(),
+            guarded_at: Arc::default(),
             movers: Arc::default(),
             founders: Arc::default(),
             groups: Arc::new(groups),
@@ -113,6 +119,9 @@ impl Gate {
             Route::IfOtherMayMove => !self.movers.has(tid, call.args[0] as i32),
             // Init's own threads must not wait for the daemon.
             Route::IfPaging => {
+                if call.args[2] as u32 == MADV_GUARD_INSTALL && tid > LAST_OWN_PID {
+                    *lock(&self.guarded_at) = Some(Instant::now());
+                }
                 HIDING_ADVICE.contains(&(call.args[2] as u32)) && (tid <= LAST_OWN_PID || !self.views.has(PAGING_KIND))
             }
             Route::IfInView => !self.views.may_have(tid),

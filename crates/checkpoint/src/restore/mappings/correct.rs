@@ -210,7 +210,9 @@ fn map_anew(blank: &Blank, come: &[Mapping], kit: &mut Kit<'_>) -> Result<(), Re
 fn differences(old: &Space, new: &Space, inherited: &Inherited) -> (Vec<Mapping>, Vec<Mapping>) {
     let old_parts = cut_at(&old.mappings, &new.mappings, |_| false);
     // The kernel joins no new part to a mapping that a fork has made, and mremap(2) fails on two. So a grown one is made anew.
-    let new_parts = cut_at(&new.mappings, &old.mappings, |m| inherited.overlaps(m.start, m.end));
+    let new_parts = cut_at(&new.mappings, &old.mappings, |m| {
+        inherited.is_copy && inherited.overlaps(m.start, m.end)
+    });
     let missing = |parts: &[Mapping], space: &Space, others: &[Mapping], other: &Space| -> Vec<Mapping> {
         // The mappings are in the order of their addresses and do not overlap.
         let has_twin = |m: &Mapping| {

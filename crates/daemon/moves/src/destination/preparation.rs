@@ -10,8 +10,9 @@ use crate::error::{ArrivalError, during, family_not_made, other};
 use crate::payload::{self, FrozenProcess, Prepare, Prepared};
 use crate::requests::GetClocks;
 use crate::transfer::StateReader;
-use dunlin_checkpoint::restore::{Blank, Findable, Forked, make_namespaces, make_pids_owner, open_file_systems};
+use dunlin_checkpoint::restore::{Blank, Findable, make_namespaces, make_pids_owner, open_file_systems};
 use dunlin_cluster::relocation::Limits;
+use dunlin_nest::Grouping;
 use dunlin_peers::Peers;
 use dunlin_process::descriptors::nameless::bulk::FilePart;
 use dunlin_process::descriptors::{Files, Kit};
@@ -101,7 +102,7 @@ impl Site {
         let mut lineages: Vec<Lineage> = (0..count).map(|_| state.read()).collect::<Result<_, _>>()?;
         let moving: BTreeSet<Pid> = lineages.iter().map(|lineage| lineage.pid).collect();
         relatives.has_pid_namespace = lineages.iter().any(|it| !it.inner.is_empty());
-        let (mut forks, mut places) = (Forks::read(state, fork_groups)?, Vec::new());
+        let (mut forks, mut places) = (Forks::read(self, state, fork_groups, &mut lineages)?, Vec::new());
         for lineage in &mut lineages {
             lineage.children.retain(|child| !moving.contains(&child.pid));
             self.parts
@@ -111,8 +112,8 @@ impl Site {
             relatives.pids_owner = make_pids_owner(lineage, &mut self.common)?;
             let place = self.make_place(lineage, relatives)?;
             match relatives.forked.take().filter(|host| *host == place.0.task.host) {
-                Some(host) => forks.add_child(lineage, host),
-                None => forks.fill(self, &place.0, lineage, state)?,
+                Some(_) => forks.add_child(lineage, place.0.task),
+                None => forks.fill(self, &place.0, state)?,
             }
             places.push(place);
         }
@@ -238,6 +239,16 @@ impl Site {
         Ok((target, pidfd, relatives))
     }
 
+    /// Makes the namespaces of a process and opens its files, unless that is done.
+    pub(super) fn surround(&mut self, host: i32, plan: &mut Plan, grouping: Grouping) -> Result<(), ArrivalError> {
+        if let Some((table, quota)) = plan.mounts.as_mut().zip(grouping.quota) {
+            Arc::make_mut(table).show_groups(&self.destination.tasks.nest.limited_group(quota)?.directories());
+        }
+        make_namespaces(plan, &mut self.common)?;
+        let opened = self.open_files(host, plan);
+        Ok(opened.map_err(|error| Box::new(self.destination.without_files(plan, &error)))?)
+    }
+
     /// The first process brings the file root, and the first member of a sandbox brings that.
     fn open_files(&mut self, host: i32, plan: &Plan) -> io::Result<()> {
         let destination = &self.destination;
@@ -279,12 +290,7 @@ impl Site {
             .quotas
             .join(task.host, process.grouping, &waiting);
         joined.map_err(during("putting it into its control groups"))?;
-        if let Some((table, quota)) = process.plan.mounts.as_mut().zip(process.grouping.quota) {
-            Arc::make_mut(table).show_groups(&self.destination.tasks.nest.limited_group(quota)?.directories());
-        }
-        make_namespaces(&process.plan, &mut self.common)?;
-        self.open_files(task.host, &process.plan)
-            .map_err(|error| Box::new(self.destination.without_files(&process.plan, &error)))?;
+        self.surround(task.host, &mut process.plan, process.grouping)?;
         let (destination, tag) = (&*self.destination, self.id.to_string());
         if findable.add(&process.plan, &tag) {
             let kept = destination.remember_unfinished(self.id, findable);
@@ -304,19 +310,14 @@ impl Site {
             part.prepare(&process.plan, &mut self.common)?;
         }
         steps::mark("groups, roots and parts");
-        let forked = Forked {
-            areas: forks.areas_of(pid),
-            inherited: &process.inherited,
-        };
+        let ppid = process.plan.image.lineage.ppid;
+        let parent = self.blanks.iter().find(|it| it.tracee.pid == ppid);
+        let forked = (parent, forks.of(pid, &process.inherited));
         let prepare =
             |kit: &mut Kit<'_>| Blank::prepare(task.host, !task.was_surrogate, &process.plan, forked, offsets, kit);
         let made = self.blanks.len();
-        self.blanks.push(with_kit(
-            destination,
-            self.file_root.as_ref(),
-            &mut self.common,
-            prepare,
-        )?);
+        let blank = with_kit(destination, self.file_root.as_ref(), &mut self.common, prepare)?;
+        self.blanks.push(blank);
         let blank = &mut self.blanks[made];
         self.parts.iter_mut().try_for_each(|part| part.prepared(blank))?;
         // The surrogate does not report any more. What it has reported must reach the process first, because signals

@@ -69,6 +69,7 @@ impl RebuiltArrival {
                     "the essence is not of the processes that were prepared",
                 ));
             }
+            site.blanks[all.len()].expand_pages(&process.plan, &mut frozen.essence)?;
             all.push((process, frozen));
         }
         let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;

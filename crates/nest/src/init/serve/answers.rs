@@ -152,6 +152,10 @@ impl Server {
             }
             Request::Confined => Answer::Confined(self.users.confined()).into(),
             Request::DeathSignal(pid) => Answer::DeathSignal(self.death_signals.of(pid)).into(),
+            Request::GuardPages => {
+                let last = *dunlin_sys::mutex::lock(&self.guarded_at);
+                Answer::GuardPages(last.map(|at| at.elapsed().as_millis() as u64)).into()
+            }
             Request::Reapers => Answer::Reapers(self.reapers.all()).into(),
             Request::SetReaper(pid, reaps) => {
                 self.reapers.set(pid.0, reaps);
