@@ -11,7 +11,6 @@ use dunlin_peers::speed::Speed;
 use dunlin_process::memory::forked;
 use dunlin_process::memory::working_set::{self, LEAST_PAGES, WATCHED_FOR};
 use dunlin_proto::control::{MoveMode, MoveRequest};
-use dunlin_proto::ids::Modulus;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::processes::capacity::Memory;
 use std::time::Duration;
@@ -67,11 +66,7 @@ impl Mover {
         if Memory::of(&self.tasks.config).is_ok_and(is_short) {
             return Some(demand(format!("{} is short of memory", self.tasks.config.name)));
         }
-        // At its home, a process takes the place of its surrogate, which no fork has made.
-        let elsewhere = members
-            .iter()
-            .filter(|(pid, _)| Modulus(self.tasks.config.modulus).home(*pid) != Some(to));
-        if let Some(saved) = forked::saved_bytes(&Vec::from_iter(elsewhere.map(|(_, host)| ProcDir::process(*host)))) {
+        if let Some(saved) = forked::saved_bytes(&processes) {
             return Some(Choice {
                 mode: MoveMode::Hybrid,
                 reason: format!(
