@@ -42,8 +42,8 @@ fn forked_memory_is_sent_once_and_stays_shared() {
     );
     state(&mut all, "began = time.time() - time.monotonic()");
     let pid = all[0].pid.to_string();
-    // On n2, the processes have the files of another node.
-    for to in ["n2", "n3"] {
+    // On n2, the processes have the files of another node. On n1 they have surrogates.
+    for to in ["n2", "n1", "n3"] {
         let asked = MoveRequest {
             tree: true,
             is_auto: true,
@@ -74,6 +74,36 @@ fn forked_memory_is_sent_once_and_stays_shared() {
 }
 
 #[test]
+fn the_workers_of_a_user_keep_their_size_at_home_and_in_a_drain() {
+    const OWN_KIB: &str = "int(open('/proc/self/smaps_rollup').read().split('Pss_Anon:')[1].split()[0])";
+    let (lab, workshop) = (Lab::up("forks-size", &Options::default()), Workshop::new("forks-size"));
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    let dir = workshop.path("");
+    for step in [
+        &format!("import ctypes; os.chdir({dir:?}); os.system('chmod -R a+rwX .'); os.umask(0)"),
+        "os.setgid(65534); os.setuid(65534); ctypes.CDLL(None).prctl(4, 1)",
+        "file = open('zeros', 'w+b'); file.truncate(8 << 20); data = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE)",
+        "data[:] = os.urandom(len(data)); model = os.urandom(16 << 20)",
+    ] {
+        assert_eq!(parent.ask(step), "done");
+    }
+    let mut all = [parent.fork("one"), parent.fork("two"), parent];
+    all[0].ask("data.madvise(mmap.MADV_DONTNEED, 0, 8192)");
+    all[2].ask("data[-4:] = b'mine'");
+    let digests = all.each_mut().map(|one| one.ask(DIGEST));
+    let size = |all: &mut [Agent]| -> u64 { all.iter_mut().map(|it| it.ask(OWN_KIB).parse::<u64>().unwrap()).sum() };
+    let (before, pid) = (size(&mut all), all[2].pid.to_string());
+    let to = |node| vec!["move", &pid, node, "--tree", "--wait", "drained"];
+    for command in [to("n2"), to("n1"), to("n2"), vec!["drain", "n2"]] {
+        let done = lab.dunlin(&command);
+        assert!(done.status.success(), "{done:?}");
+        let after = size(&mut all);
+        assert!(after * 100 <= before * 115, "{command:?}: from {before} to {after} KiB");
+        assert_eq!(all.each_mut().map(|one| one.ask(DIGEST)), digests, "{command:?}");
+    }
+}
+
+#[test]
 fn processes_may_change_their_forked_memory_while_it_travels() {
     let (lab, workshop) = (Lab::up("forks-busy", &Options::default()), Workshop::new("forks-busy"));
     let program = workshop.compile("forks.c");
@@ -85,6 +115,8 @@ fn processes_may_change_their_forked_memory_while_it_travels() {
         ("n2", MoveMode::Hybrid, true),
         ("n3", MoveMode::Precopy, false),
         ("n2", MoveMode::Hybrid, false),
+        ("n1", MoveMode::Hybrid, true),
+        ("n3", MoveMode::Demand, true),
     ] {
         lab.move_as(MoveRequest {
             tree: true,

@@ -181,9 +181,9 @@ fn each_process_of_a_container_keeps_the_limits_of_its_run() {
             limits.len() == 3 && limits.iter().all(|it| it.contains("268435456") && it.contains("1.5")),
             "{node}: {limits:?}"
         );
-        // Their forked memory stays shared, except at their home.
+        // Their forked memory stays shared.
         let rollup = it.exec("cat /proc/1/smaps_rollup");
         let own_bytes: u64 = dunlin_sys::procfs::sizes(&rollup, "Pss_Anon:").sum();
-        assert!(node == "n1" || (1..20 << 20).contains(&own_bytes), "{node}: {rollup}");
+        assert!((1..20 << 20).contains(&own_bytes), "{node}: {rollup}");
     }
 }
