@@ -1,6 +1,7 @@
 //! Locks of byte ranges that belong to an open file description (F_OFD_SETLK). See fcntl(2).
 
 pub mod marks;
+pub mod served;
 
 use crate::{Errno, check};
 use std::os::fd::{AsRawFd, BorrowedFd};
