@@ -3,6 +3,8 @@
 use super::directory::at_once;
 use super::files::agents;
 use super::{SIGKILL, is_served, printed, run, set_up, sharer};
+use crate::support::program;
+use std::process::Command;
 
 #[test]
 fn descriptors_and_mappings_of_all_nodes_agree_while_the_size_changes() {
@@ -243,4 +245,21 @@ fn a_moved_descriptor_can_be_mapped_privately() {
         .run(&["env", "DUNLIN_STAT_SHIM=off", "python3", "-c", maps])
         .wait();
     assert_eq!(ended.stdout, "7\n");
+
+    // The page leaves between the open and the mapping.
+    let (go, musl) = (workshop.compile("map_privately.go"), workshop.path("musl"));
+    let made = Command::new("musl-gcc")
+        .args(["-pie", "-o"])
+        .args([&musl, &program("map_privately.c")])
+        .status();
+    assert!(made.expect("scripts/prepare installs it").success());
+    for (value, (binary, shim, length)) in (8..).zip([(&go, "on", 1), (&musl, "on", 1), (&musl, "off", 17 << 20)]) {
+        let line = format!("['env', 'DUNLIN_STAT_SHIM={shim}', {binary:?}, '/dev/shm/g', '{length}']");
+        run(
+            &mut opener,
+            &format!("mapper = subprocess.Popen({line}, stdin=-1, stdout=-1); mapper.stdout.readline()"),
+        );
+        run(&mut parent, &format!("other[0] = {value}"));
+        assert_eq!(opener.ask(r"int(mapper.communicate(b'\n')[0])"), value.to_string());
+    }
 }

@@ -32,6 +32,7 @@ const RET_EINVAL: u32 = 0x0005_0000 | libc::EINVAL as u32;
 
 const NR: u32 = 0;
 const ARCH: u32 = 4;
+const ADDRESS_HIGH: u32 = 12;
 const ARG0_LOW: u32 = 16;
 const ARG1_LOW: u32 = 24;
 const ARG2_LOW: u32 = 32;
@@ -56,6 +57,9 @@ pub const HIDING_ADVICE: [u32; 2] = [libc::MADV_WIPEONFORK as u32, MADV_GUARD_IN
 /// The advice that makes guard pages.
 pub const MADV_GUARD_INSTALL: u32 = 102;
 const MAPPING_KIND: u32 = (libc::MAP_SHARED | libc::MAP_ANONYMOUS) as u32;
+/// A private mapping with one of these flags has no file, or is made by a dynamic loader or by a move.
+const USUAL_MAPPING: u32 =
+    (libc::MAP_ANONYMOUS | libc::MAP_DENYWRITE | libc::MAP_FIXED | libc::MAP_FIXED_NOREPLACE) as u32;
 
 /// openat(2) is notified if it has the flags of shm_open(3) and sem_open(3): O_NOFOLLOW, and none but these. The name may
 /// be that of memory on another node. 0o100000 is O_LARGEFILE.
@@ -130,6 +134,30 @@ fn label_of(test: Test) -> Label {
     }
 }
 
+/// See [`Test::SharedFile`].
+fn test_mapping(p: &mut Assembler) {
+    use crate::shared::mark::{MARK, MAX_UNSEEN_BYTES};
+    const SHARED: u32 = libc::MAP_SHARED as u32;
+    p.place(Label::Mmap);
+    p.load(ARG3_LOW);
+    p.op(AND, MAPPING_KIND | MARK);
+    for kind in [SHARED, MARK, SHARED | MARK] {
+        p.jump_if(JUMP_EQ, kind, Label::Notify);
+    }
+    p.load(ARG3_LOW);
+    p.op(AND, USUAL_MAPPING | libc::MAP_PRIVATE as u32);
+    p.jump_unless(JUMP_EQ, libc::MAP_PRIVATE as u32, Label::AllowMapping);
+    // Only a program that is not position-independent has code below 4 GiB. Those of Go are such.
+    p.load(ADDRESS_HIGH);
+    p.jump_if(JUMP_EQ, 0, Label::Notify);
+    p.load(ARG1_LOW + 4);
+    p.jump_unless(JUMP_EQ, 0, Label::Notify);
+    p.load(ARG1_LOW);
+    p.jump_if(JUMP_GT, MAX_UNSEEN_BYTES, Label::Notify);
+    p.place(Label::AllowMapping);
+    p.ret(RET_ALLOW);
+}
+
 impl Filter {
     fn program(&self) -> Vec<libc::sock_filter> {
         let mut p = Assembler::default();
@@ -159,14 +187,7 @@ impl Filter {
         p.ret(RET_ENOSYS);
 
         self.test_ids(&mut p);
-        p.place(Label::Mmap);
-        p.load(ARG3_LOW);
-        let (shared, mark) = (libc::MAP_SHARED as u32, crate::shared::mark::MARK);
-        p.op(AND, MAPPING_KIND | mark);
-        for kind in [shared, mark, shared | mark] {
-            p.jump_if(JUMP_EQ, kind, Label::Notify);
-        }
-        p.ret(RET_ALLOW);
+        test_mapping(&mut p);
         p.place(Label::Openat);
         p.load(ARG0_LOW);
         p.jump_unless(JUMP_EQ, libc::AT_FDCWD as u32, Label::AllowPid);

@@ -156,7 +156,7 @@ impl SharedMemory {
     /// Fetches a copy of a small segment for a new descriptor. A private mapping that is not notified shows only the pages
     /// that are here.
     pub fn fetch_for_descriptor(&self, segment: SegmentId) {
-        const MOST_BYTES: u64 = 16 << 20;
+        const MOST_BYTES: u64 = dunlin_sys::shared::mark::MAX_UNSEEN_BYTES as u64;
         const PAGES_AT_ONCE: u64 = 256;
         const WITHIN: Duration = Duration::from_secs(2);
         let extent = self.file_of(segment).ok().and_then(|file| store::extent_of(&file));

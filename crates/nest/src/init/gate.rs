@@ -99,7 +99,7 @@ impl Gate {
         }
         let goes_on = match call.route() {
             _ if is_signal(call) && self.users.is_scoped(tid) => true,
-            Route::IfSharing => !is_open,
+            Route::IfSharing => !is_open || is_ordinary_private_mapping(call),
             Route::IfSharingOrAbsent => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
             Route::IfNotLocal if ListQuery::of(nr::SHMCTL, call.args).is_some() => false,
             Route::IfNotLocal
@@ -213,6 +213,15 @@ fn is_signal(call: &Notification) -> bool {
     Notified::at(call.arch, call.nr).is_some_and(|row| {
         row.answerer == Answerer::Signals && ![nr::PIDFD_OPEN, nr::SETPGID, nr::SETSID, nr::PRCTL].contains(&row.number)
     })
+}
+
+/// Such a mapping need not wait for a daemon. A marked process may have a segment under another path.
+fn is_ordinary_private_mapping(call: &Notification) -> bool {
+    const MAP_SHARED: u32 = 1;
+    let link = || ProcDir::process(call.tid as i32).link(&format!("fd/{}", call.args[4] as i32));
+    call.number() == nr::MMAP
+        && call.args[3] as u32 & (MAP_SHARED | dunlin_sys::shared::mark::MARK) == 0
+        && !link().is_ok_and(|link| link.starts_with(shm::DIRECTORY))
 }
 
 fn is_pipe(tid: i32, number: i32) -> bool {

@@ -50,7 +50,7 @@ impl Marker {
     /// A program without a C library may be linked statically.
     fn locate(&self, user: u32, memory: &File, mappings: &[Mapping]) -> Option<u64> {
         let all = || mappings.iter().filter(|it| it.execute && !it.shared && it.has_file());
-        let code = all().find(|it| is_glibc(it)).or_else(|| all().next())?;
+        let code = all().find(|it| is_c_library(it)).or_else(|| all().next())?;
         let key = (user, code.device, code.inode, code.length());
         let known = lock(&self.0).get(&key).copied();
         let found = known.or_else(|| content(memory, code, MAX_CODE_BYTES).map(|it| mark::find(&it)))?;
@@ -63,7 +63,7 @@ impl Marker {
     }
 }
 
-fn is_glibc(mapping: &Mapping) -> bool {
+fn is_c_library(mapping: &Mapping) -> bool {
     let file = mapping.name.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    file.starts_with(b"libc.so") || file.starts_with(b"libc-2.")
+    file.starts_with(b"libc.so") || file.starts_with(b"libc-2.") || file.starts_with(b"ld-musl-")
 }

@@ -37,6 +37,7 @@ pub(super) enum Label {
     TestLock,
     Madvise,
     Mmap,
+    AllowMapping,
     Openat,
     Link,
     Ptrace,

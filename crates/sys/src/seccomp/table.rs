@@ -38,6 +38,7 @@ pub(super) enum Test {
     /// It controls a System V object that may be on another node, or lists objects.
     Control(ObjectKind),
     /// It maps a file with MAP_SHARED, or with the [mark](crate::shared::mark). The pages may be on other nodes.
+    /// Two rare kinds of private mappings need no mark: large ones, and those that pass no shared library.
     SharedFile,
     /// It has the flags of shm_open(3) and sem_open(3).
     ShmOpen,
