@@ -81,7 +81,9 @@ impl Period {
         let overlaps = |(from, to): (i64, i64)| since(latest, from) <= (latest - earliest) + (to - from);
         let known = lock(&KNOWN);
         let same = known.iter().find(|it| it.period == self && overlaps(it.real_ns))?;
-        Some(since(read_ns, same.wanted_ns)).filter(|delay| *delay < self.interval_ns / 2)
+        // A reading that is a little early would look like a delay of nearly an interval.
+        let set_late = same.real_ns.0.saturating_sub(same.wanted_ns).max(0) % self.interval_ns;
+        Some(since(read_ns, same.wanted_ns)).filter(|delay| delay - set_late < self.interval_ns / 2)
     }
 
     /// The bounds of the next expiration. `None` unless the timer is periodic and armed.
@@ -152,5 +154,12 @@ mod tests {
         period.remember_between((5090, 5100), 5000);
         assert_eq!(period.correct_between((8095, 8110)), 8000);
         assert_eq!(period.correct_between((8200, 8210)), 8210);
+    }
+
+    #[test]
+    fn a_delay_of_most_of_an_interval_is_taken_off() {
+        let period = Period::monotonic(-2, 1000).unwrap();
+        period.remember_between((5790, 5800), 5000);
+        assert_eq!(period.correct_between((8795, 8810)), 8000);
     }
 }
