@@ -20,7 +20,7 @@ pub const SOCKET_NAME: &str = "files.sock";
 pub const LOG_NAME: &str = "files.log";
 
 /// The ioctl(2) by which an open file of a view tells its handle, its opening, and the following bits.
-pub const IDENTIFY: u32 = 0x8018_d101;
+pub const IDENTIFY: u32 = dunlin_sys::description_locks::served::IDENTIFY;
 /// It may have record locks.
 pub const HAS_RECORDS: u64 = 1;
 /// Each read and write comes to the service.
@@ -287,8 +287,11 @@ pub enum Wish {
 /// A system call on a socket file or a named pipe in the view of a file root. Its thread waits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketCall {
-    /// The node of the file root.
+    /// The node of the file root, unless there is a `volume`.
     pub root: Slot,
+    /// The volume of a named pipe that other nodes know too.
+    #[serde(default)]
+    pub volume: Option<VolumeId>,
     /// The caller's PID on this machine.
     pub process: i32,
     /// Its TID.

@@ -387,6 +387,9 @@ pub struct NodeAttributes {
     /// Whether it is a directory of a file root with another device number than the one above it.
     #[serde(default)]
     pub is_boundary: bool,
+    /// Whether it is a named pipe in a volume that the kernel of another node knows too.
+    #[serde(default)]
+    pub is_contested: bool,
 }
 
 /// New attributes. `None` keeps one.

@@ -78,6 +78,7 @@ pub struct Relays {
     openings: opening::Openings,
     passed_fds: passed_fds::PassedFdsTable,
     forwarders: named::forwarders::Forwarders,
+    volume_openers: fifo::volumes::VolumeOpeners,
     nest: Nest,
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
@@ -109,6 +110,7 @@ impl Relays {
             openings,
             passed_fds,
             forwarders: Default::default(),
+            volume_openers: Default::default(),
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
             is_unsettled: tasks.unsettled(),
@@ -137,6 +139,7 @@ impl Relays {
         named::forwarders::serve(self, handlers);
         inotify::origin::serve(self, handlers);
         fifo::origin::serve(self, handlers);
+        fifo::volumes::serve(self, handlers);
         passing::serve(self, handlers);
         handlers.add(self, move |relays, from, OpenRelay { id, original, courier }| {
             RelayExport::open(relays, id, from, &original, courier).map_err(failed)

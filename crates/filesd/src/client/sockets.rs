@@ -11,6 +11,7 @@ use super::{View, replies};
 use dunlin_files::control::{self, FileSet, SocketAct, SocketCall, SocketVerdict};
 use dunlin_files::local::awaited_call;
 use dunlin_files::wire::{EntryName, FIRST_SCAFFOLD, NodeAttributes};
+use dunlin_proto::ids::Slot;
 use dunlin_sys::nr::{self, open_flags};
 use dunlin_sys::stall::unless_stalled;
 use dunlin_sys::vmcopy::{self, Span};
@@ -48,8 +49,10 @@ pub(super) fn new_scaffold(lasts: Duration, reply: ReplyEntry) {
 impl View {
     /// If the caller connects or sends to this file or opens it as a pipe, returns when the daemon has prepared that. An error is that of
     /// the call.
-    pub(super) fn before_use(&self, caller: Caller, node: u64, mode: u32) -> Result<()> {
-        let call = match FileType::from_raw_mode(mode) {
+    pub(super) fn before_use(&self, caller: Caller, node: u64, found: &NodeAttributes) -> Result<()> {
+        let is_volume = matches!(self.set, FileSet::Volume(_));
+        let call = match FileType::from_raw_mode(found.mode) {
+            _ if is_volume && !found.is_contested => None,
             FileType::Socket => self.socket_call(caller, |number, arguments| match (number, arguments) {
                 (nr::CONNECT, _) => Some(SocketAct::Connect(node)),
                 (nr::SENDMSG, [_, _, flags, ..]) | (nr::SENDTO | nr::SENDMMSG, [_, _, _, flags, ..]) => {
@@ -72,6 +75,8 @@ impl View {
             match self.consult(caller, &call) {
                 Ok(SocketVerdict::Local | SocketVerdict::Relayed) => return Ok(()),
                 Ok(SocketVerdict::Failed(number)) => return Err(Errno::from_raw_os_error(number)),
+                // A pipe in a volume needs no daemon.
+                Err(_) if is_volume => return Ok(()),
                 Ok(SocketVerdict::Again) | Err(_) => std::thread::sleep(PAUSE),
             }
         }
@@ -81,6 +86,7 @@ impl View {
     /// Whether the caller is in bind(2), and the file root's node has made the file with a socket of its own. This does not
     /// wait for a daemon that is away, because the directory is locked.
     pub(super) fn binds_at_root(&self, caller: Caller, at: &EntryName, mode: u32) -> bool {
+        let FileSet::Root(_) = self.set else { return false };
         let thread = caller.thread as i32;
         let call = self.socket_call(caller, |number, [_, address, length, ..]| {
             (number == nr::BIND).then_some(())?;
@@ -95,13 +101,17 @@ impl View {
     }
 
     fn socket_call(&self, caller: Caller, act: impl FnOnce(i64, [u64; 6]) -> Option<SocketAct>) -> Option<SocketCall> {
-        let FileSet::Root(root) = self.set else { return None };
+        let (root, volume) = match self.set {
+            FileSet::Root(root) => (root, None),
+            FileSet::Volume(volume) => (Slot(0), Some(volume)),
+        };
         let thread = caller.thread as i32;
         let (number, arguments) = awaited_call(thread)?;
         let process = Some(caller.process()).filter(|process| *process != self.daemon.pid())?;
         let act = act(number, arguments)?;
         Some(SocketCall {
             root,
+            volume,
             process,
             thread,
             descriptor: arguments[0] as i32,

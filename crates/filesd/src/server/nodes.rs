@@ -19,9 +19,11 @@ pub(super) fn path_of(file: &OwnedFd) -> Result<Vec<u8>> {
 
 impl CallContext<'_> {
     pub(super) fn attributes(&self, node: u64) -> Result<NodeAttributes> {
-        let file = &self.table.node(self.holder, node)?.file;
+        let held = self.table.node(self.holder, node)?;
+        let file = &held.file;
         Ok(NodeAttributes {
             node,
+            is_contested: held.kind == FileType::Fifo && self.movable.is_some() && self.table.has_several_holders(node),
             ..self.describe(file, &stat_of(file)?)
         })
     }

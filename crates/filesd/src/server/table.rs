@@ -255,6 +255,11 @@ impl Table {
         self.add_node(holder, 0, InodeEntry::of(file)?.0)
     }
 
+    pub(super) fn has_several_holders(&self, number: u64) -> bool {
+        let inner = lock(&self.inner);
+        inner.nodes.get(&number).is_some_and(|it| it.holds.len() > 1)
+    }
+
     pub(super) fn hold_node(&self, holder: u64, number: u64) -> Result<()> {
         match number {
             ROOT => Ok(()),

@@ -4,8 +4,9 @@ use super::FileRoots;
 use dunlin_files::control::{FileSet, Order};
 use dunlin_files::link::WaitingCall;
 use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::VolumeId;
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 impl FileRoots {
@@ -29,6 +30,15 @@ impl FileRoots {
     /// Opens the file with this number in the view of a node (O_PATH).
     pub fn file_in_view(self: &Arc<Self>, node: Slot, number: u64) -> io::Result<OwnedFd> {
         self.view_of(node)?.mounted.find(&self.link()?, number, b"/")
+    }
+
+    /// The same in a volume.
+    pub fn file_in_volume(self: &Arc<Self>, id: VolumeId, number: u64) -> io::Result<OwnedFd> {
+        let volume = self
+            .volume(id)?
+            .mounted
+            .seen_from(self.mounts.as_fd(), self.nest.root())?;
+        volume.find(&self.link()?, number, b"/")
     }
 
     /// Opens a file of this node that a view has (O_PATH).

@@ -24,7 +24,7 @@ impl Kernel {
                 if replies::is_directory(found) {
                     view.boundaries.await_mounts(caller, WALK_PATIENCE);
                 }
-                result = view.before_use(caller, node.0, found.mode).and(result);
+                result = view.before_use(caller, node.0, found).and(result);
             }
             replies::attributes(node.0, reply)(view, result);
         });
