@@ -216,4 +216,19 @@ fn a_lock_that_only_a_mapping_keeps_is_refused() {
         "{moved:?}"
     );
     does(&mut holder, &["named.close()"]);
+
+    let mut moved = it.agent("moved");
+    it.at_home("truncate -s 1 data");
+    it.lab.move_process(moved.pid, "n2");
+    does(
+        &mut moved,
+        &[
+            "file = open('data'); fcntl.flock(file, fcntl.LOCK_SH)",
+            "ctypes.CDLL(None).mmap(None, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE, file.fileno(), None)",
+        ],
+    );
+    assert_eq!(it.lab.can_move(moved.pid, None), []);
+    does(&mut moved, &["file.close()"]);
+    let refusal = format!("{:?}", it.lab.move_as(request(moved.pid, "n3")));
+    assert!(refusal.contains("a lock whose descriptor is closed"), "{refusal}");
 }

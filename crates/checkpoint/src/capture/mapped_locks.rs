@@ -4,6 +4,7 @@ use dunlin_process::obstacle;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::description_locks::served;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::{self, LockedMapping};
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, parse_held};
@@ -27,6 +28,7 @@ pub(super) fn look(
     if found.is_none() && locked.is_none_or(|all| all.iter().any(|it| !it.is_certain)) {
         found = search(host, listing, around)?;
     }
+    let found = found.or_else(|| find_in_views(host, listing, around));
     Ok(found.map(|mapping| refused(pid, mapping)))
 }
 
@@ -62,18 +64,52 @@ fn find_unshown<'a>(
         })
 }
 
+/// The same for views and volumes, whose locks only the file service knows.
+fn find_in_views<'a>(host: i32, listing: &'a [(Mapping, VmFlags)], around: &Surroundings<'_>) -> Option<&'a Mapping> {
+    let root = around
+        .files
+        .file_root()
+        .filter(|it| it.view().is_some() || it.has_volumes())?;
+    data_mappings(listing).find(|mapping| {
+        let file = (rustix::fs::makedev(mapping.device.0, mapping.device.1), mapping.inode);
+        if !root.is_view(file.0) && root.volume_of(file.0, &mapping.name).is_none() {
+            return false;
+        }
+        let link = ProcDir::process(host).path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
+        let mut hidden = served::locked_handles(&link);
+        if !hidden.is_empty() {
+            let processes = [&[host][..], &around.moving, &around.openers(file)].concat();
+            let copies = holders::descriptors_of(processes, file).flat_map(|it| take_descriptor(it.process, it.number));
+            for shown in copies.flat_map(|it| served::handle_of(it.as_fd())) {
+                hidden.retain(|it| *it != shown);
+            }
+        }
+        !hidden.is_empty()
+    })
+}
+
+/// One mapping of each file that is neither code nor in a [usual](USUAL) place.
+fn data_mappings(listing: &[(Mapping, VmFlags)]) -> impl Iterator<Item = &Mapping> {
+    let all = || listing.iter().map(|(mapping, _)| mapping);
+    let (code, mut seen) = (
+        BTreeSet::from_iter(all().filter(|it| it.execute).map(|it| it.inode)),
+        BTreeSet::new(),
+    );
+    all().filter(move |it| {
+        it.inode != 0
+            && !code.contains(&it.inode)
+            && !USUAL.iter().any(|top| it.name.starts_with(top))
+            && seen.insert((it.device, it.inode))
+    })
+}
+
 /// Without the kernel's help: a mapping whose file has a lock that no descriptor of the machine shows.
 fn search<'a>(
     host: i32,
     listing: &'a [(Mapping, VmFlags)],
     around: &Surroundings<'_>,
 ) -> io::Result<Option<&'a Mapping>> {
-    let all = || listing.iter().map(|(mapping, _)| mapping);
-    let code = BTreeSet::from_iter(all().filter(|it| it.execute).map(|it| it.inode));
-    let is_data =
-        |it: &&Mapping| it.inode != 0 && !code.contains(&it.inode) && !USUAL.iter().any(|top| it.name.starts_with(top));
-    let mut seen = BTreeSet::new();
-    for mapping in all().filter(is_data).filter(|it| seen.insert((it.device, it.inode))) {
+    for mapping in data_mappings(listing) {
         let file = LockedFile::mapped(mapping.device, mapping.inode);
         let mut hidden = Vec::from_iter(
             around

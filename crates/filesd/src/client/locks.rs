@@ -8,7 +8,7 @@ use dunlin_files::wire::{FileAnswer, FileCall, Locker, RangeLock};
 use dunlin_sys::mutex::{lock, lock_after};
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock, Request};
 use rustix::io::{Errno, Result};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,8 @@ pub(super) struct Locks {
 struct State {
     /// The processes that may have record locks, by node and by the kernel's number for the process.
     records: HashMap<(u64, u64), Records>,
+    /// The handles that may have locks of their own: the node, the handle, and whether by flock(2).
+    locked: BTreeSet<(u64, u64, bool)>,
     /// The requests that wait for a lock, and whether a signal has come for each.
     waiting: HashMap<u64, bool>,
     /// How many openings are being closed. close(2) does not wait for that, and their locks are still held.
@@ -176,6 +178,15 @@ impl View {
 
     /// The server has a description for the process now, even if it has refused the lock.
     fn note_lock(&self, asked: &Asked, locker: Locker, is_granted: bool) {
+        if is_granted && !matches!(locker, Locker::Process(_)) {
+            let (key, RangeLock { write, start, length }) =
+                ((asked.node, asked.handle, asked.owner.is_none()), asked.lock);
+            match write {
+                Some(_) => _ = lock(&self.locks.state).locked.insert(key),
+                None if (start, length) == (0, 0) => _ = lock(&self.locks.state).locked.remove(&key),
+                None => {}
+            }
+        }
         let (Locker::Process(owner), Some(write)) = (locker, asked.lock.write) else {
             return;
         };
@@ -281,7 +292,12 @@ impl View {
         self.state().shared_offsets.remove(&handle);
         let closed = self.state().handles.remove(&handle).unwrap_or_default();
         let opening = closed.opening.filter(|it| !self.caches.ledger().keep_spare(node, *it));
-        lock(&self.locks.state).closing += 1;
+        let mut locks = lock(&self.locks.state);
+        locks.closing += 1;
+        for is_whole in [false, true] {
+            locks.locked.remove(&(node, handle, is_whole));
+        }
+        drop(locks);
         self.run(move |view| {
             closed.is_writer.inspect(|is_writer| view.count_close(node, *is_writer));
             if let Some(opening) = opening {
@@ -318,6 +334,13 @@ impl View {
 }
 
 impl Locks {
+    /// See [`LOCKED_HANDLES`](dunlin_sys::description_locks::served::LOCKED_HANDLES).
+    pub fn locked_handles(&self, node: u64) -> Vec<u8> {
+        let state = lock(&self.state);
+        let all = state.locked.range((node, 0, false)..=(node, u64::MAX, true));
+        all.flat_map(|it| it.1.to_ne_bytes()).collect()
+    }
+
     pub fn has_waiters(&self) -> bool {
         !lock(&self.state).waiting.is_empty()
     }

@@ -5,6 +5,7 @@ use crate::client::boundaries::WALK_PATIENCE;
 use crate::client::callers::Caller;
 use crate::client::{replies, sockets};
 use dunlin_files::wire::{FIRST_SCAFFOLD, FileAnswer, FileCall};
+use dunlin_sys::description_locks::served::LOCKED_HANDLES;
 use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyXattr, Request};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -36,6 +37,7 @@ impl Kernel {
             name: Some(name.as_bytes().to_vec()),
         };
         match name.as_bytes() {
+            _ if name == LOCKED_HANDLES => replies::sized(&self.0.locks.locked_handles(node), size, reply),
             b"system.posix_acl_access" if !self.0.state().with_acl.contains(&node) => reply.error(Errno::ENODATA),
             b"system.posix_acl_access" | b"security.capability" => {
                 self.unchecked(request, call, replies::extended(size, reply))
