@@ -58,7 +58,8 @@ fn subvolumes_keep_their_numbers_and_are_not_entered_unnoticed() {
     let it = Apart::new("root-subvolumes");
     it.at_home(
         "PATH=$PATH:/usr/sbin; truncate -s 128M image; mkfs.btrfs -q image 2>&1; mkdir disk; mount -o loop image disk; \
-         cd disk; mkdir top; for new in top/a top/b; do btrfs subvolume create $new; touch $new/file; done; touch top/file",
+         cd disk; mkdir top; for new in top/a top/b; do btrfs subvolume create $new; touch $new/file; done; touch top/file; \
+         btrfs subvolume create top/empty",
     );
     let mut agent = it.agent("agent");
     let look = "[numbers(name) for name in '. file .. ../file ../b ../b/file ../..'.split()]";
@@ -82,6 +83,7 @@ fn subvolumes_keep_their_numbers_and_are_not_entered_unnoticed() {
         assert!(said.contains("top/a") && said.contains("top/b"), "{line}: {said}");
     }
     assert_eq!(it.at_home("cd disk/top; find -type f | sort"), "./a/file\n./b/file\n");
+    assert_eq!(it.at_home("ls disk/top"), "a\nb\nempty\n");
 
     // It gets one when it comes home.
     let (script, workshop) = (program("agent.py"), it.workshop.path(""));

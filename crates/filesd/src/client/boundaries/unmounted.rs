@@ -2,7 +2,7 @@
 
 use crate::client::View;
 use crate::client::callers::Caller;
-use dunlin_files::wire::{FileAnswer, FileCall, NodeAttributes, ROOT};
+use dunlin_files::wire::{EntryName, FileAnswer, FileCall, NodeAttributes, ROOT};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
 use dunlin_sys::stall::unless_stalled;
@@ -66,8 +66,7 @@ impl View {
         if !lock(&known.boundaries).contains(&node) {
             return Ok(());
         }
-        let line = unless_stalled(thread as i32, move || caller.dir().bytes("cmdline").ok());
-        let Some(line) = line.flatten().filter(|it| stays_on_one_file_system(it)) else {
+        let Some(line) = line_of_walker(caller) else {
             return Ok(());
         };
         let FileAnswer::Bytes(path) = self.ask(FileCall::Locate(node))? else {
@@ -85,11 +84,28 @@ impl View {
         Err(Errno::XDEV)
     }
 
+    /// The same for rmdir(2). rm(1) tries that on a directory that it cannot open, and Btrfs removes an empty subvolume.
+    pub(in crate::client) fn check_removal(&self, caller: Caller, at: &EntryName, device: usize) -> Result<()> {
+        if lock(&self.boundaries.unmounted.boundaries).is_empty() || line_of_walker(caller).is_none() {
+            return Ok(());
+        }
+        match self.ask(FileCall::Lookup(at.clone())).inspect(|it| self.undo(it)) {
+            Ok(FileAnswer::Node(found)) => self.check_device(caller, found.node, device),
+            _ => Ok(()),
+        }
+    }
+
     /// Whether the pages of a handle may change. Those of an opening that a dead node has lost do not.
     fn may_change(&self, handle: u64) -> bool {
         let is_uncached = self.state().handles.get(&handle).is_some_and(|it| it.is_uncached);
         is_uncached && self.ask(FileCall::Lease(self.opening(handle), None)).is_ok()
     }
+}
+
+/// The command line of a caller that stays on one file system.
+fn line_of_walker(caller: Caller) -> Option<Vec<u8>> {
+    unless_stalled(caller.thread as i32, move || caller.dir().bytes("cmdline").ok())?
+        .filter(|it| stays_on_one_file_system(it))
 }
 
 /// Whether the caller was told to begin in a directory.

@@ -68,7 +68,18 @@ impl Kernel {
     }
 
     pub(super) fn remove(&self, request: &Request, at: EntryName, is_directory: bool, reply: ReplyEmpty) {
-        self.checked(request, FileCall::Remove { at, is_directory }, replies::empty(reply));
+        let (caller, device) = (Caller::of(request), self.1);
+        self.0.run(
+            move |view| match is_directory.then(|| view.check_removal(caller, &at, device)) {
+                Some(Err(error)) => replies::empty(reply)(view, Err(error)),
+                _ => view.call(
+                    caller,
+                    Some(caller.rights()),
+                    FileCall::Remove { at, is_directory },
+                    replies::empty(reply),
+                ),
+            },
+        );
     }
 
     pub(super) fn rename_as(&self, request: &Request, names: [EntryName; 2], flags: RenameFlags, reply: ReplyEmpty) {
