@@ -81,6 +81,19 @@ fn lines_settings_and_output_are_as_on_one_node() {
     until("it is restored", || parent.ask(is_raw) == "False");
     does(&mut parent, &["termios.tcflow(s, termios.TCOON)"]);
     assert_eq!(parent.ask("screen(5)"), r"b'c\nd\r\n'");
+    does(&mut parent, &["termios.tcflow(s, termios.TCOOFF)"]);
+    does(
+        &mut child,
+        &[
+            r"os.write(s, b'\t\n'); cooked[1] |= termios.XTABS",
+            r"termios.tcsetattr(s, termios.TCSANOW, cooked); os.write(s, b'\t')",
+        ],
+    );
+    until("tabs are expanded", || {
+        parent.ask("termios.tcgetattr(s)[1] & termios.XTABS") != "0"
+    });
+    does(&mut parent, &["termios.tcflow(s, termios.TCOON)"]);
+    assert_eq!(parent.ask("screen(11)"), r"b'\t\r\n        '");
 
     let refusal = format!("{:?}", lab.can_move(parent.pid, None));
     assert!(refusal.contains("on another node uses its terminal"), "{refusal}");

@@ -103,7 +103,7 @@ pub(super) fn catch_up(relays: &Relays, socket: &Proxy) {
 struct Line {
     /// The settings in the last request or reply.
     told: Option<TtyState>,
-    /// At the origin: whether it was the proxy that has switched on the processing of output. Raw output may then wait.
+    /// At the origin: whether it was the proxy that has switched on some processing of output. Raw output may then wait.
     was_raw: bool,
     /// At the origin: whether the output begins with an LF whose CR was left out.
     lacks_return: bool,
@@ -162,15 +162,33 @@ fn take_output(step: &mut Step<'_>) -> io::Result<()> {
     }
 }
 
-fn adds_returns(settings: &TtyState) -> bool {
-    OutputModes::from_bits_retain(settings.modes[OUTPUT]).contains(OutputModes::OPOST | OutputModes::ONLCR)
+/// The output flags that are in effect.
+fn processing(settings: &TtyState) -> OutputModes {
+    let modes = OutputModes::from_bits_retain(settings.modes[OUTPUT]);
+    if modes.contains(OutputModes::OPOST) {
+        modes
+    } else {
+        OutputModes::empty()
+    }
 }
 
-/// Delivers unprocessed what a program has written before it left raw mode. An LF without a CR is of that time. Returns
-/// whether none of that is left.
-fn deliver_raw(step: &mut Step<'_>, to: &OwnedFd) -> io::Result<bool> {
+/// Whether a terminal with these flags would have changed the byte at a position.
+fn is_unprocessed(bytes: &[u8], at: usize, modes: OutputModes) -> bool {
+    match bytes[at] {
+        b'\n' => modes.contains(OutputModes::ONLCR) && !bytes[..at].ends_with(b"\r"),
+        b'\r' => {
+            modes.contains(OutputModes::OCRNL)
+                && !(modes.contains(OutputModes::ONLCR) && bytes[at..].starts_with(b"\r\n"))
+        }
+        b'\t' => modes.contains(OutputModes::XTABS),
+        other => modes.contains(OutputModes::OLCUC) && other.is_ascii_lowercase(),
+    }
+}
+
+/// Delivers as it is what a program has written before it set these flags. Returns whether none of that is left.
+fn deliver_raw(step: &mut Step<'_>, to: &OwnedFd, modes: OutputModes) -> io::Result<bool> {
     let bytes = step.turn.undelivered()?;
-    let Some(last) = (0..bytes.len()).rfind(|at| bytes[*at] == b'\n' && !bytes[..*at].ends_with(b"\r")) else {
+    let Some(last) = (0..bytes.len()).rfind(|at| is_unprocessed(&bytes, *at, modes)) else {
         return Ok(true);
     };
     // Each change of the settings wakes the export.
@@ -193,7 +211,8 @@ impl Line {
     /// Both terminals put a CR before each LF (ONLCR). So that of the proxy is left out.
     fn deliver_output(&mut self, step: &mut Step<'_>) -> io::Result<()> {
         let (from, to) = (step.turn.outlet(), without_blocking(step)?);
-        let is_processed = adds_returns(&state(to.as_fd())?);
+        let modes = processing(&state(to.as_fd())?);
+        let is_processed = modes.contains(OutputModes::ONLCR);
         if self.lacks_return {
             let sent = match is_processed {
                 true => pour(from, &to, 1),
@@ -201,7 +220,7 @@ impl Line {
             };
             self.lacks_return = or_nothing(sent)? == 0;
         }
-        if self.lacks_return || is_processed && self.was_raw && !deliver_raw(step, &to)? {
+        if self.lacks_return || self.was_raw && !deliver_raw(step, &to, modes)? {
             return Ok(());
         }
         let bytes = if is_processed {
@@ -230,7 +249,7 @@ impl Carrier for Line {
         } else {
             changed(step.turn.end, step.turn.notes())?
         };
-        self.was_raw &= self.told.as_ref().is_some_and(adds_returns);
+        self.was_raw &= self.told.as_ref().is_some_and(|it| !processing(it).is_empty());
         let change = self.told.filter(|_| !step.is_origin());
         let settings_before = change.map(|it| agreed(step.turn.notes(), it)).transpose()?;
         Ok(self.told.map(|it| Enclosures {
@@ -253,7 +272,7 @@ impl Carrier for Line {
             let theirs = told
                 .settings_before
                 .map_or(theirs, |before| merge(theirs, &before, &own));
-            self.was_raw |= adds_returns(&theirs) && !adds_returns(&own);
+            self.was_raw |= !processing(&own).contains(processing(&theirs));
             return set_settings(end, &with_extproc(theirs, own.modes[LOCAL])).map(|()| false);
         }
         if essence(&theirs) != essence(&own) && changed(step.turn.end, step.turn.notes())?.is_none() {
