@@ -9,6 +9,7 @@ use dunlin_nest::tasks::task;
 use dunlin_peers::failure::nest_failure;
 use dunlin_peers::{Reached, RequestHandlers, request, timers};
 use dunlin_process::image::Relative;
+use dunlin_process::tracee::injection::ERESTARTNOINTR;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
 use dunlin_tasks::calls::Call;
@@ -40,10 +41,12 @@ pub(super) fn answer(signals: &Signals, call: &Call) -> Option<Response> {
     if call.nr == nr::SETPGID && ![Pid(0), pid].contains(&call.process(0).ok()??) {
         return None;
     }
-    if let Some(change) = change_by(signals, call, pid) {
-        announce(signals, call, &change);
-    }
-    Some(Response::Continue)
+    let is_known = change_by(signals, call, pid).is_none_or(|change| announce(signals, call, &change));
+    // The caller repeats its call after the move, whether that is committed or aborted.
+    Some(match !is_known && call.is_interrupted().unwrap_or(false) {
+        true => Response::Errno(ERESTARTNOINTR),
+        false => Response::Continue,
+    })
 }
 
 /// `None` if the call will fail, or will change nothing.
@@ -63,7 +66,8 @@ fn change_by(signals: &Signals, call: &Call, pid: Pid) -> Option<GroupChanged> {
 }
 
 /// Just after a move, the old copy is no surrogate yet. The wait for that ends if the caller must stop for its next move.
-fn announce(signals: &Signals, call: &Call, change: &GroupChanged) {
+/// Returns whether no node is left to tell.
+fn announce(signals: &Signals, call: &Call, change: &GroupChanged) -> bool {
     let mut nodes = signals.tasks.peers.others();
     timers::wait_until(WAITS_AT_MOST, ATTEMPT_AFTER, || {
         for (node, reply) in signals
@@ -79,6 +83,7 @@ fn announce(signals: &Signals, call: &Call, change: &GroupChanged) {
         }
         nodes.is_empty() || call.is_interrupted().unwrap_or(true)
     });
+    nodes.is_empty()
 }
 
 fn follow(signals: &Signals, change: &GroupChanged) -> io::Result<Reached> {
