@@ -139,6 +139,11 @@ fn a_subreaper_gets_an_orphan_whose_group_is_on_another_node() {
         });
     }
     it.lab.move_tree(reaper.pid, "n3");
+
+    let mut late = it.agent("late");
+    it.lab.move_process(late.fork("away").pid, "n2");
+    assert_eq!(late.ask(&format!("ctypes.CDLL(None).prctl(22, 2, {filter})")), "0");
+    assert_eq!(late.ask("ctypes.CDLL(None).prctl(36, 1)"), "-1");
 }
 
 #[test]

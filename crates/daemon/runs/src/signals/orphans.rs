@@ -6,14 +6,15 @@
 use super::{ATTEMPT_AFTER, Signals, WAITS_AT_MOST};
 use crate::locator::Place;
 use dunlin_nest::Response;
-use dunlin_nest::tasks::{children_of, task};
+use dunlin_nest::tasks::{children_of, descendants_of, task};
 use dunlin_peers::failure::{log, nest_failure};
 use dunlin_peers::timers;
 use dunlin_peers::{Reached, RequestHandlers, request};
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::ptrace;
-use dunlin_tasks::calls::Call;
+use dunlin_tasks::calls::{Call, fail};
 use dunlin_tasks::surrogates::tasks::Orphan;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -61,12 +62,29 @@ pub(super) fn answer(signals: &Signals, call: &Call) -> Response {
         .filter(|it| signals.tasks.hidden.kind(it.process).is_none())
     {
         let (reaper, reaps) = (sender.process, call.number(1) != 0);
+        if reaps && cannot_adopt(signals, call) {
+            tracing::warn!(%reaper, "a process with seccomp filters of its own cannot become a subreaper \
+                while a descendant is on another node; hint: move that one back");
+            log("forgetting a subreaper", signals.tasks.nest.set_reaper(reaper, false));
+            return fail(Errno::PERM);
+        }
         let (_, silent) = signals.tasks.peers.survey(&ReaperChanged { reaper, reaps });
         if !silent.is_empty() {
             tracing::warn!(%reaper, ?silent, "a subreaper may miss the orphans of these nodes");
         }
     }
     Response::Continue
+}
+
+/// The surrogate of an orphan would inherit the caller's own filters, which may forbid its calls.
+fn cannot_adopt(signals: &Signals, call: &Call) -> bool {
+    let is_parted = |host| {
+        descendants_of(host)
+            .iter()
+            .any(|it| signals.tasks.hidden.is_surrogate(it.0))
+    };
+    call.status()
+        .is_ok_and(|it| it.seccomp_filters > Some(1) && it.inner_ids().is_none() && is_parted(it.tgid))
 }
 
 /// The subreapers that have surrogates here.
