@@ -92,6 +92,10 @@ fn a_port_is_bound_on_one_node_until_it_is_closed() {
     // This works at once, because the arbiter asks the nodes before it refuses a claim.
     assert_eq!(listen(&mut two, PORT), "None");
     assert_eq!(scene.steered(PORT), ["n2"]);
+    let inside = scene.lab.layout().inside().0;
+    let connect = format!("(c := socket.create_connection(('{inside}', {PORT}))).getsockname()[1]");
+    let bind = format!("socket.socket().bind(('', {}))", one.ask(&connect));
+    assert_eq!(two.ask(&bind), IN_USE, "a connection has the port");
     two.ask("s.close()");
     scene.until_not_steered(PORT);
     // No report shows a port that is closed at once. A stopped thread is certainly not in bind(2) any more.

@@ -11,11 +11,13 @@
 pub mod bound;
 mod claim;
 mod closed;
+mod connected;
 mod lost;
 pub mod notified;
 
 use crate::datapath::Datapath;
 use closed::{Claimants, GetClosed};
+use connected::IsConnected;
 use dunlin_cluster::ports::{Arbiter, CLAIM_STANDS, MAX_PORTS, Verdict};
 use dunlin_peers::config::Gateways;
 use dunlin_peers::events::{Events, What};
@@ -205,6 +207,10 @@ impl Ports {
             lost.ok_or_else(|| failure(FailureKind::Unreachable, why, None))
         });
         handlers.add(self, |this, _, GetClosed { ports }| Ok(this.closed(ports)));
+        handlers.add(self, |this, _, IsConnected { ports }| {
+            this.is_connected(&ports)
+                .map_err(|error| nest_failure(io::Error::other(error)))
+        });
         handlers.add(self, |this, _, GetOwner { port }| {
             let owners = this.owners(&[port]).map_err(nest_failure)?;
             Ok(owners.into_iter().next().map(|(_, program)| program))

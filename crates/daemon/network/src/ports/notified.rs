@@ -51,7 +51,11 @@ fn decide(ports: &Ports, call: &Call) -> Response {
         }
     };
     ports.claimants.begin(tid, call.id(), &wanted.ports);
-    match ports.claim(&wanted.ports, wanted.open) {
+    let user = wanted
+        .is_exclusive
+        .then(|| ports.connected_elsewhere(&wanted.ports))
+        .flatten();
+    match user.map_or_else(|| ports.claim(&wanted.ports, wanted.open), |node| Err(Taken(node))) {
         Ok(()) => Response::Continue,
         Err(Taken(node)) => {
             ports.claimants.begin(tid, call.id(), &[]);
@@ -65,6 +69,8 @@ fn decide(ports: &Ports, call: &Call) -> Response {
 struct Wanted {
     ports: Vec<Endpoint>,
     open: bool,
+    /// Whether Linux refuses the call if a connection has the port.
+    is_exclusive: bool,
 }
 
 fn wanted(call: &Call) -> io::Result<Option<Wanted>> {
@@ -90,7 +96,12 @@ fn wanted(call: &Call) -> io::Result<Option<Wanted>> {
     let ports = announce::answers_for(proto, address, v6_only);
     let may = address.port() >= FIRST_UNPRIVILEGED || call.may(Capability::NetBindService)?;
     let open = call.nr == nr::LISTEN || proto == Proto::Udp;
-    Ok((may && !ports.is_empty()).then_some(Wanted { ports, open }))
+    let is_exclusive = !open && !sockopt::socket_reuseaddr(&socket)? && !sockopt::socket_reuseport(&socket)?;
+    Ok((may && !ports.is_empty()).then_some(Wanted {
+        ports,
+        open,
+        is_exclusive,
+    }))
 }
 
 fn address_at(call: &Call, at: u64, length: u64, six: bool) -> io::Result<SocketAddr> {
