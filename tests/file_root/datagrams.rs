@@ -279,6 +279,11 @@ fn a_move_waits_for_the_datagram_of_a_local_sender() {
         "{moved:?}"
     );
     assert_eq!(client.ask("c.recv(9), c.recv(9, socket.MSG_PEEK)"), "(b'near', b'far')");
+    let mut sender = client.fork("sender");
+    does(&mut sender, &["near = new(); near.connect(c.getsockname()); c.close()"]);
+    let refusal = format!("{:?}", it.lab.can_move(client.pid, None));
+    assert!(refusal.contains("is connected to it directly"), "{refusal}");
+    does(&mut sender, &["near.close()"]);
     it.lab.move_process(client.pid, "n3");
     assert_eq!(client.ask("c.recv(9)"), "b'far'");
 }

@@ -11,8 +11,9 @@ use crate::hint::Hint;
 use crate::obstacle;
 use crate::relaying::{Inode, Original, Role};
 use crate::terminal::proxy::PROXY_PATH;
+use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::socket::unix::queue;
+use dunlin_sys::socket::unix::{datagram_sockets, diagnosis_beside, queue};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::{socket_acceptconn, socket_domain};
@@ -157,6 +158,12 @@ impl Kind for Relayed {
         if original.role.reads() && look.around.relays().is_exported(inode.number) {
             return look.refuse("it is relayed, and a process on another node may read it too", HINT);
         }
+        if original.role == Role::Datagrams
+            && let Some(other) = local_sender(look)?
+        {
+            let why = format!("it is relayed, and process {other}, which stays here, is connected to it directly");
+            return look.refuse(&why, "close that socket, or keep the process on this node");
+        }
         match described {
             Ok((role, template)) if role == original.role && look.around.relays().is_proxy(inode) => {
                 Ok(Ok(Captured::State(Relayed::new(original, template))))
@@ -238,6 +245,18 @@ fn has_local_datagram(look: &Look<'_>) -> io::Result<bool> {
     let waiting = || io::Result::Ok(queue(look.handle()?, false)?.len());
     // The relay may deliver its message between the first two looks.
     Ok(relayed() < waiting()? && relayed() < waiting()?)
+}
+
+/// A process that stays and is connected to such a socket. What it sends during the freeze would be lost.
+fn local_sender(look: &Look<'_>) -> io::Result<Option<Pid>> {
+    if !unix::is_datagram_server(look.handle()?)? {
+        return Ok(None);
+    }
+    let all = datagram_sockets(diagnosis_beside(look.handle()?)?)?;
+    let mut senders = all.iter().filter(|it| it.peer == Some(look.inode()));
+    senders
+        .find_map(|it| look.around.open_outside(it.inode).transpose())
+        .transpose()
 }
 
 /// The [`Inode::number`] of what may be a proxy.
