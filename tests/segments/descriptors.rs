@@ -140,7 +140,8 @@ fn locks_and_offsets_are_not_split_silently() {
         "fcntl.flock(fd, fcntl.LOCK_EX)",
     );
     run(&mut one, &format!("{open}; {lock}"));
-    two.send(open);
+    run(&mut two, open);
+    two.send(&format!("{lock}; fcntl.flock(fd, fcntl.LOCK_UN)"));
     assert_eq!(two.answer_within(std::time::Duration::from_millis(500)), None);
     run(&mut one, "os.write(fd, b'a'); fcntl.flock(fd, fcntl.LOCK_UN)");
     assert_eq!(two.answer(), "done");
@@ -152,12 +153,92 @@ fn locks_and_offsets_are_not_split_silently() {
         "{refusal}"
     );
     run(&mut one, lock);
-    assert!(
-        two.ask(&format!("{lock}; os.write(fd, b'b')"))
-            .contains("No locks available")
-    );
     let refusal = printed(&lab, &["move", &one.pid.to_string(), "n3"]);
     assert!(refusal.contains("it is locked"), "{refusal}");
+}
+
+#[test]
+fn a_lock_excludes_the_processes_of_all_nodes() {
+    let (lab, workshop) = set_up("shm-exclusion");
+    let mut all =
+        [("n1", "one"), ("n2", "two"), ("n2", "three")].map(|(node, name)| sharer(&lab, node, &workshop, name));
+    for agent in &mut all {
+        run(
+            agent,
+            "import signal, struct, time; from fcntl import *; signal.signal(signal.SIGALRM, lambda *_: 1 / 0)",
+        );
+        run(
+            agent,
+            "fd = shm_open('/f', os.O_RDWR | os.O_CREAT); os.ftruncate(fd, 1); m = mapped(os.dup(fd))",
+        );
+        run(
+            agent,
+            "at = lambda how, start: struct.unpack('hhqqi4x', fcntl(fd, how, struct.pack('hhqq8x', 1, 0, start, 1)))",
+        );
+    }
+    for (lock, sum) in [("flock", "15"), ("lockf", "30")] {
+        let count = format!(
+            "for _ in range(5): {lock}(fd, LOCK_EX); n = m[0]; time.sleep(0.02); m[0] = n + 1; {lock}(fd, LOCK_UN)"
+        );
+        assert_eq!(at_once(&mut all, &count), ["done"; 3]);
+        assert_eq!(all[0].ask("m[0]"), sum);
+    }
+    let [mut far, mut near, mut holder] = all;
+    run(
+        &mut holder,
+        "flock(fd, LOCK_SH); lockf(fd, LOCK_EX, 5); lockf(fd, LOCK_EX, 4, 5); lockf(fd, LOCK_UN, 1, 1); at(F_OFD_SETLK, 20)",
+    );
+    lab.signal_daemon("n2", SIGKILL);
+    lab.start_daemon("n2");
+    for (rival, pid) in [(&mut far, "0".to_string()), (&mut near, holder.pid.to_string())] {
+        run(rival, "flock(fd, LOCK_SH); lockf(fd, LOCK_SH, 1, 1)");
+        assert_eq!(rival.ask("at(F_GETLK, 3)"), format!("(1, 0, 2, 7, {pid})"));
+        for refused in ["flock(fd, LOCK_EX | LOCK_NB)", "at(F_SETLK, 20)", "at(F_OFD_SETLK, 0)"] {
+            assert!(rival.ask(refused).contains("BlockingIOError"), "{refused}");
+        }
+        let waited = rival.ask("signal.setitimer(0, 0.2); lockf(fd, LOCK_SH)");
+        assert!(waited.contains("ZeroDivisionError"), "{waited}");
+    }
+    run(&mut holder, "os.close(os.dup(fd))");
+    assert_eq!(far.ask("at(F_GETLK, 3)[0], at(F_GETLK, 20)[0]"), "(2, 1)");
+
+    // Whichever of the two asks second would wait for itself.
+    let mut both = [near, holder];
+    for (own, agent) in both.iter_mut().enumerate() {
+        run(agent, &format!("other = 31 - {own}; lockf(fd, LOCK_EX, 1, 30 + {own})"));
+    }
+    for agent in &mut both {
+        agent.send(r"exec('try: lockf(fd, LOCK_EX, 1, other)\nfinally: lockf(fd, LOCK_UN)')");
+    }
+    let answers = both.each_mut().map(|it| it.answer());
+    assert_eq!(
+        answers.iter().filter(|it| it.contains("deadlock")).count(),
+        1,
+        "{answers:?}"
+    );
+}
+
+#[test]
+fn locks_travel_with_a_file_and_end_with_its_close() {
+    let (lab, workshop) = set_up("shm-lock-copy");
+    let [mut holder, _, mut rival] = agents(&lab, &workshop);
+    let open = "from fcntl import *; fd = shm_open('/f', os.O_RDWR | os.O_CREAT)";
+    let locks = ["flock(fd, LOCK_EX | LOCK_NB)", "lockf(fd, LOCK_EX | LOCK_NB, 2, 3)"];
+    let take = locks.join("; ");
+    run(&mut holder, &format!("{open}; {take}"));
+    run(
+        &mut holder,
+        &format!("for _ in range(200): os.close(fd); fd = shm_open('/f'); {take}"),
+    );
+    lab.move_process(holder.pid, "n2");
+    run(&mut rival, open);
+    for lock in locks {
+        assert!(rival.ask(lock).contains("BlockingIOError"), "{lock}");
+    }
+    rival.send("flock(fd, LOCK_EX); lockf(fd, LOCK_EX)");
+    lab.move_process(rival.pid, "n1");
+    run(&mut holder, "os.close(fd)");
+    assert_eq!(rival.answer(), "done");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod kernel;
 mod line;
+mod lock_table;
 mod server;
 
 use dunlin_files::shm::store::Store;

@@ -2,6 +2,7 @@
 
 mod content;
 mod entries;
+mod locks;
 mod opening;
 
 pub use content::{GrowSegment, SetExtent};
@@ -40,7 +41,7 @@ struct Served<'a> {
 
 pub(super) fn serve_peers(sharing: &Arc<SharedMemory>, handlers: &mut RequestHandlers) {
     content::serve_peers(sharing, handlers);
-    opening::serve_peers(sharing, handlers);
+    locks::serve_peers(sharing, handlers);
 }
 
 /// Starts the thread that takes the calls. The table must be complete.
@@ -96,6 +97,7 @@ impl<'a> Served<'a> {
             ShmCall::Read(file, offset, length) => {
                 return self.read(self.file(&file)?, offset, length).map(ShmAnswer::Bytes);
             }
+            ShmCall::TestLock(file, wanted) => return self.test_lock(&self.file(&file)?, wanted),
             ShmCall::Reserve(name) => self.reserve(&name).map(|reserved| *claim = reserved),
             ShmCall::Remove(name, is_directory) => self.remove(&name, is_directory),
             ShmCall::Rename(from, to, flags) => self.rename(&from, &to, flags),

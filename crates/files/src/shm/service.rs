@@ -1,7 +1,7 @@
 //! Starts the shm service, and is the daemon's side of its mount.
 
 use super::store::{self, Store, handle_of, open_below, open_content};
-use super::wire::{Label, StoreHandle};
+use super::wire::{Label, LockRival, ShmLock, StoreHandle};
 use crate::local::{Inode, stat_at};
 use crate::mount::{attach, new_connection};
 use crate::wire::{MAX_DATA, ROOT};
@@ -19,6 +19,8 @@ pub const ROLE: &str = "shm";
 pub const NEEDED: InitFlags = InitFlags::FUSE_PASSTHROUGH
     .union(InitFlags::FUSE_DONT_MASK)
     .union(InitFlags::FUSE_POSIX_ACL)
+    .union(InitFlags::FUSE_POSIX_LOCKS)
+    .union(InitFlags::FUSE_FLOCK_LOCKS)
     .union(InitFlags::FUSE_PARALLEL_DIROPS);
 /// With the numbers of a handle appended, this name leads the daemon to that inode.
 pub const BY_HANDLE: &str = ".dunlin-handle-";
@@ -26,6 +28,8 @@ pub const BY_HANDLE: &str = ".dunlin-handle-";
 pub const DAEMON: &str = "trusted.dunlin.daemon";
 /// With an inode number appended, this attribute is the inode's handle. It comes when all calls have seen the present labels.
 pub const HANDLE_OF: &str = "trusted.dunlin.handle.";
+/// With an inode number and the fields of a [`ShmLock`] appended, this attribute tells what is in its way on this node.
+pub const RIVAL_OF: &str = "trusted.dunlin.rival.";
 
 /// Fails if this kernel cannot have the service.
 pub fn probe() -> io::Result<()> {
@@ -96,6 +100,13 @@ impl ShmMount {
             &self.0,
             Some(format!("{HANDLE_OF}{inode}").as_bytes()),
         )?)
+    }
+
+    /// What is in the way of another node's lock. Fails with ENODATA if the service leaves locks to its kernel, as that of 0.2.0 does.
+    pub fn rival_of(&self, inode: u64, lock: ShmLock) -> io::Result<Option<LockRival>> {
+        let (is_whole, write) = (u8::from(lock.is_whole), u8::from(lock.write));
+        let name = format!("{RIVAL_OF}{inode}.{is_whole}.{write}.{}.{}", lock.start, lock.last);
+        form::decode(&store::extended(&self.0, Some(name.as_bytes()))?)
     }
 
     /// Opens a file of the store for a program, by its path if that leads to it. This waits for the calls of programs.

@@ -97,6 +97,28 @@ pub enum ContentChange {
     Allocate(u32, u64, u64),
 }
 
+/// A file lock, without its owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShmLock {
+    /// Whether it is of flock(2). Such locks and those of fcntl(2) do not see each other.
+    pub is_whole: bool,
+    /// Whether it is exclusive.
+    pub write: bool,
+    /// Its first byte.
+    pub start: u64,
+    /// Its last byte. That of a lock without an end is `i64::MAX`.
+    pub last: u64,
+}
+
+/// What is in the way of a lock on another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LockRival {
+    /// A process has this lock.
+    Holds(ShmLock),
+    /// A process is just asking for such a lock.
+    Asks,
+}
+
 /// A call, with who waits for it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ShmRequest {
@@ -133,6 +155,8 @@ pub enum ShmCall {
     Read(StoreHandle, u64, u32),
     /// Changes a segment.
     Change(StoreHandle, ContentChange),
+    /// Asks the other nodes of a segment what is in the way of a lock.
+    TestLock(StoreHandle, ShmLock),
 }
 
 /// The daemon's answer.
@@ -148,6 +172,8 @@ pub enum ShmAnswer {
     Elsewhere(Vec<u8>, EntryFacts),
     /// Names, each with its type as in `st_mode`.
     Entries(BTreeMap<Vec<u8>, u32>),
+    /// Another node has this lock.
+    Locked(ShmLock),
     /// What was read.
     Bytes(#[serde(with = "dunlin_proto::bytes")] Vec<u8>),
 }

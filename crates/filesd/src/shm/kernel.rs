@@ -2,6 +2,8 @@
 //!
 //! The kernel caches neither names nor attributes nor content, because the daemon changes the store below it.
 
+mod locks;
+
 use super::server::{CallContext, NewInode, Server};
 use crate::client::callers::Caller;
 use crate::client::replies::{attr, kind, new_time, sized};
@@ -9,11 +11,13 @@ use crate::client::{buffers, kernel::at};
 use dunlin_files::shm::service::NEEDED;
 use dunlin_files::shm::wire::{ContentChange, EntryEdit};
 use dunlin_files::wire::{AttributeChange, EntryName, MAX_DATA, NodeAttributes, ROOT};
+use dunlin_sys::description_locks::served::IDENTIFY;
 use fuser::{
     BsdFileFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, KernelConfig, LockOwner, OpenFlags, Owner,
-    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen,
-    ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
+    ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
 };
+use locks::Asked;
 use rustix::fs::{self, FileType, OFlags};
 use rustix::io::{Errno, Result};
 use std::ffi::OsStr;
@@ -23,12 +27,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// With passthrough, these flags bring read(2) and write(2) to the service, and leave mmap(2) to the store.
-const OPENED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_NOFLUSH);
+/// With passthrough, this flag brings read(2) and write(2) to the service, and leaves mmap(2) to the store.
+const OPENED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO;
 /// Each path passes the root, and only root can change its rights.
 const ROOT_LASTS: Duration = Duration::from_millis(100);
 
 pub(super) struct Kernel(pub Arc<Server>);
+
+fn new_handle() -> FileHandle {
+    FileHandle(dunlin_sys::random())
+}
 
 fn failed(error: Errno) -> fuser::Errno {
     fuser::Errno::from_i32(error.raw_os_error())
@@ -92,7 +100,7 @@ impl Kernel {
                         &Duration::ZERO,
                         &attr(&found),
                         Generation(0),
-                        FileHandle(0),
+                        new_handle(),
                         OPENED,
                         &backing,
                     );
@@ -263,9 +271,9 @@ impl Filesystem for Kernel {
         self.0.run(Caller::of(request), move |it| {
             match it.open(node.0, flags.0 as u32, |file| reply.open_backing(file)) {
                 Ok(backing) if dunlin_sys::shared::is_for_copy(flags.0 as u32) && it.is_daemon() => {
-                    reply.opened_passthrough(FileHandle(0), FopenFlags::FOPEN_NOFLUSH, &backing);
+                    reply.opened_passthrough(new_handle(), FopenFlags::FOPEN_NOFLUSH, &backing);
                 }
-                Ok(backing) => reply.opened_passthrough(FileHandle(0), OPENED, &backing),
+                Ok(backing) => reply.opened_passthrough(new_handle(), OPENED, &backing),
                 Err(error) => reply.error(failed(error)),
             }
         });
@@ -377,16 +385,77 @@ impl Filesystem for Kernel {
         });
     }
 
+    fn getlk(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        last: u64,
+        kind: i32,
+        _: u32,
+        reply: ReplyLock,
+    ) {
+        self.test_lock(
+            request,
+            Asked::new(node, handle, owner, kind, Some((start, last))),
+            reply,
+        );
+    }
+
+    fn setlk(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        start: u64,
+        last: u64,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        let asked = Asked::new(node, handle, owner, kind, Some((start, last)));
+        self.set_lock(request, asked, pid, waits, reply);
+    }
+
+    fn flock(
+        &self,
+        request: &Request,
+        node: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        kind: i32,
+        pid: u32,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.set_lock(request, Asked::new(node, handle, owner, kind, None), pid, waits, reply);
+    }
+
+    fn interrupt(&self, _: &Request, request: RequestId) -> std::result::Result<(), fuser::Errno> {
+        self.0.interrupt(request.0);
+        Ok(())
+    }
+
+    fn flush(&self, _: &Request, node: INodeNo, handle: FileHandle, owner: LockOwner, reply: ReplyEmpty) {
+        self.0.flush(node.0, handle.0, owner.0);
+        reply.ok();
+    }
+
     fn release(
         &self,
         _: &Request,
         node: INodeNo,
-        _: FileHandle,
+        handle: FileHandle,
         _: OpenFlags,
         _: Option<LockOwner>,
         _: bool,
         reply: ReplyEmpty,
     ) {
+        self.0.release_locks(node.0, handle.0);
         self.0.release(node.0);
         reply.ok();
     }
@@ -395,18 +464,21 @@ impl Filesystem for Kernel {
         &self,
         _: &Request,
         _: INodeNo,
-        _: FileHandle,
+        handle: FileHandle,
         _: fuser::IoctlFlags,
-        _: u32,
+        command: u32,
         _: &[u8],
         _: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        reply.error(failed(Errno::NOTTY));
+        match command {
+            IDENTIFY => reply.ioctl(0, &[handle.0, 0, 0].map(u64::to_ne_bytes).concat()),
+            _ => reply.error(failed(Errno::NOTTY)),
+        }
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.opened(FileHandle(dunlin_sys::random()), FopenFlags::empty());
+        reply.opened(new_handle(), FopenFlags::empty());
     }
 
     fn readdir(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {

@@ -4,6 +4,7 @@
 
 mod content;
 mod inodes;
+mod locks;
 mod names;
 
 pub(super) use inodes::KEPT_FOR;
@@ -36,6 +37,7 @@ pub(super) struct Server {
     inodes: Mutex<inodes::Inodes>,
     open: Mutex<HashMap<u64, content::OpenFile>>,
     listings: Mutex<HashMap<u64, names::Listing>>,
+    locks: locks::Locks,
     busy_readers: AtomicUsize,
     /// Each call that has a thread has a reference to the entry of its user.
     tickets: Mutex<BTreeMap<u32, Arc<()>>>,
@@ -67,6 +69,7 @@ impl Server {
             unlabelled: RwLock::default(),
             open: Mutex::default(),
             listings: Mutex::default(),
+            locks: locks::Locks::default(),
             busy_readers: AtomicUsize::new(0),
             tickets: Mutex::default(),
         })
@@ -74,30 +77,35 @@ impl Server {
 
     /// Runs work that may wait.
     pub fn run(self: &Arc<Self>, caller: Caller, work: impl FnOnce(&mut CallContext<'_>) + Send + 'static) {
-        let server = self.clone();
-        let work = move || {
-            work(&mut CallContext {
-                server: &server,
-                caller,
-                is_alone: false,
-                was_lost: false,
-                reservation: None,
-            });
-        };
         if self.busy_readers.fetch_add(1, Ordering::SeqCst) + 1 < READERS {
-            work();
+            work(&mut self.context(caller));
         } else {
-            let mut tickets = lock(&self.tickets);
-            tickets.retain(|_, ticket| Arc::strong_count(ticket) > 1);
-            let ticket = tickets.entry(caller.user).or_default().clone();
-            if Arc::strong_count(&ticket) <= MAX_WAITING || self.line.is_daemon(caller) {
-                dunlin_files::spawn("shm call", move || {
-                    work();
-                    drop(ticket);
-                });
-            }
+            self.run_apart(caller, work);
         }
         self.busy_readers.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Runs work on a thread of its own.
+    pub fn run_apart(self: &Arc<Self>, caller: Caller, work: impl FnOnce(&mut CallContext<'_>) + Send + 'static) {
+        let (server, mut tickets) = (self.clone(), lock(&self.tickets));
+        tickets.retain(|_, ticket| Arc::strong_count(ticket) > 1);
+        let ticket = tickets.entry(caller.user).or_default().clone();
+        if Arc::strong_count(&ticket) <= MAX_WAITING || self.line.is_daemon(caller) {
+            dunlin_files::spawn("shm call", move || {
+                work(&mut server.context(caller));
+                drop(ticket);
+            });
+        }
+    }
+
+    fn context(&self, caller: Caller) -> CallContext<'_> {
+        CallContext {
+            server: self,
+            caller,
+            is_alone: false,
+            was_lost: false,
+            reservation: None,
+        }
     }
 }
 

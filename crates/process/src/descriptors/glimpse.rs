@@ -1,5 +1,6 @@
 //! Reads a descriptor table from /proc, without opening any descriptor.
 
+use dunlin_sys::description_locks::served;
 use dunlin_sys::holders::TableEntry;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{Descriptors, ProcDir};
@@ -30,7 +31,17 @@ impl Glimpse {
         let (Ok(link), Ok(text)) = (dir.link(&format!("fd/{number}")), dir.text(&format!("fdinfo/{number}"))) else {
             return Ok(None);
         };
-        Glimpse::from_texts(number, link, &text).map(Some)
+        Glimpse::from_texts(number, link, &text)?
+            .with_served_locks(dir)
+            .map(Some)
+    }
+
+    /// Adds the locks that the shm service keeps.
+    fn with_served_locks(mut self, dir: &ProcDir) -> io::Result<Glimpse> {
+        let lines = served::lines(dir, self.number, &self.link)?;
+        self.info.locks.extend(FdInfo::parse(&lines)?.locks);
+        self.steady += &lines;
+        Ok(self)
     }
 
     /// Like [`Glimpse::of`], but faster for a table with many descriptors.
@@ -196,7 +207,7 @@ fn read(dir: &ProcDir, mut numbers: Vec<i32>, earlier: &[Glimpse], infos: &[File
         let each = part
             .iter()
             .map(|number| Glimpse::at(&table, *number, (earlier, infos), &mut buffer).transpose());
-        each.flatten().collect()
+        each.flatten().map(|it| it?.with_served_locks(dir)).collect()
     })?;
     Ok(parts.into_iter().flatten().collect())
 }

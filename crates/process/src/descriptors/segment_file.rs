@@ -49,7 +49,7 @@ impl Kind for SegmentFile {
         };
         if !info.locks.is_empty() {
             return look.refuse(
-                "it is locked, and a lock in /dev/shm does not exclude the processes of other nodes",
+                "it is locked, and a lock does not move while other nodes share its file",
                 Hint::TreeOr("move all its processes together (--tree)", "unlock it"),
             );
         }

@@ -3,7 +3,7 @@
 use super::{Name, NestShm, Opened};
 use dunlin_files::shm::service::ShmMount;
 use dunlin_files::shm::store;
-use dunlin_files::shm::wire::{EntryFacts, Label};
+use dunlin_files::shm::wire::{EntryFacts, Label, LockRival, ShmLock};
 use dunlin_process::files::FileId;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_sys::mutex::lock;
@@ -79,6 +79,14 @@ impl NestShm {
                 Ok(store::open_content(&self.in_use(inode)?)?.into())
             }
             _ => place.open(host),
+        }
+    }
+
+    /// See [`ShmMount::rival_of`].
+    pub fn rival_of(&self, memory: Memory, wanted: ShmLock) -> io::Result<Option<LockRival>> {
+        match memory {
+            Memory::File(FileId(_, inode)) if self.serves(memory) => self.mount()?.rival_of(inode, wanted),
+            _ => Ok(None),
         }
     }
 

@@ -1,43 +1,21 @@
 //! Prepares the open(2) of a stub or a segment.
 
 use super::Served;
+use crate::PATIENCE;
 use crate::names::lookup::{FindMemory, MemoryKey};
 use crate::table::FOR_CALL;
 use crate::upkeep::SegmentUsers;
-use crate::{PATIENCE, SharedMemory, ask_all};
 use dunlin_cluster::segment::Access;
 use dunlin_files::shm::store;
 use dunlin_files::shm::wire::Label;
 use dunlin_peers::timers;
-use dunlin_peers::{RequestHandlers, request};
-use dunlin_proto::ids::SegmentId;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
-use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-
-/// Asks whether a process of a node has locked the file of a segment.
-#[derive(Debug, Serialize, Deserialize)]
-struct IsShmLocked {
-    segment: SegmentId,
-}
-
-request!(IsShmLocked, "is shm locked", bool);
-
-pub(super) fn serve_peers(sharing: &Arc<SharedMemory>, handlers: &mut RequestHandlers) {
-    handlers.add(sharing, |sharing, _, IsShmLocked { segment }| {
-        Ok(sharing.is_open(segment)
-            && sharing
-                .table
-                .get(segment)
-                .is_some_and(|it| sharing.programs.have_lock(it.memory)))
-    });
-}
 
 impl Served<'_> {
     pub(super) fn open(&self, file: &OwnedFd, flags: u32) -> Result<()> {
@@ -62,7 +40,6 @@ impl Served<'_> {
             return Ok(());
         }
         let is_mapped = || self.sharing.users_elsewhere(segment) == Some(SegmentUsers::Mappings);
-        // A lock does not exclude the processes of other nodes.
         if !timers::wait_until(PATIENCE, LOOK_EVERY, || {
             !self.is_locked_elsewhere(segment) || is_mapped()
         }) {
@@ -102,11 +79,5 @@ impl Served<'_> {
             is_checked: stub.is_some(),
         };
         self.sharing.names.look_up(&wanted, false, find_here, join).map(drop)
-    }
-
-    pub(super) fn is_locked_elsewhere(&self, segment: SegmentId) -> bool {
-        ask_all(&self.sharing.peers, &IsShmLocked { segment })
-            .iter()
-            .any(|(_, reply)| *reply == Some(true))
     }
 }

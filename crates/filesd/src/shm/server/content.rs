@@ -26,7 +26,7 @@ pub(super) struct OpenFile {
 }
 
 impl Server {
-    fn content(&self, node: u64) -> Result<Arc<OwnedFd>> {
+    pub(super) fn content(&self, node: u64) -> Result<Arc<OwnedFd>> {
         Ok(lock(&self.open).get(&node).ok_or(Errno::BADF)?.file.clone())
     }
 

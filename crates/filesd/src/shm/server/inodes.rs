@@ -233,7 +233,7 @@ impl CallContext<'_> {
         }
         match text {
             DAEMON => self.server.line.meet(self.caller).map(|()| Vec::new()),
-            _ if text.starts_with(OWN_ATTRIBUTES) => Err(Errno::NODATA),
+            _ if text.starts_with(OWN_ATTRIBUTES) => self.server.locks.attribute(node, text),
             _ => store::extended(&self.server.file(node)?, Some(name)),
         }
     }

@@ -1,0 +1,74 @@
+//! Turns the kernel's requests about locks into calls of the server.
+
+use super::{Kernel, failed};
+use crate::client::callers::Caller;
+use crate::shm::lock_table::{Entry, Owner};
+use dunlin_files::shm::wire::ShmLock;
+use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock, Request};
+use rustix::io::Result;
+
+const F_WRLCK: i32 = 1;
+const F_UNLCK: i32 = 2;
+
+/// A request. Its owner is not complete yet.
+pub(super) struct Asked {
+    entry: Entry,
+    unlocks: bool,
+}
+
+impl Asked {
+    /// `range` is `None` for flock(2).
+    pub fn new(node: INodeNo, handle: FileHandle, owner: LockOwner, kind: i32, range: Option<(u64, u64)>) -> Asked {
+        let (start, last) = range.unwrap_or((0, i64::MAX as u64));
+        let entry = Entry {
+            node: node.0,
+            handle: handle.0,
+            owner: Owner {
+                id: owner.0,
+                process: None,
+            },
+            lock: ShmLock {
+                is_whole: range.is_none(),
+                write: kind == F_WRLCK,
+                start,
+                last,
+            },
+        };
+        Asked {
+            entry,
+            unlocks: kind == F_UNLCK,
+        }
+    }
+}
+
+fn answer(result: Result<()>, reply: ReplyEmpty) {
+    match result {
+        Ok(()) => reply.ok(),
+        Err(error) => reply.error(failed(error)),
+    }
+}
+
+impl Kernel {
+    pub(super) fn set_lock(&self, request: &Request, asked: Asked, pid: u32, waits: bool, reply: ReplyEmpty) {
+        let (server, caller, number) = (self.0.clone(), Caller::of(request), request.request_id().0);
+        self.0.run(caller, move |it| match it.owned(asked.entry, pid) {
+            Err(error) => reply.error(failed(error)),
+            Ok(range) if asked.unlocks => answer(server.unlock(&range), reply),
+            Ok(wanted) if !waits => answer(it.try_lock(&wanted), reply),
+            Ok(wanted) => match it.attempt_lock(&wanted) {
+                Ok(Some(_)) => server.run_apart(caller, move |it| answer(it.await_lock(&wanted, number), reply)),
+                result => answer(result.map(drop), reply),
+            },
+        });
+    }
+
+    pub(super) fn test_lock(&self, request: &Request, asked: Asked, reply: ReplyLock) {
+        self.0.run(Caller::of(request), move |it| {
+            match it.owned(asked.entry, 0).and_then(|wanted| it.test_lock(&wanted)) {
+                Ok(Some((found, pid))) => reply.locked(found.start, found.last, found.write.into(), pid.unwrap_or(0)),
+                Ok(None) => reply.locked(0, 0, F_UNLCK, 0),
+                Err(error) => reply.error(failed(error)),
+            }
+        });
+    }
+}
