@@ -65,12 +65,19 @@ fn forked_memory_is_sent_once_and_stays_shared() {
         "0"
     );
     all[3].ask("data[0:4] = b'last'");
+    // No fork may replace a surrogate whose end a program would see.
+    let mut watcher = Agent::start_detached(&lab, &workshop, "watcher");
+    assert_eq!(
+        watcher.ask(&format!("import select; fd = os.pidfd_open({})", all[3].pid)),
+        "done"
+    );
     assert!(
         lab.dunlin(&["move", &pid, "n1", "--tree", "--mode", "hybrid"])
             .status
             .success()
     );
     assert_eq!(state(&mut all, DIGEST)[..2], digests[..2]);
+    assert_eq!(watcher.ask("select.select([fd], [], [], 0)[0]"), "[]");
 }
 
 #[test]
@@ -82,6 +89,13 @@ fn the_workers_of_a_user_keep_their_size_at_home_and_in_a_drain() {
     for step in [
         &format!("import ctypes; os.chdir({dir:?}); os.system('chmod -R a+rwX .'); os.umask(0)"),
         "os.setgid(65534); os.setuid(65534); ctypes.CDLL(None).prctl(4, 1)",
+    ] {
+        assert_eq!(parent.ask(step), "done");
+    }
+    // Its surrogate is below one that the return replaces.
+    let mut away = parent.fork("away");
+    lab.move_as(request(away.pid, "n3")).unwrap();
+    for step in [
         "file = open('zeros', 'w+b'); file.truncate(8 << 20); data = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE)",
         "data[:] = os.urandom(len(data)); model = os.urandom(16 << 20)",
     ] {
@@ -101,6 +115,8 @@ fn the_workers_of_a_user_keep_their_size_at_home_and_in_a_drain() {
         assert!(after * 100 <= before * 115, "{command:?}: from {before} to {after} KiB");
         assert_eq!(all.each_mut().map(|one| one.ask(DIGEST)), digests, "{command:?}");
     }
+    away.send("os._exit(7)");
+    assert_eq!(all[2].ask(&format!("os.waitpid({}, 0)[1] >> 8", away.pid)), "7");
 }
 
 #[test]
