@@ -9,11 +9,15 @@ use dunlin_files::local::Inode;
 use dunlin_files::wire::ROOT;
 use dunlin_sys::holders::{self, Access, Answer, FileId, Holder, Inquiry};
 use dunlin_sys::procfs::{self, ProcDir};
+use dunlin_sys::stall::{Subject, Task};
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::time::Duration;
+
+const READ_MAPS: Task = Task::per_call("maps", Duration::from_secs(2));
 
 pub(super) struct Outsiders<'a> {
     pub tree: Tree<'a>,
@@ -41,6 +45,7 @@ impl Outsiders<'_> {
             return busy("a program on another node has used its files since before it was a volume".into());
         }
         let files: Arc<HashSet<FileId>> = Arc::new(inventory.files.keys().map(|it| (it.0, it.1)).collect());
+        let devices = HashSet::from_iter(files.iter().map(|it| it.0));
         let nest = rustix::fs::readlinkat(&self.root.table.any_node(ROOT)?.file, "proc/1/ns/pid", Vec::new())?;
         let mut stalled = None;
         for process in procfs::pids()?
@@ -51,6 +56,7 @@ impl Outsiders<'_> {
                 process,
                 namespace.is_ok_and(|it| it.as_os_str().as_bytes() == nest.as_bytes()),
                 files.clone(),
+                &devices,
             ) {
                 Answer::None => {}
                 Answer::Found(all) => all.iter().try_for_each(blame)?,
@@ -125,7 +131,7 @@ impl Outsiders<'_> {
     }
 }
 
-fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>) -> Answer {
+fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>, devices: &HashSet<u64>) -> Answer {
     let (mut thread, access) = (process, if is_program { Access::Any } else { Access::Write });
     for descriptor in holders::descriptors(process) {
         if files.contains(&descriptor.file) && (is_program || descriptor.has(access)) {
@@ -141,7 +147,26 @@ fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>) -> Answ
     {
         return Answer::Found(vec![Holder { process, link }]);
     }
-    holders::mapping(process, access, move |it| files.contains(&it))
+    let (wanted, devices) = (files.clone(), devices.clone());
+    let is_wanted = move |inode| devices.iter().any(|it| wanted.contains(&(*it, inode)));
+    match may_map(process, is_wanted) {
+        Some(true) => holders::mapping(process, access, move |it| files.contains(&it)),
+        Some(false) => Answer::None,
+        None => Answer::Unknown,
+    }
+}
+
+/// One read saves a stat(2) of each mapping. Only the inode numbers count, because Btrfs shows other devices there. `None`
+/// if the memory does not answer.
+fn may_map(process: i32, is_wanted: impl Fn(u64) -> bool + Send + 'static) -> Option<bool> {
+    if ProcDir::process(process).link("exe").is_err() {
+        return Some(true);
+    }
+    let look = move || {
+        let all = procfs::maps::parse(&ProcDir::process(process).bytes("maps").unwrap_or_default()).unwrap_or_default();
+        all.is_empty() || all.iter().any(|it| is_wanted(it.inode))
+    };
+    READ_MAPS.run(Subject::Process(process), look).ok()
 }
 
 /// Fails unless the holder has closed its file meanwhile.
