@@ -24,8 +24,6 @@ use std::io;
 
 /// How many pages are compared at once. They stay in the CPU's cache.
 const PIECE: usize = 16;
-/// Fewer pages are compared faster than their tracking ends.
-const LEAST_TRACKED: usize = 32;
 
 /// The pages that have gone with the plan.
 pub(super) struct PlannedPages {
@@ -122,7 +120,6 @@ impl Source {
     /// Protects the mappings that have these pages. Without that, the freeze compares them all.
     fn track(&mut self, content: &[Run]) -> Option<(DirtyTracker, Vec<Run>)> {
         let uffd = self.pages.uffd.take()?;
-        addresses(content).nth(LEAST_TRACKED)?;
         // Memory of another kind may be there by now, and belongs to another userfaultfd.
         let now = maps::parse(&self.dir.bytes("maps").ok()?).ok()?;
         let is_there = |m: &Mapping| {
@@ -195,7 +192,7 @@ impl Source {
 
     /// Those of the pages at these addresses that differ from the plan.
     fn changed(&self, written: &[u64]) -> io::Result<Vec<Pages>> {
-        let (mut changed, mut buffer) = (Vec::new(), [0; PIECE * PAGE_BYTES]);
+        let (mut changed, mut buffer) = (Vec::new(), vec![0; written.len().min(PIECE) * PAGE_BYTES]);
         for piece in written.chunks(PIECE) {
             let runs = piece.chunk_by(|one, next| one + PAGE == *next);
             let spans: Vec<Span> = runs
