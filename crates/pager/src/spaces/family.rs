@@ -102,6 +102,8 @@ pub(super) struct Family {
     hot: Vec<Want>,
     /// See [`TIDY_AFTER`]. `None` once that has passed.
     tidy_at: Option<Instant>,
+    /// Whether complete address spaces wait for the next turn.
+    is_finishing: bool,
     last_life_check: Instant,
     /// The map that says where some shared memory is was withdrawn. All who show that memory are stopped, or will be.
     is_parted: bool,
@@ -137,6 +139,7 @@ impl Family {
     fn wait(&mut self) -> Ready {
         let now = Instant::now();
         let busy = !self.postponed.is_empty()
+            || self.is_finishing
             || self.spaces.iter().any(|s| s.recheck)
             || (self.holders.values()).any(|h| h.store.is_ready(h.bulk_delay(now).is_none()));
         let mut timeout = (!self.spaces.is_empty()).then_some(LIFE_CHECK);
@@ -272,10 +275,17 @@ impl Family {
         if std::mem::replace(&mut self.is_shared_away, !shared.is_empty()) && shared.is_empty() {
             self.recheck_windows();
         }
+        let mut has_finished_one = false;
+        self.is_finishing = false;
         for index in (0..self.spaces.len()).rev() {
             let space = &mut self.spaces[index];
             let away = away(&space.map, &shared);
             if away.is_empty() && !space.has_waiting() && space.ahead.is_none() {
+                // Those that share memory are complete at the same moment. The others' faults must not wait for all of them.
+                if std::mem::replace(&mut has_finished_one, true) {
+                    self.is_finishing = true;
+                    continue;
+                }
                 space.unregister();
                 // If another process holds a copy of the descriptor, closing ours does not wake threads that wait until
                 // we read their event. So read all events first.

@@ -136,6 +136,7 @@ impl Family {
             inherited: founders.inherited,
             pace: Pace::new(),
             last_life_check: Instant::now(),
+            is_finishing: false,
             is_parted: false,
             is_shared_away: true,
             backing: founders.backing,

@@ -2,6 +2,7 @@
 
 use super::shared::Needed;
 use super::{Family, PAUSE, Postponed, SHORTAGE};
+use crate::bits;
 use crate::spaces::claims::Probe;
 use crate::spaces::space::{Need, Outcome};
 use crate::spaces::store::{Arrival, Urgency};
@@ -151,20 +152,17 @@ impl Family {
     /// Installs a piece of the bulk in steps, and answers faults between them.
     fn install_in_steps(&mut self, piece: Postponed) {
         let Postponed { want, present, data } = piece;
-        let mut bit = 0;
-        while bit < 64 && want.pages >> bit != 0 {
+        let mut left = want.pages;
+        while left != 0 {
             let step = self.pace.step_pages(Instant::now());
-            if step == 64 && bit == 0 {
+            if step == 64 && left == want.pages {
                 return self.install(Postponed { want, present, data });
             }
-            let mask = (u64::MAX >> (64 - step)) << bit;
-            let part = Want {
-                pages: want.pages & mask,
-                ..want
-            };
+            let pages = bits::each(left).take(step as usize).map(|bit| 1u64 << bit).sum();
+            let part = Want { pages, ..want };
             // Bits and data both count from the first page of `want`, so they stay as they are.
             let outcome = self.install_part(part, present, &data);
-            bit += step;
+            left &= !pages;
             self.pace.stepped();
             if outcome == Outcome::Changing {
                 // Install the whole piece again after the events are read.
@@ -342,7 +340,11 @@ impl Family {
     /// Asks the holders which of the missing pages have content.
     fn survey(&mut self) {
         for (image, holder) in &mut self.holders {
-            let mut ranges: Vec<_> = self.spaces.iter().flat_map(|space| space.map.sources(*image)).collect();
+            let maps = self.spaces.iter().map(|space| &space.map);
+            let lacking = maps.filter(|map| map.per_image().contains_key(image));
+            let mut ranges: Vec<_> = lacking.flat_map(|map| map.sources(*image)).collect();
+            // One request for the pages of a small region tells as much, and each scan delays the bulk.
+            ranges.retain(|(_, pages)| *pages > 64);
             ranges.sort_unstable();
             ranges.dedup();
             holder.store.survey(ranges);
