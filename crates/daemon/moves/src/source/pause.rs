@@ -20,6 +20,8 @@ use std::time::Duration;
 const PAUSE: &str = "pause";
 /// The plan and the preparation take about so many times as long as a freeze.
 const PREPARATION: f64 = 20.0;
+/// About so long it takes to compare one MiB of shared memory that went ahead, and to put it in place.
+const SHARED_MIB: Duration = Duration::from_micros(1300);
 
 /// Whether a move was refused for its pause. Another attempt or mode would not shorten that.
 pub(super) fn is_too_long(outcome: &MoveOutcome) -> bool {
@@ -87,6 +89,12 @@ impl Mover {
             forecast.add(
                 "the examination of a tree that keeps changing",
                 freeze.mul_f64(PREPARATION),
+            );
+        }
+        if request.mode == MoveMode::Precopy {
+            forecast.add(
+                "its shared memory",
+                SHARED_MIB.mul_f64((shared_bytes(processes) >> 20) as f64),
             );
         }
         let (what, takes) = match left {

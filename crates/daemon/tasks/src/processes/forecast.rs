@@ -52,9 +52,7 @@ impl Extent {
             all.mappings += bytes("maps").split_inclusive(|byte| *byte == b'\n').count() as u64;
             if is_sent_ahead {
                 let status = String::from_utf8_lossy(&bytes("status")).into_owned();
-                all.tracked_bytes += sizes(&status, "RssAnon:")
-                    .chain(sizes(&status, "RssShmem:"))
-                    .sum::<u64>();
+                all.tracked_bytes += sizes(&status, "RssAnon:").sum::<u64>();
             }
         }
         all.sockets = sockets.len() as u64;
