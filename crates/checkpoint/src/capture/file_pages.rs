@@ -24,6 +24,8 @@ use std::io;
 
 /// How many pages are compared at once. They stay in the CPU's cache.
 const PIECE: usize = 16;
+/// The kernel walks so many bytes in the time of one more scan.
+const BRIDGED_BYTES: u64 = 512 << 10;
 
 /// The pages that have gone with the plan.
 pub(super) struct PlannedPages {
@@ -87,8 +89,7 @@ impl Source {
         let content = runs(&self.scan(|m| m.kind.is_copied(), Query::CONTENT).unwrap_or_default());
         self.pages.tracker = self.track(&content);
         let (mut buffer, mut equal) = (vec![0; PIECE * PAGE_BYTES], Vec::new());
-        // A run of the plan must lie in one mapping.
-        for (start, pages) in both(&self.mapped(|m| m.kind.is_copied()), &content) {
+        for (start, pages) in content {
             for first in (0..pages).step_by(PIECE) {
                 let (from, length) = (start + first * PAGE, PIECE.min((pages - first) as usize) * PAGE_BYTES);
                 // process_vm_readv(2) would pin the pages, and so give the process a copy of each that it shares.
@@ -175,8 +176,12 @@ impl Source {
         };
         let unwritten = runs(found.iter().filter(|it| it.kinds == Kinds::PRESENT | Kinds::WATCHED));
         let clean = both(&both(&unwritten, protected), &self.pages.runs);
-        let is_in_call = |it: &ThreadImage| from_words(&it.registers).is_some_and(|it| it.orig_rax as i64 >= 0);
-        if threads.iter().all(is_in_call) {
+        // A call that is to be repeated, such as epoll_wait(2), has been wound back. rcx still has the address behind it.
+        let is_in_call = |it: Registers| it.orig_rax as i64 >= 0 || it.rcx == it.rip.wrapping_add(2);
+        if threads
+            .iter()
+            .all(|it| from_words(&it.registers).is_some_and(is_in_call))
+        {
             return Ok(clean);
         }
         // A store to a dropped page takes two faults. The first leaves a protected copy of the file's page, and a thread may
@@ -237,13 +242,23 @@ impl Source {
         wanted.map(|m| (m.start, (m.end - m.start) / PAGE)).collect()
     }
 
-    /// Scans some mappings, with one call for adjacent ones.
+    /// Scans some mappings, with one call for those that are close together. Each range lies in one mapping.
     pub(super) fn scan(&self, is_searched: impl Fn(&Mapping) -> bool, query: Query) -> io::Result<Vec<Range>> {
         let mappings = self.plan.image.space.mappings.iter();
         let searched: Vec<&Mapping> = mappings.filter(|m| is_searched(m)).collect();
-        let runs = searched.chunk_by(|one, next| one.end == next.start);
-        let found = runs.flat_map(|run| pagemap::scan(&self.pagemap, run[0].start, run[run.len() - 1].end, query));
-        Ok(found.collect::<Result<_, _>>()?)
+        let mut found = Vec::new();
+        for near in searched.chunk_by(|one, next| next.start - one.end <= BRIDGED_BYTES) {
+            for range in pagemap::scan(&self.pagemap, near[0].start, near[near.len() - 1].end, query) {
+                let range = range?;
+                let later = near[near.partition_point(|m| m.end <= range.start)..].iter();
+                found.extend(later.take_while(|m| m.start < range.end).map(|m| Range {
+                    start: range.start.max(m.start),
+                    end: range.end.min(m.end),
+                    ..range
+                }));
+            }
+        }
+        Ok(found)
     }
 }
 
