@@ -14,7 +14,8 @@ pub(crate) use limited::{LIMITED, quota_of};
 
 use crate::wire::Limits;
 use dunlin_sys::cgroup::{Hierarchy, mount_point};
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 /// The name of the group, below that of the node, with the processes that other nodes know of.
@@ -78,6 +79,21 @@ pub(crate) fn put(host: i32, group: &Path) -> io::Result<()> {
     match std::fs::write(group.join("cgroup.procs"), host.to_string()) {
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => Ok(()),
         done => done,
+    }
+}
+
+/// Like [`put`], but does nothing if the process is there already, as most of a tree are by their parents. The kernel
+/// waits for a grace period of RCU even then.
+pub(crate) fn enter(host: i32, group: &Path) -> io::Result<()> {
+    /// Listing a larger group for each of its processes would take longer than the wait.
+    const MAX_LISTED_BYTES: u64 = 4 << 10;
+    let mut listed = String::new();
+    let read =
+        File::open(group.join("cgroup.procs")).and_then(|it| it.take(MAX_LISTED_BYTES).read_to_string(&mut listed));
+    let own = format!("{host}\n");
+    match read.is_ok() && listed.split_inclusive('\n').any(|line| line == own) {
+        true => Ok(()),
+        false => put(host, group),
     }
 }
 

@@ -79,7 +79,7 @@ impl Nest {
         let Grouping { quota, service: None } = self.grouping_of(host)? else {
             return Ok(());
         };
-        match cgroup::put(host, &self.fence(quota)?) {
+        match cgroup::enter(host, &self.fence(quota)?) {
             // There is no fence before the beats begin.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             done => done,
@@ -91,7 +91,7 @@ impl Nest {
         let _turn = lock(&self.0.regrouping);
         self.make_groups(grouping, true)?
             .iter()
-            .try_for_each(|group| cgroup::put(host, group))
+            .try_for_each(|group| cgroup::enter(host, group))
     }
 
     /// Makes the groups of a new program, and opens `cgroup.procs` of each.
