@@ -40,7 +40,6 @@ use dunlin_process::confinement::tasks;
 use dunlin_process::descriptors::Kit;
 use dunlin_process::descriptors::file::missing;
 use dunlin_process::error::{During, RestoreError};
-use dunlin_process::files::Use;
 use dunlin_process::image::{Essence, Plan, SegmentContents};
 use dunlin_process::labels;
 use dunlin_process::locks::{self, Holder};
@@ -62,7 +61,6 @@ use dunlin_sys::refuge::Refuge;
 use dunlin_sys::script::{Held, Script};
 use dunlin_sys::surrogate;
 use dunlin_sys::uffd::Uffd;
-use rustix::fs::OFlags;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -115,7 +113,7 @@ impl Blank {
                 .nameless
                 .open_program(id)
                 .during(pid, "opening its program")?,
-            None => (kit.files.open(exe, OFlags::RDONLY, Use::Content, &rights))
+            None => mappings::open_once(exe, &rights, kit)
                 .map_err(|error| RestoreError::Obstacles(vec![missing(pid, exe, &error)]))?,
         };
         surrogate::secure(&thread, host).during(pid, "securing its entry")?;

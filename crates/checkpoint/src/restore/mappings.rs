@@ -177,7 +177,7 @@ pub fn map(
 }
 
 /// Opens a file for reading. Processes with the same rights share its description, as the mappings of a fork do.
-fn open_once(file: &FileRef, rights: &Rights, kit: &mut Kit<'_>) -> Result<OwnedFd, FileError> {
+pub(super) fn open_once(file: &FileRef, rights: &Rights, kit: &mut Kit<'_>) -> Result<OwnedFd, FileError> {
     const MAX_KEPT: usize = 256;
     if let Some((_, fd)) = kit.common.mapped.get(file).filter(|(opener, _)| opener == rights) {
         return fd.try_clone().map_err(FileError::Open);
