@@ -280,6 +280,8 @@ pub struct Common {
     pub descriptions: BTreeMap<u64, OwnedFd>,
     /// Those of which the daemon has closed its own descriptor.
     pub stowed: BTreeMap<u64, Stowed>,
+    /// The files of those descriptions.
+    pub found: served::FoundFiles,
     /// The reading and the writing end of each pipe, by the pipe's number.
     pub pipes: BTreeMap<u64, (OwnedFd, OwnedFd)>,
     /// The path of each named pipe, and its file with O_PATH.

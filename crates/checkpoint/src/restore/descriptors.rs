@@ -17,6 +17,7 @@ use dunlin_process::descriptors::{
     Common, Description, DescriptionKind, Files, Kit, Recipient, Refusal, fifo, owner, unix, unix_sockets, watches,
 };
 use dunlin_process::error::{During, RestoreError};
+use dunlin_process::steps;
 use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
@@ -90,8 +91,12 @@ pub fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<()
         blank.tracee.run(blank.tracee.host, script, "setting offsets")?;
     }
     blank.image.files = files.clone();
+    steps::mark("changed descriptions");
     make_missing(blank, files, Stage::Complete, kit)?;
-    install_changed(blank, files, Stage::Complete, kit)
+    steps::mark("new descriptions");
+    install_changed(blank, files, Stage::Complete, kit)?;
+    steps::mark("new descriptors");
+    Ok(())
 }
 
 /// Makes the files that travel, or updates their content.
@@ -169,6 +174,7 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
     owner::set(&all)?;
     // The view takes note of the leases that it finds now.
     served::bind(&all, kit)?;
+    steps::mark("watches and openings");
     for blank in blanks {
         let sealed = kit.common.nameless.seal(&blank.files().nameless);
         sealed.during(blank.tracee.pid, "sealing memory")?;

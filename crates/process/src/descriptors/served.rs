@@ -17,9 +17,17 @@ use dunlin_sys::procfs::fdinfo::FdInfo;
 use rustix::fs::{MemfdFlags, OFlags, SeekFrom, fcntl_setfl, fstatvfs, memfd_create, seek};
 use rustix::mount::MountFlags;
 use serde::{Deserialize, Serialize};
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
+
+/// Each found file costs the daemon a descriptor.
+const MOST_FOUND: usize = 256;
+
+/// The files of views that a move has found (O_PATH). A lookup asks the file's node for each directory of the path.
+#[derive(Default)]
+pub struct FoundFiles(BTreeMap<(FileRef, Option<Slot>), OwnedFd>);
 
 /// A description that its node keeps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,10 +130,23 @@ impl Served {
         }
     }
 
-    fn open(&self, root: &dyn FileRoot, flags: OFlags) -> io::Result<OwnedFd> {
+    fn open(&self, root: &dyn FileRoot, flags: OFlags, found: &mut FoundFiles) -> io::Result<OwnedFd> {
         if root.view().is_some() {
             let number = self.file.served.ok_or(io::ErrorKind::InvalidData)?;
-            return root.open_blank(&root.find(number, &self.file.path)?, flags);
+            if found.0.len() >= MOST_FOUND {
+                found.0.clear();
+            }
+            // The size and the time change while a file is written.
+            let file = FileRef {
+                size: 0,
+                modified_ns: 0,
+                ..self.file.clone()
+            };
+            let file = match found.0.entry((file, self.shared_at)) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(place) => place.insert(root.find(number, &self.file.path)?),
+            };
+            return root.open_blank(file, flags);
         }
         let Some(opening) = self.opening else {
             // It holds the place until the freeze.
@@ -201,7 +222,8 @@ impl Kind for Served {
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
         let root = self.root(&making.kit.files);
-        let opened = root.and_then(|root| self.open(&*root, making.flags - OFlags::LARGEFILE));
+        let opened =
+            root.and_then(|root| self.open(&*root, making.flags - OFlags::LARGEFILE, &mut making.kit.common.found));
         Ok(opened.map_err(|error| Box::new(missing(making.tracee.pid, &self.file, &FileError::Unserved(error)))))
     }
 
