@@ -94,6 +94,7 @@ mod tests {
     #[test]
     fn known_flags_need_no_smaps_and_a_new_one_is_not_missed() {
         let script = "import mmap, os\nm = mmap.mmap(-1, 8192, mmap.MAP_PRIVATE)\n\
+                      many = [mmap.mmap(-1, 1, mmap.MAP_PRIVATE, n % 2) for n in range(2000)]\n\
                       while os.write(1, b'.') and os.read(0, 1): m.madvise(mmap.MADV_DONTFORK)";
         let mut command = Command::new("/usr/bin/python3");
         let mut child = command

@@ -216,10 +216,11 @@ pub(crate) fn read(file: BorrowedFd<'_>, field: Field) -> io::Result<u32> {
     Ok(run(&readers.file_field, file, field as u64)?.wrapping_add(unstored))
 }
 
-/// The output of an iterator that visits one process.
-fn iterate(program: &io::Result<OwnedFd>, process: i32) -> io::Result<Vec<u8>> {
+/// The output of an iterator that visits one process. A row has so many words, and the first one ascends.
+fn iterate(program: &io::Result<OwnedFd>, process: i32, words: usize) -> io::Result<Vec<u8>> {
     const LINK_CREATE: u32 = 28;
     const ITERATOR_CREATE: u32 = 33;
+    const READ_BYTES: usize = 16 << 10;
     let (program, task) = (loaded(program)?, [process, 0, 0, 0]);
     let mut attr = [
         program.as_raw_fd() as u64,
@@ -231,20 +232,28 @@ fn iterate(program: &io::Result<OwnedFd>, process: i32) -> io::Result<Vec<u8>> {
     let link = unsafe { OwnedFd::from_raw_fd(call(LINK_CREATE, &mut attr)? as i32) };
     // SAFETY: the array has no pointers. The result is a new descriptor.
     let mut output = unsafe { File::from_raw_fd(call(ITERATOR_CREATE, &mut [link.as_raw_fd(), 0])? as i32) };
-    let mut bytes = Vec::with_capacity(2 * crate::PAGE_BYTES);
-    output.read_to_end(&mut bytes)?;
-    Ok(bytes)
+    let (mut bytes, mut buffer, row) = (Vec::new(), [0; READ_BYTES], 8 * words);
+    let key = |row: &[u8]| row.first_chunk().copied().map(u64::from_ne_bytes);
+    // Once the walk of mappings was interrupted, each read after its end repeats the rows from that place on.
+    loop {
+        let got = output.read(&mut buffer[..READ_BYTES / row * row])?;
+        let last = bytes.rchunks(row).next().and_then(key);
+        match buffer[..got].chunks(row).position(|it| key(it) > last) {
+            Some(first_new) => bytes.extend_from_slice(&buffer[first_new * row..got]),
+            None => return Ok(bytes),
+        }
+    }
 }
 
 /// A `struct entry` for each descriptor of a process.
 pub(crate) fn table_entries(process: i32) -> io::Result<Vec<u8>> {
-    iterate(&loaded(&READERS)?.table_entries, process)
+    iterate(&loaded(&READERS)?.table_entries, process, 12)
 }
 
 /// Like a read of its `maps`, this waits for the address space of the process.
 pub(crate) fn locked_mappings(process: i32) -> io::Result<Vec<LockedMapping>> {
     const LOCKED: u64 = 1;
-    let bytes = iterate(&loaded(&READERS)?.locked_mappings, process)?;
+    let bytes = iterate(&loaded(&READERS)?.locked_mappings, process, 3)?;
     let rows = bytes.as_chunks::<8>().0.as_chunks::<3>().0.iter();
     let parse = |[start, tag, verdict]: [u64; 3]| LockedMapping {
         start,
@@ -256,7 +265,7 @@ pub(crate) fn locked_mappings(process: i32) -> io::Result<Vec<LockedMapping>> {
 
 /// All mappings of a process. Unlike `smaps`, this walks no page table.
 pub fn raw_mappings(process: i32) -> io::Result<Vec<RawMapping>> {
-    let bytes = iterate(&loaded(&READERS)?.raw_mappings, process)?;
+    let bytes = iterate(&loaded(&READERS)?.raw_mappings, process, 4)?;
     let rows = bytes.as_chunks::<8>().0.as_chunks::<4>().0.iter();
     let parse = |[start, end, flags, policy]: [u64; 4]| RawMapping {
         start,
