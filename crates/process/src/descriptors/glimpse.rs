@@ -149,34 +149,44 @@ pub(super) struct Glimpsed(HashMap<[u64; 2], Glimpse>);
 
 impl Glimpsed {
     /// Like [`glimpse_after`] for a stopped process with this table, but reads each file once for all processes.
+    /// `None` if all is as it was `earlier`.
     pub fn of(
         &mut self,
         dir: &ProcDir,
         table: &[TableEntry],
         earlier: &[Glimpse],
         infos: &[File],
-    ) -> io::Result<Vec<Glimpse>> {
-        let (mut all, mut unseen) = (Vec::with_capacity(table.len()), Vec::new());
-        for entry in table {
-            match self.0.get(&entry.name).filter(|_| !entry.may_have_locks) {
-                Some(seen) => all.push(Glimpse {
-                    number: entry.number,
-                    info: info_of(entry),
-                    ..seen.clone()
-                }),
-                None => unseen.push(entry.number),
-            }
+    ) -> io::Result<Option<Vec<Glimpse>>> {
+        let (mut known, mut unseen) = (Vec::with_capacity(table.len()), Vec::new());
+        let mut is_same = table.iter().map(|it| it.number).eq(earlier.iter().map(Glimpse::number));
+        for (at, entry) in table.iter().enumerate() {
+            let Some(seen) = self.0.get(&entry.name).filter(|_| !entry.may_have_locks) else {
+                unseen.push(entry.number);
+                continue;
+            };
+            is_same = is_same
+                && earlier[at].info == info_of(entry)
+                && (&earlier[at].link, &earlier[at].steady) == (&seen.link, &seen.steady);
+            known.push(entry);
         }
-        for glimpse in read(dir, unseen, earlier, infos)? {
-            if let Ok(at) = table.binary_search_by_key(&glimpse.number, |it| it.number)
-                && is_plain(&table[at], &glimpse)
-            {
+        let mut all = read(dir, unseen, earlier, infos)?;
+        for glimpse in &all {
+            let at = table.partition_point(|it| it.number < glimpse.number);
+            is_same = is_same && earlier[at] == *glimpse;
+            if is_plain(&table[at], glimpse) {
                 self.0.insert(table[at].name, glimpse.clone());
             }
-            all.push(glimpse);
         }
+        if is_same && all.len() + known.len() == table.len() {
+            return Ok(None);
+        }
+        all.extend(known.into_iter().map(|entry| Glimpse {
+            number: entry.number,
+            info: info_of(entry),
+            ..self.0[&entry.name].clone()
+        }));
         all.sort_by_key(Glimpse::number);
-        Ok(all)
+        Ok(Some(all))
     }
 }
 
@@ -256,9 +266,13 @@ mod tests {
         let (dir, table) = (ProcDir::process(host), dunlin_sys::holders::table(host).unwrap());
         let (right, found) = (
             glimpse(&dir).unwrap(),
-            [(); 2].map(|()| seen.of(&dir, &table, &[], &[]).unwrap()),
+            [(); 2].map(|()| seen.of(&dir, &table, &[], &[]).unwrap().unwrap()),
         );
+        let mut older = right.clone();
+        older[100].info.position += 1;
+        let compared = [&right, &older].map(|earlier| seen.of(&dir, &table, earlier, &[]).unwrap());
         child.wait().unwrap();
+        assert_eq!(compared, [None, Some(right.clone())]);
         assert!(seen.0.values().any(|it| it.link.ends_with("os.py")));
         assert_eq!(found, [right.clone(), right]);
     }

@@ -72,11 +72,12 @@ impl Met {
     }
 
     /// Reads all descriptors of a stopped process. `infos` are the open fdinfo files of the first `planned` ones.
-    pub fn glimpse(&mut self, host: i32, planned: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
+    /// `None` if all are as planned.
+    pub fn glimpse(&mut self, host: i32, planned: &[Glimpse], infos: &[File]) -> io::Result<Option<Vec<Glimpse>>> {
         let dir = ProcDir::process(host);
         match self.listed.as_ref().filter(|it| it.0 == host) {
             Some((_, table)) => self.glimpsed.of(&dir, table, planned, infos),
-            None => glimpse_after(&dir, planned, infos),
+            None => Ok(Some(glimpse_after(&dir, planned, infos)?).filter(|now| now != planned)),
         }
     }
 

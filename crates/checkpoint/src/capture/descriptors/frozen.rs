@@ -50,8 +50,9 @@ impl Source {
         if around.moving.len() > 1 || self.plan.image.files.has_served() {
             met.list(self.host);
         }
-        let glimpses = met.glimpse(self.host, &self.glimpses, &self.infos)?;
-        obstacles.extend(self.readings.obstacles(self.pid, &glimpses));
+        let changed = met.glimpse(self.host, &self.glimpses, &self.infos)?;
+        let glimpses = changed.as_deref().unwrap_or(&self.glimpses);
+        obstacles.extend(self.readings.obstacles(self.pid, glimpses));
         // The program may have closed a locked descriptor since the plan.
         let is_gone = |old: &Glimpse| {
             !glimpses
@@ -59,7 +60,7 @@ impl Source {
                 .is_ok_and(|at| glimpses[at].link == old.link && glimpses[at].info.locks == old.info.locks)
         };
         if space.is_some_and(|now| now.files != self.plan.image.space.files)
-            || self.glimpses.iter().any(|it| it.link.is_absolute() && is_gone(it))
+            || changed.is_some() && self.glimpses.iter().any(|it| it.link.is_absolute() && is_gone(it))
         {
             obstacles.extend(mapped_locks::look_again((self.pid, self.host), &self.listing, around));
         }
@@ -80,31 +81,33 @@ impl Source {
         let nameless = std::mem::replace(&mut self.plan.image.files.nameless, outlines);
         let planned = &self.plan.image.files;
         // Something that was closed while the plan was made is missing in it, even if the same file is open again now.
-        let same = glimpses == self.glimpses
+        let same = changed.is_none()
             && glimpses.len() == planned.table.len()
             && planned
                 .descriptions
                 .iter()
                 .all(|description| description.owner.is_none())
-            && met.share_as(self.host, &glimpses, planned.keys())?;
+            && met.share_as(self.host, glimpses, planned.keys())?;
         let space = space.unwrap_or(&self.plan.image.space);
         if same && !is_volatile(planned) && space.carried().next().is_none() {
-            descriptors::shared_since(&owner, &glimpses, planned, met, obstacles)?;
+            descriptors::shared_since(&owner, glimpses, planned, met, obstacles)?;
             return Ok(None);
         }
         let mut files = if same {
             planned.clone()
         } else {
             let before = Some((self.glimpses.as_slice(), planned));
-            descriptors::read(&owner, &glimpses, before, met, obstacles)?
+            descriptors::read(&owner, glimpses, before, met, obstacles)?
         };
-        refresh(&owner, &glimpses, &nameless, &mut files, met, obstacles)?;
+        refresh(&owner, glimpses, &nameless, &mut files, met, obstacles)?;
         if !add_known(space, &mut files.nameless, met) {
             let carried = find_mapped(&self.dir, space)?;
             add_mapped(&owner, carried, &nameless, &mut files.nameless, met, obstacles)?;
         }
-        descriptors::shared_since(&owner, &glimpses, &files, met, obstacles)?;
-        self.glimpses = glimpses;
+        descriptors::shared_since(&owner, glimpses, &files, met, obstacles)?;
+        if let Some(glimpses) = changed {
+            self.glimpses = glimpses;
+        }
         if files == self.plan.image.files {
             return Ok(None);
         }
