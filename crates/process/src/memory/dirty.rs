@@ -60,7 +60,7 @@ pub enum DirtyError {
 pub struct DirtyTracker {
     uffd: Uffd,
     pagemap: File,
-    dir: ProcDir,
+    host: i32,
     /// The protected regions, as first address and number of pages.
     armed: BTreeSet<(u64, u64)>,
     /// Those that were registered since their last scan. Their marks may be those of a mapping that has moved there.
@@ -76,7 +76,7 @@ impl DirtyTracker {
         Ok(DirtyTracker {
             uffd,
             pagemap,
-            dir: ProcDir::process(host),
+            host,
             armed: BTreeSet::new(),
             fresh: BTreeSet::new(),
             may_miss_writes: false,
@@ -123,7 +123,7 @@ impl DirtyTracker {
     /// returns, the program has its descriptor now.
     pub fn collect_running(&mut self, regions: &[(u64, u64)]) -> Result<Vec<Content>, DirtyError> {
         let found = self.collect(regions)?;
-        self.may_miss_writes = self.may_miss_writes || pinned::may_be_filled(&self.dir);
+        self.may_miss_writes = self.may_miss_writes || pinned::may_be_filled(self.host);
         Ok(found)
     }
 
@@ -155,7 +155,7 @@ impl DirtyTracker {
 
     /// The present mappings. A program that has ended has none.
     fn mappings(&self) -> Vec<Mapping> {
-        maps::parse(&self.dir.bytes("maps").unwrap_or_default()).unwrap_or_default()
+        maps::parse(&ProcDir::process(self.host).bytes("maps").unwrap_or_default()).unwrap_or_default()
     }
 
     /// The region may have grown since it was listed, and its mapping must not be split.

@@ -3,9 +3,9 @@
 //! The kernel also pins the buffer of an uncached read from dunlin's file services. But they write the same bytes there
 //! by process_vm_writev(2) before they answer, and that write is tracked. Only for io_submit(2) they do not know the buffer.
 
-use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
+use dunlin_sys::{holders, nr};
 use rustix::fs::OFlags;
 
 /// Whether a description with these flags reads with O_DIRECT.
@@ -14,12 +14,18 @@ pub fn is_direct_reader(flags: u32) -> bool {
 }
 
 /// Whether such a read may have begun before this call, and last beyond it.
-pub(super) fn may_be_filled(process: &ProcDir) -> bool {
+pub(super) fn may_be_filled(host: i32) -> bool {
+    let process = &ProcDir::process(host);
+    let is_direct = match holders::table(host) {
+        Some(table) => table.iter().any(|it| is_direct_reader(it.flags)),
+        None => infos(process).any(|(_, info)| FdInfo::parse(&info).is_ok_and(|it| is_direct_reader(it.flags))),
+    };
+    is_direct || may_submit(process) && has_fuse_file(process)
+}
+
+fn infos(process: &ProcDir) -> impl Iterator<Item = (i32, String)> {
     let open = process.numbers("fd").unwrap_or_default().into_iter();
-    let infos =
-        Vec::from_iter(open.filter_map(|number| Some((number, process.text(&format!("fdinfo/{number}")).ok()?))));
-    let is_direct = |(_, info): &(i32, String)| FdInfo::parse(info).is_ok_and(|it| is_direct_reader(it.flags));
-    infos.iter().any(is_direct) || may_submit(process) && has_fuse_file(process, &infos)
+    open.filter_map(move |number| Some((number, process.text(&format!("fdinfo/{number}")).ok()?)))
 }
 
 /// Whether a thread may be in io_submit(2). Without O_DIRECT, the read is over when that call returns.
@@ -32,14 +38,12 @@ fn may_submit(process: &ProcDir) -> bool {
 }
 
 /// Whether a file may be one of FUSE. A mount is not listed if it is detached, or outside the process's root.
-fn has_fuse_file(process: &ProcDir, infos: &[(i32, String)]) -> bool {
+fn has_fuse_file(process: &ProcDir) -> bool {
     let mounts = text(process, "mountinfo");
     let others = mounts.lines().filter(|line| !line.contains(" - fuse"));
     let fields = Vec::from_iter(others.filter_map(|line| Some(format!("mnt_id:\t{}\n", line.split_once(' ')?.0))));
     let has_path = |number: i32| process.link(&format!("fd/{number}")).is_ok_and(|it| it.is_absolute());
-    infos
-        .iter()
-        .any(|(number, info)| has_path(*number) && !fields.iter().any(|field| info.contains(field)))
+    infos(process).any(|(number, info)| has_path(number) && !fields.iter().any(|field| info.contains(field)))
 }
 
 fn text(process: &ProcDir, name: &str) -> String {
