@@ -69,11 +69,11 @@ impl Extent {
         };
         [
             ("the commit".into(), 120.0),
-            part(self.processes, "process", "processes", 70.0),
-            part(self.threads, "thread", "threads", 12.0),
-            part(self.descriptors, "descriptor", "descriptors", 0.5),
+            part(self.processes, "process", "processes", 40.0),
+            part(self.threads, "thread", "threads", 8.0),
+            part(self.descriptors, "descriptor", "descriptors", 0.25),
             part(self.sockets, "socket", "sockets", 3.5),
-            part(self.mappings, "mapping", "mappings", 0.2),
+            part(self.mappings, "mapping", "mappings", 0.1),
             part(self.tracked_bytes >> 20, "MiB of memory", "MiB of memory", 0.3),
         ]
     }
