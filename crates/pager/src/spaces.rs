@@ -11,6 +11,7 @@
 //! - An image is released only when nothing here needs it.
 
 mod claims;
+mod dial;
 mod family;
 mod link;
 mod needs;

@@ -13,6 +13,7 @@ use crate::machine::origin::FirstMachine;
 use crate::memory::aio::AioContext;
 use crate::memory::contents::Contents;
 use crate::memory::edits::PageEdit;
+pub use crate::memory::edits::Pages;
 use crate::memory::forked::ForkedArea;
 use crate::namespaces::{CarriedKind, InnerPids};
 use crate::numbering::FileNumbering;
@@ -232,16 +233,6 @@ pub struct ThreadImage {
     /// The arguments of its PR_SET_SYSCALL_USER_DISPATCH.
     #[serde(default)]
     pub dispatch: Option<[u64; 4]>,
-}
-
-/// Consecutive pages with their content.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pages {
-    /// The address of the first page.
-    pub address: u64,
-    /// The content, in whole pages.
-    #[serde(with = "dunlin_proto::bytes")]
-    pub bytes: Vec<u8>,
 }
 
 /// Forked memory travels as a series of these, by ascending addresses.

@@ -5,7 +5,7 @@
 //! may have changed.
 
 use super::Source;
-use super::guards::Guards;
+use super::guards::{Guards, runs};
 use dunlin_process::image::{Essence, Pages, ThreadImage};
 use dunlin_process::memory::dirty::DirtyTracker;
 use dunlin_process::memory::edits::{self, PageStore};
@@ -264,11 +264,4 @@ impl Source {
 
 fn is_guard(range: &Range) -> bool {
     range.kinds.contains(Kinds::GUARD)
-}
-
-pub(super) fn runs<'a>(ranges: impl IntoIterator<Item = &'a Range>) -> Vec<Run> {
-    ranges
-        .into_iter()
-        .map(|it| (it.start, (it.end - it.start) / PAGE))
-        .collect()
 }

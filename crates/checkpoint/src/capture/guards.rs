@@ -1,12 +1,12 @@
 //! Finds the guard pages (MADV_GUARD_INSTALL) of a process. The kernel walks the page tables for that, and most programs have
 //! none. So the whole search is made before the freeze, and repeated only if its result may have changed.
 
-use super::file_pages::runs;
 use super::freeze::Frozen;
 use super::{MAX_LISTED_BYTES, Source};
 use dunlin_process::memory::runs::{Run, overlaps};
 use dunlin_process::space::Mapping;
-use dunlin_sys::pagemap::Query;
+use dunlin_sys::PAGE;
+use dunlin_sys::pagemap::{Query, Range};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -75,4 +75,11 @@ impl Source {
         let is_small = self.plan.resident_bytes <= MAX_LISTED_BYTES || m.end - m.start <= SMALL_BYTES;
         m.kind.has_guards() && !m.kind.is_copied() && (had_some || is_small)
     }
+}
+
+pub(super) fn runs<'a>(ranges: impl IntoIterator<Item = &'a Range>) -> Vec<Run> {
+    ranges
+        .into_iter()
+        .map(|it| (it.start, (it.end - it.start) / PAGE))
+        .collect()
 }

@@ -3,37 +3,30 @@
 //! Nothing is requested before both connections have passed their hello. Requests on a broken connection are handed
 //! back. The link tries to connect for ever, at a limited rate, because the program can only wait.
 
+use super::Connect;
+use super::dial::{WINDOW, connect_both};
 use super::stock::Stock;
 use super::store::{Arrival, Store, Urgency};
-use super::{Connect, Connections};
 use crate::bell::Bell;
 use crate::lane::{Compared, Lane, Reply};
 use crate::pool::Pool;
 use dunlin_cluster::page_map::{PAGE, Want};
 use dunlin_proto::ids::ImageId;
-use dunlin_proto::pages::{self, ClientId, Hello, WELCOME_BYTES, Welcome};
+use dunlin_proto::pages::{self, ClientId};
 use dunlin_transport::Channel;
 use rustix::event::PollFlags;
 use rustix::fd::{AsFd, BorrowedFd};
-use rustix::net::sockopt;
 use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
+use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::{Duration, Instant};
 
-/// The number of bulk requests in flight. At 256 KiB each, they are enough for 10 Gbit/s with a round trip of 3 ms, and
-/// for a holder or a pager that has to wait for a CPU.
-pub(super) const WINDOW: usize = 16;
 /// The same while a program faults. With few CPUs, the holder or the pager keeps its CPU until it has handled all
 /// requests, so there must be fewer.
 const NARROW_WINDOW: usize = 2;
 /// The first and the longest pause between two attempts to connect.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
-/// How long a holder may take to answer a hello.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a holder may acknowledge nothing before the connection counts as broken.
-const SILENCE: Duration = Duration::from_secs(10);
 
 /// The connections to the holder of one image.
 pub(super) struct Link {
@@ -387,42 +380,4 @@ impl Store for Link {
         }
         None
     }
-}
-
-/// Connects and says hello on both connections. This may take long, so it has a thread of its own.
-pub(super) fn connect_both(image: ImageId, client: ClientId, connect: &Connect) -> io::Result<(Channel, Channel)> {
-    let Connections { mut faults, mut bulk } = connect(image)?;
-    for (stream, lane) in [(&mut faults, pages::Lane::Faults), (&mut bulk, pages::Lane::Bulk)] {
-        let socket = stream.socket();
-        socket.set_nodelay(true)?;
-        sockopt::set_socket_keepalive(socket, true)?;
-        sockopt::set_tcp_keepidle(socket, SILENCE / 2)?;
-        sockopt::set_tcp_keepintvl(socket, Duration::from_secs(1))?;
-        sockopt::set_tcp_keepcnt(socket, 5)?;
-        sockopt::set_tcp_user_timeout(socket, SILENCE.as_millis() as u32)?;
-        stream.set_read_timeout(Some(HELLO_TIMEOUT))?;
-        let takes_lz4 = lane == pages::Lane::Bulk;
-        stream.write_all(
-            &Hello {
-                image,
-                client,
-                lane,
-                takes_lz4,
-            }
-            .encode(),
-        )?;
-        let mut welcome = [0; WELCOME_BYTES];
-        stream.read_exact(&mut welcome)?;
-        match Welcome::decode(&welcome).map_err(io::Error::from)? {
-            Welcome::Come => {}
-            Welcome::UnknownImage => {
-                return Err(io::Error::new(
-                    io::ErrorKind::NotFound,
-                    "the holder does not know the image",
-                ));
-            }
-        }
-        stream.set_read_timeout(None)?;
-    }
-    Ok((faults, bulk))
 }

@@ -3,7 +3,6 @@
 //! A program changes few words of its data, stack and thread-local storage between the plan and the freeze. And the control
 //! blocks of its threads are nearly equal.
 
-use crate::image::Pages;
 use dunlin_sys::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -97,6 +96,16 @@ fn difference(base: &[u8], page: &[u8]) -> Vec<u8> {
         }
     }
     bytes
+}
+
+/// Consecutive pages with their content.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pages {
+    /// The address of the first page.
+    pub address: u64,
+    /// The content, in whole pages.
+    #[serde(with = "dunlin_proto::bytes")]
+    pub bytes: Vec<u8>,
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use super::Stock;
 use crate::reader::read_one;
 use crate::spaces::Connect;
-use crate::spaces::link::{WINDOW, connect_both};
+use crate::spaces::dial::{WINDOW, connect_both};
 use dunlin_proto::ids::{ImageId, Slot};
 use dunlin_proto::pages::{ClientId, MAX_PAYLOAD_BYTES, Malformed, ReplyHeader, Request};
 use dunlin_sys::mutex::{IgnorePoison, lock};
