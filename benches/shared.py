@@ -131,7 +131,7 @@ def large(first, quick):
 
 def calls(first: Lab, quick: bool) -> Iterator[Row]:
     """Calls on /dev/shm in a lab of three nodes."""
-    names = "write-4k read-4k write-1m read-1m open make-private make-public python-lock".split()
+    names = "write-4k read-4k write-1m read-1m open make-private make-public python-lock flock".split()
 
     def measure(*options: str) -> list[list[float]]:
         with Lab(first.dunlin, 3, options) as lab:

@@ -54,6 +54,9 @@ def main(path: str, kind: str) -> None:
     others["regroup"] = functools.partial(ctypes.CDLL(None).setpgid, os.getpid(), os.getpgrp())
     others["death"] = functools.partial(ctypes.CDLL(None).prctl, 1, 15, 0, 0, 0)
     others["wipe"] = functools.partial(mmap.mmap(-1, 4096, mmap.MAP_PRIVATE).madvise, 18)
+    large = os.memfd_create("large")
+    os.ftruncate(large, 32 << 20)
+    others["map"] = lambda: mmap.mmap(large, 0, mmap.MAP_PRIVATE).close()
     call = others[kind] if kind in others else {"queue": queue, "watch": watch, "copy": copy}[kind]()
     with open(path, "w", buffering=1) as log:
         print("ready", file=log)

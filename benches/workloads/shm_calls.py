@@ -1,4 +1,5 @@
 """shm_calls.py LOG: times calls on /dev/shm. Writes a line with each name and its microseconds to LOG, and then "done"."""
+import fcntl
 import multiprocessing
 import os
 import sys
@@ -9,6 +10,11 @@ from collections.abc import Callable
 def make(path: str) -> None:
     os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR))
     os.unlink(path)
+
+
+def lock(fd: int) -> None:
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    fcntl.flock(fd, fcntl.LOCK_UN)
 
 
 def main(log: str) -> None:
@@ -23,6 +29,7 @@ def main(log: str) -> None:
         "make-private": lambda: make("/dev/shm/own/new"),
         "make-public": lambda: make("/dev/shm/new"),
         "python-lock": multiprocessing.Lock,
+        "flock": lambda: lock(fd),
     }
     with open(log, "w", buffering=1) as lines:
         print("ready", file=lines)
