@@ -4,7 +4,7 @@
 //! different pages have the same digest with a probability below 2^-119.
 
 use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use dunlin_proto::pages::{Digest, DigestKey};
+use dunlin_proto::pages::{DigestKey, PageDigest};
 
 /// Makes digests with one key.
 pub(crate) struct Digester(LessSafeKey);
@@ -15,7 +15,7 @@ impl Digester {
         Digester(LessSafeKey::new(key))
     }
 
-    pub(crate) fn of(&self, page: &[u8]) -> Digest {
+    pub(crate) fn of(&self, page: &[u8]) -> PageDigest {
         // Nothing is encrypted, and equal pages must have equal digests. So the nonce is always the same.
         let nonce = Nonce::assume_unique_for_key([0; 12]);
         let tag = self.0.seal_in_place_separate_tag(nonce, Aad::from(page), &mut []);

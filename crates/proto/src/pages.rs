@@ -38,7 +38,7 @@ pub const REQUEST_BYTES: usize = 24;
 pub const REPLY_BYTES: usize = 24;
 
 /// Stands for the content of a page: its tag by AES-128-GCM as additional data, with a nonce of zeros.
-pub type Digest = [u8; 16];
+pub type PageDigest = [u8; 16];
 /// The key of digests. The client draws it at random.
 pub type DigestKey = [u8; 16];
 
@@ -166,7 +166,7 @@ pub enum Request {
         /// Bit i stands for the page i pages after `start`.
         want: u64,
     },
-    /// Names the pages of the next request that the client has from earlier. A [`DigestKey`] follows, and a [`Digest`] for
+    /// Names the pages of the next request that the client has from earlier. A [`DigestKey`] follows, and a [`PageDigest`] for
     /// each page. Only for a holder that has offered shared memory ahead: older ones do not know it.
     Compare {
         /// That of the next request.

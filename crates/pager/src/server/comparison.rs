@@ -4,7 +4,7 @@ use super::ServeError;
 use super::image::Image;
 use crate::bits;
 use crate::digests::Digester;
-use dunlin_proto::pages::{Digest, DigestKey, PAGE_BYTES};
+use dunlin_proto::pages::{DigestKey, PAGE_BYTES, PageDigest};
 
 /// How many pages are read at once. They are still in the cache when their digests are made.
 const PIECE: usize = 16;
@@ -15,7 +15,7 @@ pub(super) fn same(
     start: u64,
     have: u64,
     key: &DigestKey,
-    digests: &[Digest],
+    digests: &[PageDigest],
 ) -> Result<u64, ServeError> {
     if start < dunlin_cluster::page_map::SHARED {
         return Ok(0);

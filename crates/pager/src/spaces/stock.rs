@@ -7,7 +7,7 @@ mod rounds;
 
 use crate::bits;
 use crate::digests::Digester;
-use dunlin_proto::pages::{Digest, DigestKey, PAGE_BYTES};
+use dunlin_proto::pages::{DigestKey, PAGE_BYTES, PageDigest};
 use dunlin_sys::segment::punch_pages;
 use dunlin_sys::{PAGE, random};
 pub use rounds::{Offered, StockRound, Stocks};
@@ -22,7 +22,7 @@ pub struct Stock {
     file: File,
     key: DigestKey,
     /// The file has exactly this content for each of these pages.
-    digests: BTreeMap<u64, Digest>,
+    digests: BTreeMap<u64, PageDigest>,
     /// The pages that had changed in both of the last two rounds, as a first page and 64 bits.
     hot: Vec<(u64, u64)>,
 }
