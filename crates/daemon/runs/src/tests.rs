@@ -9,7 +9,6 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread;
 
 struct ReplySender(Sender<Reply>);
 impl Drain for ReplySender {
@@ -191,7 +190,7 @@ fn a_caller_that_leaves_after_the_first_process_costs_the_others_nothing() {
     let runs = node.daemon();
     // The other process waits for the end of the input, which comes when the first process ends.
     let script = "exec 3<&0; (cat <&3; echo late) & exit 4";
-    let (_run, mut child, replies) = start(&runs, Wiring::Pipes, &["sh", "-c", script]);
+    let (run, mut child, replies) = start(&runs, Wiring::Pipes, &["sh", "-c", script]);
     // Wait for the news of the start: otherwise the caller would leave before the end.
     assert!(matches!(
         replies.recv_timeout(Duration::from_secs(20)),
@@ -201,9 +200,8 @@ fn a_caller_that_leaves_after_the_first_process_costs_the_others_nothing() {
     let status = dunlin_nest::status::decode(child.wait().unwrap().into_raw());
     drop(replies);
     runs.ended(pid, status);
-    while !lock(&runs.runs).is_empty() {
-        thread::yield_now();
-    }
+    assert!(run.pipes.outbox().wait_closed(Duration::from_secs(60)));
+    assert!(lock(&runs.runs).is_empty());
     let mut reader = logs::tests::only_piece(&runs.logs, pid);
     while reader.wait(Duration::from_secs(10)).unwrap() {}
     assert_eq!(reader.read().unwrap(), b"late\n");
