@@ -2,7 +2,7 @@
 //!
 //! Each program sets up its state and then checks it all the time, while it moves around a lab and returns home. Its
 //! header tells what must happen; `programs/README.md` explains how to write one. An area is a directory of programs
-//! and has one test here. `docs/conformance.md` is generated from the headers ([`page`]).
+//! and has one test here. `docs/reference/conformance.md` is generated from the headers ([`page`]).
 
 mod area;
 mod journey;

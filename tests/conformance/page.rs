@@ -1,4 +1,4 @@
-//! Generates `docs/conformance.md` from the headers of the programs.
+//! Generates `docs/reference/conformance.md` from the headers of the programs.
 
 use super::program::{Expectation, Program, areas, of_area};
 use std::fmt::Write;
@@ -27,12 +27,12 @@ const LIMITS: &str = "
 
 - A kind of state that has no line here is not covered by the suite.
 - The suite runs in a lab, whose nodes share one kernel and one CPU. [machines.md](machines.md) tells what unlike machines add.
-- Each topic's page ends with the limits of its kinds, and [known-faults.md](known-faults.md) lists the cases that go wrong.
+- Each topic's page ends with the limits of its kinds, and [known-faults.md](../known-faults.md) lists the cases that go wrong.
 ";
 
 /// Fails if the page does not match the headers. If `DUNLIN_WRITE_PAGE` is set, writes the page first.
 pub fn is_up_to_date() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/conformance.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/conformance.md");
     let page = page();
     if std::env::var_os("DUNLIN_WRITE_PAGE").is_some() {
         std::fs::write(&file, &page).expect("the page");
@@ -40,7 +40,7 @@ pub fn is_up_to_date() {
     let found = std::fs::read_to_string(&file).unwrap_or_default();
     assert!(
         found == page,
-        "docs/conformance.md is out of date\nhint: DUNLIN_WRITE_PAGE=1 cargo test -p dunlin-tests conformance::the_page"
+        "docs/reference/conformance.md is out of date\nhint: DUNLIN_WRITE_PAGE=1 cargo test -p dunlin-tests conformance::the_page"
     );
 }
 

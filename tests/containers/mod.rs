@@ -1,4 +1,4 @@
-//! Containers: docs/containers.md.
+//! Containers: docs/reference/containers.md.
 
 mod commands;
 mod enclosed;

@@ -1,4 +1,4 @@
-//! Nodes with one network device, and the network that `dunlin cluster init` gives them: docs/network.md.
+//! Nodes with one network device, and the network that `dunlin cluster init` gives them: docs/reference/network.md.
 
 mod same_ports;
 mod world;

@@ -5,7 +5,7 @@ use dunlin_proto::control::ProcessRow;
 use dunlin_proto::ids::Pid;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The names of nodes, each with the words for what it is needed. docs/monitoring.md lists the words.
+/// The names of nodes, each with the words for what it is needed. docs/reference/monitoring.md lists the words.
 pub type Dependencies<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// The dependencies of each row. Its node has reported some, and the others follow from the rows. So they tell nothing

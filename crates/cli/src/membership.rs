@@ -323,7 +323,7 @@ fn write(path: &Path, text: &str) -> Result<(), Failed> {
             .open(path)?;
         writeln!(
             file,
-            "# The configuration of this dunlin node. `dunlin doctor` checks it; docs/configuration.md explains each key.\n{text}"
+            "# The configuration of this dunlin node. `dunlin doctor` checks it; docs/reference/configuration.md explains each key.\n{text}"
         )
     };
     made().map_err(|e| failed(format!("{}: {e}", path.display())))

@@ -1,4 +1,4 @@
-//! Leaves a file server only the capabilities and the system calls of its job. See docs/security.md.
+//! Leaves a file server only the capabilities and the system calls of its job. See docs/reference/security.md.
 //!
 //! Any other call fails with ENOSYS. So a C library that tries a newer call falls back, as it does on an older kernel.
 //! `strace -f -Z -p PID` shows such calls. The lists have the older and the newer variants of each call.

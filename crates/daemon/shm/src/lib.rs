@@ -248,7 +248,7 @@ impl SharedMemory {
     }
 
     /// Relaxes the memory that a task has mapped in this range, for madvise(2) with
-    /// [`MADV_RELEASE_CONSISTENCY`](shared::MADV_RELEASE_CONSISTENCY). `docs/shared-memory.md` says what the program promises.
+    /// [`MADV_RELEASE_CONSISTENCY`](shared::MADV_RELEASE_CONSISTENCY). `docs/reference/shared-memory.md` says what the program promises.
     ///
     /// # Errors
     ///

@@ -1,6 +1,6 @@
 //! Finds what moves along with a tree: its descendants, the orphans of its sessions, and its *partners*.
 //!
-//! A partner is another tree of this node that is tied to it by its run, a connection, a pipe, a terminal or memory. See docs/moving.md.
+//! A partner is another tree of this node that is tied to it by its run, a connection, a pipe, a terminal or memory. See docs/reference/moving.md.
 
 use crate::asker::Asker;
 use crate::parts::streams::StreamsPart;
