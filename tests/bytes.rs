@@ -160,7 +160,7 @@ impl Traffic {
             }
             self.make_move();
             if may_cut {
-                // A daemon's death can leave the child stopped, too (docs/known-faults.md).
+                // A daemon's death can leave the child stopped, too (docs/design/daemon-deaths.md).
                 self.pids
                     .iter()
                     .filter(|it| **it == pid || disturbance < 2)

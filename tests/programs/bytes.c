@@ -33,7 +33,7 @@ static atomic_int over, short_writes;
 static off_t place(struct channel *c) { return (c->at + c->number * 100003ul) % PERIOD; }
 
 /* The pages of a file never wait for a daemon. A thread that waits for a page inside read(2) or write(2) holds the lock
- * of its pipe, and a killed daemon that waits for this lock does not end: see docs/known-faults.md. */
+ * of its pipe, and a killed daemon that waits for this lock does not end: see docs/design/stalls.md. */
 static unsigned char *buffer(struct channel *c, size_t size)
 {
 	char name[32];
