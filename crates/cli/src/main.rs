@@ -16,6 +16,7 @@ mod ended;
 mod events;
 mod exit;
 mod gateway;
+mod help;
 mod images;
 mod kernel;
 mod lab;
@@ -44,7 +45,7 @@ mod top;
 mod volumes;
 mod web;
 
-use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use dunlin_proto::control::WaitFor;
 use dunlin_proto::ids::Pid;
 use mode::Mode;
@@ -68,17 +69,27 @@ struct Cli {
     command: Option<Command>,
 }
 
+impl Cli {
+    /// The description of the command line, with all of its help.
+    fn described() -> clap::Command {
+        help::complete(Cli::command())
+    }
+}
+
 /// Which daemon a command talks to.
 #[derive(Debug, Clone, Args)]
 pub struct Target {
     /// Talk to this lab [default: this machine's own daemon if it has one, else the lab named `lab`]
     #[arg(long, global = true, value_name = "NAME", env = "DUNLIN_LAB", hide_env = true)]
+    #[arg(help_heading = help::GLOBAL_OPTIONS)]
     lab: Option<String>,
     /// Talk to the daemon of this node [default: any that answers]
     #[arg(long, global = true, value_name = "NODE", env = "DUNLIN_NODE", hide_env = true)]
+    #[arg(help_heading = help::GLOBAL_OPTIONS)]
     node: Option<String>,
     /// Talk to the daemon that listens here
     #[arg(long, global = true, value_name = "PATH", env = "DUNLIN_SOCKET", hide_env = true)]
+    #[arg(help_heading = help::GLOBAL_OPTIONS)]
     socket: Option<PathBuf>,
 }
 
@@ -407,15 +418,15 @@ fn main() -> ExitCode {
     if role.is_some_and(|role| role == background::ROLE) {
         return background::main();
     }
-    exit::finish(dispatch(Cli::parse_from(signals::spell_out(
-        std::env::args_os().collect(),
-    ))))
+    let matches = Cli::described().get_matches_from(signals::spell_out(std::env::args_os().collect()));
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    exit::finish(dispatch(cli))
 }
 
 fn dispatch(cli: Cli) -> exit::Outcome {
     let target = &cli.target;
     let Some(command) = cli.command else {
-        return exit::print(&Cli::command().render_help().to_string());
+        return exit::print(&Cli::described().render_help().to_string());
     };
     match command {
         Command::Run(args) => run::run(args, target),
@@ -475,7 +486,7 @@ mod tests {
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        Cli::described().debug_assert();
     }
 
     #[test]

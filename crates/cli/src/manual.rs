@@ -2,7 +2,7 @@
 
 use crate::Cli;
 use crate::exit::{self, FAILED, Failed, Outcome};
-use clap::{Args, CommandFactory};
+use clap::Args;
 use clap_complete::Shell;
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ pub struct ManualArgs {
 
 /// Writes a page for dunlin, and one for each of its commands.
 pub fn manual(args: &ManualArgs) -> Outcome {
-    let pages = |directory: &Path| clap_mangen::generate_to(Cli::command(), directory);
+    let pages = |directory: &Path| clap_mangen::generate_to(Cli::described(), directory);
     pages(&args.directory).map_err(|e| Failed::new(FAILED, format!("{}: {e}", args.directory.display())))?;
     Ok(0)
 }
@@ -22,7 +22,7 @@ pub fn manual(args: &ManualArgs) -> Outcome {
 /// Prints the completions for a shell.
 pub fn completions(shell: Shell) -> Outcome {
     let mut text = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "dunlin", &mut text);
+    clap_complete::generate(shell, &mut Cli::described(), "dunlin", &mut text);
     exit::print(&String::from_utf8_lossy(&text))
 }
 
@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn no_help_is_wrapped_twice() {
-        for verb in Cli::command().get_subcommands() {
+        for verb in Cli::described().get_subcommands() {
             let text = verb.get_after_help().map(ToString::to_string).unwrap_or_default();
             for (line, next) in text.lines().zip(text.lines().skip(1)) {
                 assert!(line.len() <= 100 || next.is_empty(), "{}: {line}", verb.get_name());
