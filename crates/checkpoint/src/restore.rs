@@ -102,6 +102,8 @@ impl Blank {
             suspend_seccomp: true,
         };
         kit.options = options;
+        // It is woken hundreds of times, and would each time wait for the slice of a busy program.
+        dunlin_sys::inspect::set_prompt(host, true);
         let running = Running::seize(host, options).during(pid, "tracing the blank")?;
         let thread = stop_at_rest(running).during(pid, "stopping the blank")?;
         thread.set_signal_mask(SCRIPT_MASK).during(pid, "blocking signals")?;
@@ -209,6 +211,7 @@ impl Blank {
         steps::mark("descriptors");
         signals::set_actions(&blank, None, &plan.image.signals.actions)?;
         signals::skip_timer_ids_early(&blank, &plan.image.signals)?;
+        dunlin_sys::inspect::set_prompt(host, false);
         traits::set(&blank, &plan.image.traits, &plan.image.seccomp, kit)?;
         threads::prepare(&blank)?;
         threads::make(&mut blank, plan.image.threads.iter().map(|t| t.tid), kit)?;

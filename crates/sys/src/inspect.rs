@@ -159,6 +159,15 @@ pub fn set_own_slice(slice: std::time::Duration) -> Result<(), Errno> {
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attr, 0) }).map(|_| ())
 }
 
+/// Gives another thread the shortest [slice](set_own_slice), or the usual one again. Its new tasks inherit that.
+pub fn set_prompt(tid: i32, is_prompt: bool) {
+    const SHORTEST_NS: u64 = 100_000;
+    if let Ok((schedule, None)) = scheduling(tid) {
+        // It is only a hint.
+        let _ = reserve(tid, schedule, [if is_prompt { SHORTEST_NS } else { 0 }, 0, 0]);
+    }
+}
+
 /// Has the calling thread run soon after each wake-up, also by a timer. Meant for chains of short steps. See
 /// [`set_own_slice`] and PR_SET_TIMERSLACK(2const).
 pub fn be_prompt() {

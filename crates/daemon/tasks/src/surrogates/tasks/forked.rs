@@ -104,6 +104,8 @@ impl Surrogates {
         if !may_unshare(&ProcDir::process(host).status()?) {
             return Ok(false);
         }
+        // The restore takes this back, also from its forks.
+        dunlin_sys::inspect::set_prompt(host, true);
         // A daemon may have died in an earlier arrival.
         self.empty(host)?;
         // Otherwise each scattered page could take a huge one. The restore sets the process's own choice.
