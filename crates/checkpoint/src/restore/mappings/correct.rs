@@ -10,12 +10,18 @@ use dunlin_process::descriptors::Kit;
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::memory::forked::Inherited;
 use dunlin_process::memory::runs::Run;
+use dunlin_process::parallel;
 use dunlin_process::space::{Mapping, MappingKind, Space};
-use dunlin_sys::script::Script;
+use dunlin_sys::script::{Call, Script};
 use dunlin_sys::uffd::Watch;
 use dunlin_sys::{PAGE, nr};
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
+
+/// The most ranges of one call (UIO_MAXIOV).
+const MAX_RANGES: usize = 1024;
+/// Names the caller in place of a pidfd, since Linux 6.15.
+const PIDFD_SELF: i64 = -10_000;
 
 /// The changes to a blank's anonymous memory, as ranges of first and last address (exclusive).
 #[derive(Debug, Default)]
@@ -38,22 +44,57 @@ pub fn correct_all(
         .zip(changes)
         .map(|(blank, (space, stale))| Correction::begin(blank, *space, stale));
     let all = all.collect::<Result<Vec<_>, _>>()?;
-    let jobs = blanks
-        .iter()
-        .zip(&all)
-        .flat_map(|(blank, it)| it.steps().map(move |step| (blank, blank.tracee.host, step)));
-    scripts::run_all(
-        jobs,
-        "correcting mappings",
-        |script, _, step| step.add(script),
-        |_, _, ()| Ok(()),
-    )?;
-    blanks
-        .iter_mut()
-        .zip(all)
-        .map(|(blank, it)| it.end(blank, kit))
-        .collect()
+    run_scripts(blanks, &all)?;
+    let ended = blanks.iter_mut().zip(all).map(|(blank, it)| it.end(blank, kit));
+    let (remade, changed): (Vec<Remade>, Vec<Ranges>) = ended.collect::<Result<_, _>>()?;
+    let spaces = blanks.iter().map(|it| (it.tracee.pid, &it.uffd, &it.image.space));
+    let spaces = spaces.zip(changed).filter(|(_, changed)| !changed.is_empty());
+    let done = parallel::map(spaces, |((pid, uffd, space), changed)| {
+        let mut ranges = touched(&registered(&space.mappings), changed).into_iter();
+        (
+            pid,
+            ranges.try_for_each(|(start, end)| uffd.register(start, end - start, Watch::MISSING)),
+        )
+    });
+    for (pid, done) in done {
+        done.during(pid, "registering its memory")?;
+    }
+    Ok(remade)
 }
+
+fn run_scripts(blanks: &[Blank], all: &[Correction<'_>]) -> Result<(), RestoreError> {
+    const STEP: &str = "correcting mappings";
+    let (mut unregistered, mut left) = (Ok(()), Vec::new());
+    // This is done for the next blank while the scripts of the earlier ones run.
+    let ready = blanks.iter().zip(all).take_while(|(blank, it)| {
+        unregistered = it.unregister(blank);
+        unregistered.is_ok()
+    });
+    scripts::run_all(
+        ready.flat_map(|(blank, it)| it.steps().map(move |step| (blank, blank.tracee.host, step))),
+        STEP,
+        |script, _, step| step.add(script),
+        |answers, blank, dropped| {
+            // An older kernel refuses the call, and any stops after 2 GiB.
+            if let Some((call, runs)) = dropped
+                && answers.of(call) as u64 != runs.iter().map(|run| run.1 * PAGE).sum::<u64>()
+            {
+                left.extend(runs.iter().map(|run| (blank, blank.tracee.host, *run)));
+            }
+            Ok(())
+        },
+    )?;
+    unregistered?;
+    scripts::run_all(
+        left,
+        STEP,
+        |script, _, (start, pages)| script.call("madvise", nr::MADVISE, &[start, pages * PAGE, MADV_DONTNEED]),
+        |_, _, _| Ok(()),
+    )
+}
+
+/// First and last addresses (exclusive).
+type Ranges = Vec<(u64, u64)>;
 
 /// What differs in one blank.
 struct Correction<'a> {
@@ -62,27 +103,33 @@ struct Correction<'a> {
     come: Vec<Mapping>,
     stale: Vec<Run>,
     /// The ranges that are not registered with the userfaultfd meanwhile.
-    unregistered: Vec<(u64, u64)>,
+    unregistered: Ranges,
 }
 
 /// A part of its script.
 enum Step<'a> {
     Unmap(&'a Mapping),
     MapAnonymous(&'a Mapping),
-    Drop(Run),
+    Drop(&'a [Run]),
     Describe(&'a Space),
 }
 
-impl Step<'_> {
-    fn add(self, script: &mut Script<'_>) {
+impl<'a> Step<'a> {
+    /// Returns a call that may drop only a part of its runs, with those.
+    fn add(self, script: &mut Script<'_>) -> Option<(Call, &'a [Run])> {
         match self {
             Step::Unmap(m) => drop(script.call("munmap", nr::MUNMAP, &[m.start, m.end - m.start])),
             Step::MapAnonymous(m) => add_mapping(script, m, |_| -1),
-            Step::Drop((start, pages)) => {
-                script.call("madvise", nr::MADVISE, &[start, pages * PAGE, MADV_DONTNEED]);
+            // One call flushes the TLB once.
+            Step::Drop(runs) => {
+                let words = runs.iter().flat_map(|&(start, pages)| [start, pages * PAGE]);
+                let vector = script.bytes(&Vec::from_iter(words.flat_map(u64::to_le_bytes)));
+                let arguments = [PIDFD_SELF as u64, vector.address, runs.len() as u64, MADV_DONTNEED, 0];
+                return Some((script.attempt("process_madvise", nr::PROCESS_MADVISE, &arguments), runs));
             }
             Step::Describe(space) => add_description(script, space, None),
         }
+        None
     }
 }
 
@@ -104,14 +151,7 @@ impl<'a> Correction<'a> {
         // joins a new mapping only with an unregistered neighbour.
         let changed = gone.iter().chain(&come).map(|m| (m.start, m.end));
         let changed = changed.chain(stale.iter().map(|&(start, pages)| (start, start + pages * PAGE)));
-        let mut unregistered = touched(&registered(&old.mappings), changed);
-        for &(start, end) in &unregistered {
-            blank
-                .uffd
-                .unregister(start, end - start)
-                .during(blank.tracee.pid, "unregistering")?;
-        }
-        unregistered.extend(come.iter().map(|m| (m.start, m.end)));
+        let unregistered = touched(&registered(&old.mappings), changed);
         Ok(Correction {
             space,
             gone,
@@ -121,15 +161,26 @@ impl<'a> Correction<'a> {
         })
     }
 
+    fn unregister(&self, blank: &Blank) -> Result<(), RestoreError> {
+        for &(start, end) in &self.unregistered {
+            blank
+                .uffd
+                .unregister(start, end - start)
+                .during(blank.tracee.pid, "unregistering")?;
+        }
+        Ok(())
+    }
+
     fn steps(&self) -> impl Iterator<Item = Step<'_>> {
         (self.gone.iter().map(Step::Unmap))
             .chain(anonymous(&self.come).map(Step::MapAnonymous))
-            .chain(self.stale.iter().copied().map(Step::Drop))
+            .chain(self.stale.chunks(MAX_RANGES).map(Step::Drop))
             .chain(self.space.map(Step::Describe))
     }
 
-    /// Does the rest, after the script.
-    fn end(mut self, blank: &mut Blank, kit: &mut Kit<'_>) -> Result<Remade, RestoreError> {
+    /// Does the rest, after the script. Also returns the ranges that are not registered.
+    fn end(mut self, blank: &mut Blank, kit: &mut Kit<'_>) -> Result<(Remade, Ranges), RestoreError> {
+        self.unregistered.extend(self.come.iter().map(|m| (m.start, m.end)));
         let [gone, come] = [&self.gone, &self.come].map(|all| Vec::from_iter(anonymous(all).map(|m| (m.start, m.end))));
         if let Some(space) = self.space {
             blank.image.space = space.clone();
@@ -138,13 +189,7 @@ impl<'a> Correction<'a> {
         if !self.come.is_empty() {
             map_anew(blank, &self.come, kit)?;
         }
-        for (start, end) in touched(&registered(&blank.image.space.mappings), self.unregistered) {
-            blank
-                .uffd
-                .register(start, end - start, Watch::MISSING)
-                .during(blank.tracee.pid, "registering its memory")?;
-        }
-        Ok(Remade { gone, come })
+        Ok((Remade { gone, come }, self.unregistered))
     }
 }
 
