@@ -120,19 +120,26 @@ impl Surrogates {
         self.with_calls(host, |thread, at| Ok(thread.inject(at, nr::MMAP, area.mmap())? >= 0))
     }
 
-    /// Gives the surrogate of a process the private mappings of files in which that has written, with those pages. What cannot
-    /// be opened is left to the restore.
+    /// Gives the surrogate of a process the private mappings of its files, with the written pages. So its forks need not
+    /// make them. What cannot be opened is left to the restore.
     pub fn hold_files(&self, host: i32, plan: Plan, files: &NestFiles<'_>) -> io::Result<ForkedFiles> {
         let (rights, mut space) = (plan.image.traits.rights(), plan.image.space);
         if let Some(why) = space.unsound() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         let pages = PageStore::from_iter(split(&plan.file_pages).map(|(address, page)| (address, page.into())));
-        let wanted = space.mappings.iter().filter_map(|it| {
-            pages.range(it.start..it.end).next()?;
-            let (file, _) = ForkedFiles::behind(it, &space)?;
-            Some((it, files.open(file, OFlags::RDONLY, Use::Content, &rights).ok()?))
-        });
+        let held = Vec::from_iter(
+            space
+                .mappings
+                .iter()
+                .filter(|it| ForkedFiles::behind(it, &space).is_some()),
+        );
+        let wanted = held
+            .chunk_by(|one, next| one.kind.file() == next.kind.file())
+            .filter_map(|parts| {
+                let (file, _) = ForkedFiles::behind(parts[0], &space)?;
+                Some((parts, files.open(file, OFlags::RDONLY, Use::Content, &rights).ok()?))
+            });
         space.mappings = self.map_files((plan.image.lineage.pid, host), wanted)?;
         let memory = vmcopy::open_mem_writable(host)?;
         for (address, page) in space.mappings.iter().flat_map(|it| pages.range(it.start..it.end)) {
@@ -145,7 +152,7 @@ impl Surrogates {
     fn map_files<'a>(
         &self,
         (pid, host): (Pid, i32),
-        wanted: impl Iterator<Item = (&'a Mapping, OwnedFd)>,
+        wanted: impl Iterator<Item = (&'a [&'a Mapping], OwnedFd)>,
     ) -> io::Result<Vec<Mapping>> {
         let flags = u64::from((MapFlags::PRIVATE | MapFlags::FIXED_NOREPLACE).bits());
         let options = Options {
@@ -155,16 +162,17 @@ impl Surrogates {
         };
         self.with_calls(host, |thread, at| {
             let mut made = Vec::new();
-            for (it, file) in wanted {
-                let MappingKind::PrivateFile { offset, .. } = it.kind else {
-                    continue;
-                };
+            for (parts, file) in wanted {
                 let fd = self
                     .installer
                     .install_anywhere(thread, at, pid, file, options)
                     .map_err(other)? as u64;
-                let arguments = [it.start, it.end - it.start, u64::from(it.protection), flags, fd, offset];
-                made.extend((thread.inject(at, nr::MMAP, arguments)? >= 0).then(|| it.clone()));
+                for &it in parts {
+                    if let MappingKind::PrivateFile { offset, .. } = it.kind {
+                        let arguments = [it.start, it.end - it.start, u64::from(it.protection), flags, fd, offset];
+                        made.extend((thread.inject(at, nr::MMAP, arguments)? >= 0).then(|| it.clone()));
+                    }
+                }
                 thread.inject(at, nr::CLOSE, [fd, 0, 0, 0, 0, 0])?;
             }
             Ok(made)
