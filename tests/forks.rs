@@ -81,6 +81,26 @@ fn forked_memory_is_sent_once_and_stays_shared() {
 }
 
 #[test]
+fn a_program_at_home_finds_every_process_of_a_tree_that_returns() {
+    let (lab, workshop) = (Lab::up("forks-kill", &Options::default()), Workshop::new("forks-kill"));
+    let all = family(&lab, &workshop);
+    let mut watcher = Agent::start_detached(&lab, &workshop, "watcher");
+    let pids = all.each_ref().map(|it| it.pid.0);
+    // The first ESRCH ends the thread.
+    let watch = format!(
+        "import itertools, threading; \
+         prober = threading.Thread(target=lambda: any(os.kill(p, 0) for p in itertools.cycle({pids:?})), daemon=True); \
+         prober.start()"
+    );
+    assert_eq!(watcher.ask(&watch), "done");
+    for to in ["n2", "n1"] {
+        let done = lab.dunlin(&["move", &pids[0].to_string(), to, "--tree", "--mode", "hybrid"]);
+        assert!(done.status.success(), "{done:?}");
+        assert_eq!(watcher.ask("prober.is_alive()"), "True", "on {to}");
+    }
+}
+
+#[test]
 fn the_workers_of_a_user_keep_their_size_at_home_and_in_a_drain() {
     const OWN_KIB: &str = "int(open('/proc/self/smaps_rollup').read().split('Pss_Anon:')[1].split()[0])";
     let (lab, workshop) = (Lab::up("forks-size", &Options::default()), Workshop::new("forks-size"));

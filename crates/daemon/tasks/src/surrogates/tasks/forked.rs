@@ -5,15 +5,17 @@
 
 use super::make::can_clone;
 use super::{INIT, Surrogates, other};
-use dunlin_nest::tasks::descendants_of;
+use crate::surrogates::registry::HiddenKind;
+use dunlin_nest::tasks::{descendants_of, has_ended};
 use dunlin_process::files::{NestFiles, Use};
 use dunlin_process::image::{Lineage, Plan};
 use dunlin_process::memory::edits::{PageStore, split};
 use dunlin_process::memory::forked::{ForkedArea, ForkedFiles};
 use dunlin_process::space::{Mapping, MappingKind};
 use dunlin_process::tracee::privileges::may_unshare;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::foothold::syscall_instruction;
+use dunlin_sys::procfs::status::Status;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::{Options, Stopped};
 use dunlin_sys::{nr, vmcopy};
@@ -44,7 +46,7 @@ impl Surrogates {
         if at != INIT && self.nest.host_pid(at)?.is_some_and(|host| !self.is_unconfined(host)) {
             return Ok(());
         }
-        let (mut renewed, mut watched) = (BTreeSet::new(), None);
+        let (mut renewed, mut watchers) = (BTreeSet::new(), None);
         for lineage in all {
             let is_wanted = top.map_or(lineage.ppid == first && group.contains(&lineage.pid), |it| {
                 it == lineage.pid
@@ -56,10 +58,14 @@ impl Surrogates {
             } else if !std::mem::replace(&mut lineage.needs_new_task, true)
                 && let Some(host) = self.nest.host_pid(lineage.pid)?
             {
-                let watched = watched.get_or_insert_with(|| self.with_pidfds());
-                let mut ending = descendants_of(host).into_iter().map(|it| it.1).chain([host]);
-                lineage.needs_new_task =
-                    !ending.any(|it| watched.contains(&it)) && self.examine_fitness(lineage, host)?.is_none();
+                let (watched, senders) = &*watchers.get_or_insert_with(|| (self.with_pidfds(), self.senders()));
+                // At the home of a PID the kernel alone answers kill(2), and finds no task between the old and the new one.
+                let is_missed = |(pid, host): (Pid, i32)| {
+                    watched.contains(&host)
+                        || self.hidden.kind(pid) == Some(HiddenKind::Departed) && may_signal(senders, host)
+                };
+                let mut ending = descendants_of(host).into_iter().chain([(lineage.pid, host)]);
+                lineage.needs_new_task = !ending.any(is_missed) && self.examine_fitness(lineage, host)?.is_none();
             }
             renewed.extend(lineage.needs_new_task.then_some(lineage.pid));
         }
@@ -75,6 +81,16 @@ impl Surrogates {
                 .map(|it| (it.capabilities[1], it.capabilities[3], it.no_new_privs))
         };
         rights(&dir) == rights(&init) && can_clone(host) && dir.link("root").is_ok_and(|it| it.parent().is_none())
+    }
+
+    /// The programs here that can name the PIDs of the nest.
+    fn senders(&self) -> Vec<Status> {
+        let mut tasks = descendants_of(self.nest.init_pid());
+        tasks.retain(|&(pid, host)| pid.0 > LAST_OWN_PID && self.hidden.kind(pid).is_none() && !has_ended(host));
+        let all = tasks
+            .into_iter()
+            .filter_map(|(_, host)| ProcDir::process(host).status().ok());
+        all.filter(|it| it.inner_ids().is_none()).collect()
     }
 
     /// The tasks of which a program here has a pidfd, by their PIDs on the machine.
@@ -202,4 +218,15 @@ impl Surrogates {
             work(thread, syscall_instruction(&ProcDir::process(host)).map_err(other)?)
         })
     }
+}
+
+/// Whether one of `senders` has the right to signal a task, or can take it.
+fn may_signal(senders: &[Status], host: i32) -> bool {
+    const CAP_KILL: u64 = 1 << 5;
+    ProcDir::process(host).status().is_ok_and(|target| {
+        let is_same_user = |it: &Status| it.uids.iter().any(|uid| target.uids.contains(uid));
+        senders
+            .iter()
+            .any(|it| it.capabilities[1] & CAP_KILL != 0 || is_same_user(it))
+    })
 }
