@@ -13,8 +13,9 @@ use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::inspect::{process_group, session};
 use dunlin_sys::nr;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, pids};
 use dunlin_sys::surrogate;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
@@ -84,9 +85,9 @@ impl Surrogates {
                 let are_hidden = below
                     .iter()
                     .all(|(pid, host)| self.hidden.kind(*pid).is_some() || has_ended(*host));
-                is_made_again && are_hidden && !self.is_needed_in_place(pid, host, &below)
+                is_made_again && are_hidden && !self.is_needed_in_place(host, &below)
             }
-            None => is_made_again && children_of(host).is_empty() && !self.is_needed_in_place(pid, host, &[]),
+            None => is_made_again && children_of(host).is_empty() && !self.is_needed_in_place(host, &[]),
         };
         Ok((!is_free).then(|| {
             obstacle(
@@ -180,7 +181,7 @@ impl Surrogates {
                 "process {pid} is here, and is not the child of the process that it was forked by"
             )));
         };
-        if self.is_needed_in_place(pid, host, &[]) {
+        if self.is_needed_in_place(host, &[]) {
             return Err(impossible(format!(
                 "what stands here for process {pid} is not where the process is in its family, and others need it there"
             )));
@@ -217,13 +218,18 @@ impl Surrogates {
     }
 
     /// Whether a surrogate leads a group or session with other members, or a program here would see it end.
-    fn is_needed_in_place(&self, pid: Pid, host: i32, evicted: &[(Pid, i32)]) -> bool {
-        let mut tasks = self.tasks();
-        tasks.retain(|host, _| evicted.iter().all(|it| it.1 != *host));
-        let parent = tasks.get(&host).map_or(INIT, |task| task.parent);
-        let leads = tasks
-            .iter()
-            .any(|(other, task)| *other != host && (task.group == pid || task.session == pid));
+    fn is_needed_in_place(&self, host: i32, evicted: &[(Pid, i32)]) -> bool {
+        let parent = task(host).map_or(INIT, |task| task.parent);
+        // On the machine, too, a group or session has the number of its leader. Asking for that reads no file.
+        let is_led = |other: i32| {
+            other != host
+                && [process_group(other), session(other)]
+                    .iter()
+                    .any(|it| it.as_ref().is_ok_and(|it| *it == host))
+                && evicted.iter().all(|it| it.1 != other)
+        };
+        let may_lead = pids().ok().is_none_or(|mut all| all.any(is_led));
+        let leads = may_lead && self.tasks().into_keys().any(is_led);
         leads || (parent != INIT && self.hidden.kind(parent).is_none())
     }
 
