@@ -39,16 +39,6 @@ pub fn children_of(host: i32) -> Vec<(Pid, i32)> {
     children_that(host, |_| true)
 }
 
-/// Like [`children_of`], for a process whose other threads have made no child. The kernel gives orphans to the first thread.
-pub fn children_of_leader(host: i32) -> Vec<(Pid, i32)> {
-    with_nest_pids(
-        ProcDir::process(host)
-            .children_of_thread(host)
-            .unwrap_or_default()
-            .into_iter(),
-    )
-}
-
 /// The members of the session that a process leads whose parents have ended. All PIDs are as in [`children_of`].
 pub fn orphans_of(leader: i32, init: i32) -> Vec<(Pid, i32)> {
     let is_member = |host| dunlin_sys::inspect::session(host).is_ok_and(|session| session == leader);

@@ -22,6 +22,7 @@ use dunlin_proto::ids::{ImageId, MoveId};
 use dunlin_proto::relocation::Member;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::surrogates::registry::HiddenKind;
+use dunlin_tasks::surrogates::tasks::ArrivingTree;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -167,11 +168,12 @@ impl Site {
         let remade = with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
             Blank::load_all(&mut self.blanks, &loads, kit)
         })?;
+        let tree = ArrivingTree::of(all.iter().map(|it| (it.0.target.task.host, &it.1.essence.lineage)));
         for ((blank, (process, frozen)), (came, remade)) in
             self.blanks.iter().zip(all).zip(ahead.into_iter().zip(remade))
         {
             let pid = blank.tracee.pid;
-            make_children(destination, blank, process, frozen)?;
+            make_children(destination, (blank, &tree), process, frozen)?;
             steps::mark("children");
             let paged = page_map(blank, frozen, process.image, came.map(|came| (came, remade))).map_err(other)?;
             self.paging.add_stocks(destination, process.image, &frozen.shared);
@@ -244,11 +246,11 @@ impl Site {
 /// Makes surrogates of the children that do not move with the process, so that it can wait for them.
 fn make_children(
     destination: &Destination,
-    blank: &Blank,
+    (blank, tree): (&Blank, &ArrivingTree),
     process: &mut PreparedProcess,
     frozen: &FrozenProcess,
 ) -> Result<(), ArrivalError> {
-    let (pid, host) = (blank.tracee.pid, blank.tracee.host);
+    let (pid, host, surrogates) = (blank.tracee.pid, blank.tracee.host, &destination.tasks.surrogates);
     if frozen.essence.traits.subreaper != process.plan.image.traits.subreaper {
         destination
             .tasks
@@ -258,17 +260,10 @@ fn make_children(
     let mut children = frozen.essence.lineage.children.clone();
     children.retain(|child| !child.along);
     if !children.is_empty() {
-        let made =
-            destination
-                .tasks
-                .surrogates
-                .make_children(host, blank.scratch(), &children, &frozen.essence.lineage.inner);
+        let made = surrogates.make_children(host, blank.scratch(), &children, &frozen.essence.lineage.inner);
         made.map_err(|error| family_not_made(pid, "making surrogates of its children", error))?;
     }
-    let reaped = destination
-        .tasks
-        .surrogates
-        .compare_family(host, &frozen.essence.lineage)?;
+    let reaped = surrogates.compare_family(host, &frozen.essence.lineage, tree)?;
     if children.is_empty() && !reaped {
         return Ok(());
     }

@@ -24,6 +24,7 @@ mod relatives;
 mod replace;
 mod terminal;
 
+pub use children::ArrivingTree;
 pub use orphans::Orphan;
 pub use relatives::KnownRelatives;
 

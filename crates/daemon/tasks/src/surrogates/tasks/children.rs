@@ -8,23 +8,61 @@ use crate::surrogates::job_control::{self, kill, lives, own_sigcont, wait_until_
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::make::{ChildOptions, Group};
 use crate::surrogates::tasks::{INIT, Surrogates, TASK_TIMEOUT, impossible, inject, other, succeeded};
-use dunlin_nest::tasks::{children_of_leader, has_ended, task};
+use dunlin_nest::tasks::{has_ended, task};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Child, Lineage, Relative};
 use dunlin_process::namespaces::InnerPids;
 use dunlin_process::tracee::continued;
 use dunlin_process::tracee::stop::stop_all;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::inspect::{process_group, session};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Stopped, TraceError};
 use rustix::process::Signal;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Instant;
 
 const SIGCONT: i32 = Signal::CONT.as_raw();
+
+/// The blanks of a move, by their PIDs on the machine. They are traced, so no other task can get such a PID.
+pub struct ArrivingTree {
+    pids: BTreeMap<i32, Pid>,
+    /// Those whose parent, group and session are right if the comparison of their parent succeeds.
+    placed: BTreeSet<i32>,
+}
+
+impl ArrivingTree {
+    /// Each blank comes with the lineage of its process in the freeze.
+    pub fn of<'a>(all: impl Iterator<Item = (i32, &'a Lineage)>) -> ArrivingTree {
+        let all = BTreeMap::from_iter(all.map(|it| (it.1.pid, it)));
+        let is_placed = |host: i32, own: &Lineage| -> Option<bool> {
+            let &(parent_host, parent) = all.get(&own.ppid)?;
+            let ids = |host| process_group(host).ok().zip(session(host).ok());
+            let (now, parents) = (ids(host)?, ids(parent_host)?);
+            Some(
+                [(own.pid, host), (parent.pgid, parents.0)].contains(&(own.pgid, now.0))
+                    && [(own.pid, host), (parent.sid, parents.1)].contains(&(own.sid, now.1))
+                    && parent.children.iter().any(|child| child.pid == own.pid),
+            )
+        };
+        let placed = all.values().filter(|it| is_placed(it.0, it.1) == Some(true));
+        ArrivingTree {
+            pids: all.iter().map(|(pid, it)| (it.0, *pid)).collect(),
+            placed: placed.map(|it| it.0).collect(),
+        }
+    }
+
+    /// Only the first thread of a blank has made children, and the kernel gives orphans to that.
+    fn children_of(&self, blank: i32) -> BTreeMap<Pid, i32> {
+        let read = |host| Some(Pid(ProcDir::process(host).status().ok()?.nest_pid()));
+        let with_pid = |host: i32| Some((self.pids.get(&host).copied().or_else(|| read(host))?, host));
+        let all = ProcDir::process(blank).children_of_thread(blank).unwrap_or_default();
+        all.into_iter().filter_map(with_pid).collect()
+    }
+}
 
 impl Surrogates {
     /// Makes surrogates of a process's children under its blank. This OS thread must trace the blank and have stopped
@@ -105,23 +143,25 @@ impl Surrogates {
     ///
     /// A surrogate of a child that the process has waited for elsewhere is ended; the result says whether there was
     /// one. Any other difference is an error: the program would notice it later, for example by a wait(2) that fails.
-    pub fn compare_family(&self, blank: i32, lineage: &Lineage) -> io::Result<bool> {
+    pub fn compare_family(&self, blank: i32, lineage: &Lineage, tree: &ArrivingTree) -> io::Result<bool> {
         let wrong = |what: String| Err(io::Error::other(format!("process {}: {what}; try again", lineage.pid)));
-        let now = task(blank).ok_or(io::ErrorKind::NotFound)?;
-        if (now.group, now.session) != (lineage.pgid, lineage.sid) {
-            return wrong(format!(
-                "its process group {} and session {} are {} and {} at the destination",
-                lineage.pgid, lineage.sid, now.group, now.session
-            ));
+        if !tree.placed.contains(&blank) {
+            let now = task(blank).ok_or(io::ErrorKind::NotFound)?;
+            if (now.group, now.session) != (lineage.pgid, lineage.sid) {
+                return wrong(format!(
+                    "its process group {} and session {} are {} and {} at the destination",
+                    lineage.pgid, lineage.sid, now.group, now.session
+                ));
+            }
+            // If the parent has just ended, PID 1 is the new parent, as usual.
+            if now.parent != lineage.ppid && (now.parent != INIT || self.nest.host_pid(lineage.ppid)?.is_some()) {
+                return wrong(format!(
+                    "its parent {} is {} at the destination",
+                    lineage.ppid, now.parent
+                ));
+            }
         }
-        // If the parent has just ended, PID 1 is the new parent, as usual.
-        if now.parent != lineage.ppid && (now.parent != INIT || self.nest.host_pid(lineage.ppid)?.is_some()) {
-            return wrong(format!(
-                "its parent {} is {} at the destination",
-                lineage.ppid, now.parent
-            ));
-        }
-        let mut here: BTreeMap<Pid, i32> = children_of_leader(blank).into_iter().collect();
+        let mut here = tree.children_of(blank);
         if let Some(child) = lineage.children.iter().find(|child| here.remove(&child.pid).is_none()) {
             return wrong(format!("its child {} is not its child at the destination", child.pid));
         }
