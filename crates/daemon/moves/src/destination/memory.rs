@@ -49,11 +49,14 @@ pub(super) fn stop_filling<'a>(
     destination: &Destination,
     by: MoveId,
     processes: impl Iterator<Item = &'a FrozenProcess>,
+    meanwhile: impl FnOnce() -> Result<(), ArrivalError>,
 ) -> Result<Vec<Option<Withdrawn>>, ArrivalError> {
     let all = Vec::from_iter(processes.map(|it| (destination.ahead.remove(by, it.essence.lineage.pid), &it.ahead)));
     let begun = Vec::from_iter(all.iter().map(|it| it.0.as_ref().map(|space| space.begin_withdrawal())));
+    let done = meanwhile();
     // Each answer is taken, also after an error.
     let came = Vec::from_iter(begun.into_iter().map(|wait| wait.map(|wait| wait()).transpose()));
+    done?;
     if all.iter().any(|(space, sent)| space.is_some() != sent.is_some()) {
         return Err(ArrivalError::Protocol(
             "source and destination disagree on what was sent ahead",

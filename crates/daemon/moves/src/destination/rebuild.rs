@@ -135,10 +135,13 @@ impl Site {
             part.freeze(&mut sent, &mut self.common)?;
         }
         let (destination, essences) = (&*self.destination, all.iter().map(|(_, frozen)| &frozen.essence));
-        with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
-            Blank::load_descriptors(&mut self.blanks, essences, kit)
+        let ahead = stop_filling(destination, self.id, all.iter().map(|(_, frozen)| frozen), || {
+            with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
+                Blank::load_descriptors(&mut self.blanks, essences, kit)
+            })?;
+            steps::mark("descriptors");
+            Ok(())
         })?;
-        steps::mark("descriptors");
         // Hold back news of its children until it has arrived.
         for blank in &self.blanks {
             destination.tasks.job_control.hold(blank.tracee.pid);
@@ -148,7 +151,6 @@ impl Site {
         self.paging
             .join(destination, &self.blanks, &sharing)
             .map_err(during(UNSERVED))?;
-        let ahead = stop_filling(destination, self.id, all.iter().map(|(_, frozen)| frozen))?;
         let mut loads = Vec::new();
         for ((blank, (_, frozen)), came) in self.blanks.iter().zip(&*all).zip(&ahead) {
             let pid = blank.tracee.pid;
