@@ -121,6 +121,10 @@ impl PageMap {
     /// Calls `f(region, page in it, bit, mask)` for each part of `want` that lies in one region. Bit 0 of `mask` is
     /// `bit` of `want`.
     fn pieces(&self, want: Want, mut f: impl FnMut(u64, u64, u32, u64)) {
+        // A pager asks each map of its family, and most have nothing of this image.
+        if !self.away.contains_key(&want.image) {
+            return;
+        }
         let mut bit = 0;
         while bit < 64 && want.pages >> bit != 0 {
             bit += (want.pages >> bit).trailing_zeros();
