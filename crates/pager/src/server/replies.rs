@@ -18,6 +18,38 @@ const PIECE: u32 = 32;
 const PACED_BYTES: usize = 32 << 10;
 /// Below this number of pages, copying is faster than waking the keeper.
 const WORTH_LENDING: u32 = 16;
+/// Replies are gathered up to this size and age. A write costs as much as compressing several pages.
+const GATHER: (usize, Duration) = (48 << 10, Duration::from_millis(1));
+
+/// What waits to be written together with the next replies.
+#[derive(Default)]
+struct Gathered {
+    bytes: Vec<u8>,
+    since: Option<Instant>,
+}
+
+impl Gathered {
+    fn write(&mut self, stream: &Channel, data: &[u8], more: bool) -> io::Result<()> {
+        if data.len() > GATHER.0 {
+            self.flush(stream, true)?;
+            return stream.write_with(data, more);
+        }
+        self.bytes.extend_from_slice(data);
+        self.since.get_or_insert_with(Instant::now);
+        Ok(())
+    }
+
+    fn is_due(&self) -> bool {
+        self.bytes.len() > GATHER.0 || self.since.is_some_and(|since| since.elapsed() > GATHER.1)
+    }
+
+    fn flush(&mut self, stream: &Channel, more: bool) -> io::Result<()> {
+        stream.write_with(&self.bytes, more)?;
+        self.bytes.clear();
+        self.since = None;
+        Ok(())
+    }
+}
 
 /// The sending side of one connection.
 pub(super) struct Replies<'a> {
@@ -29,6 +61,7 @@ pub(super) struct Replies<'a> {
     outlet: Arc<Outlet>,
     compressor: Compressor,
     out: Vec<u8>,
+    gathered: Gathered,
 }
 
 impl<'a> Replies<'a> {
@@ -41,7 +74,25 @@ impl<'a> Replies<'a> {
             outlet: outlets.to(stream.socket().peer_addr()?.ip()),
             compressor: Compressor::default(),
             out: vec![0; REPLY_BYTES + PIECE as usize * PAGE_BYTES],
+            gathered: Gathered::default(),
         })
+    }
+
+    /// Puts a header before the next reply.
+    pub(super) fn precede(&mut self, header: ReplyHeader) -> io::Result<()> {
+        self.gathered.write(self.stream, &header.encode(), true)
+    }
+
+    /// Must be called before anything else is written to the connection.
+    pub(super) fn flush(&mut self) -> io::Result<()> {
+        self.gathered.flush(self.stream, false)
+    }
+
+    fn end_reply(&mut self, has_more: bool) -> io::Result<()> {
+        match has_more && self.hello.lane == Lane::Bulk && !self.gathered.is_due() {
+            true => Ok(()),
+            false => self.flush(),
+        }
     }
 
     /// `has_more` tells that another reply follows at once.
@@ -52,7 +103,8 @@ impl<'a> Replies<'a> {
             self.urgent.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         if self.hello.lane == Lane::Faults || present == 0 {
-            return self.send_plainly(tag, start, present, has_more);
+            self.send_plainly(tag, start, present, has_more)?;
+            return Ok(self.end_reply(has_more)?);
         }
         let backlog = self.outlet.begin(stream.socket(), bytes as u32)?;
         let mut uplink = lock(&self.outlet.uplink);
@@ -69,6 +121,7 @@ impl<'a> Replies<'a> {
             Some(plain_takes) => self.send_slowly(tag, start, present, plain_takes)?,
             None => self.send_plainly(tag, start, present, has_more)?,
         }
+        self.end_reply(has_more)?;
         self.outlet.end(stream.socket());
         Ok(())
     }
@@ -80,7 +133,8 @@ impl<'a> Replies<'a> {
             && stream.is_transparent()
             && let Some(loan) = self.image.borrow(start, present)
         {
-            stream.write_with(&header.encode(), true)?;
+            self.precede(header)?;
+            self.gathered.flush(stream, true)?;
             self.image.put_back(Some(loan.send(stream.socket(), has_more)?));
             return Ok(());
         }
@@ -91,7 +145,7 @@ impl<'a> Replies<'a> {
             left &= !piece;
             let end = from + piece.count_ones() as usize * PAGE_BYTES;
             self.image.read(start, piece, &mut self.out[from..end])?;
-            stream.write_with(&self.out[..end], left != 0)?;
+            self.gathered.write(stream, &self.out[..end], left != 0)?;
             from = 0;
             if left == 0 {
                 return Ok(());
@@ -120,13 +174,16 @@ impl<'a> Replies<'a> {
                 block,
             );
         }
-        self.stream.write_with(&header.encode(), true)?;
+        self.gathered.write(self.stream, &header.encode(), true)?;
         let is_paced = lock(&self.outlet.uplink).is_paced();
         for piece in payload.chunks(if is_paced { PACED_BYTES } else { usize::MAX }) {
             let urgent = self.urgent.load(Ordering::Relaxed);
             let pause = lock(&self.outlet.uplink).admit(Instant::now(), piece.len(), urgent);
             std::thread::sleep(pause);
-            self.stream.write_with(piece, false)?;
+            self.gathered.write(self.stream, piece, false)?;
+            if is_paced {
+                self.gathered.flush(self.stream, false)?;
+            }
         }
         Ok(())
     }

@@ -58,7 +58,7 @@ pub(super) fn serve(store: &ImageStore, mut stream: Channel) -> Result<(), Serve
                 let digests: io::Result<Vec<_>> = (0..have.count_ones()).map(|_| requests.data()).collect();
                 let same = comparison::same(image, start, have, &key, &digests?)?;
                 if same != 0 {
-                    stream.write_with(&ReplyHeader::Same { tag, start, same }.encode(), true)?;
+                    replies.precede(ReplyHeader::Same { tag, start, same })?;
                 }
                 compared = Some((start, same));
             }
@@ -70,8 +70,12 @@ pub(super) fn serve(store: &ImageStore, mut stream: Channel) -> Result<(), Serve
                     .fetch_add(u64::from(present.count_ones()), Ordering::Relaxed);
                 replies.send(tag, start, present, requests.has_more())?;
             }
-            Request::Scan { tag, start, pages } => scan(image, &stream, tag, start, pages)?,
+            Request::Scan { tag, start, pages } => {
+                replies.flush()?;
+                scan(image, &stream, tag, start, pages)?;
+            }
             Request::Release { tag } => {
+                replies.flush()?;
                 // Release the claim before the answer, so that the client can rely on it.
                 store.release(hello.image, hello.client);
                 (&stream).write_all(&ReplyHeader::Released { tag }.encode())?;
