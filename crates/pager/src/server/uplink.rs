@@ -9,12 +9,16 @@ use std::time::{Duration, Instant};
 const PROBE: (Duration, u32) = (Duration::from_millis(40), 4);
 /// How long the result of a probe holds.
 const VALID_FOR: Duration = Duration::from_secs(2);
+/// After a pause of this length, the rate of earlier probes holds for so long. A probe would send much of a short burst plainly.
+const BURST: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(250));
 /// A backlog above this is more than a delayed acknowledgement explains.
 const QUEUED_BYTES: u32 = 96 << 10;
 /// A peer with a smaller window is the limit itself.
 pub(super) const OPEN_WINDOW_BYTES: u32 = 32 << 10;
 /// Above so many bytes a second, the queue is short anyway, and few CPUs compress as fast.
 const FAST: f64 = 320e6;
+/// A lower rate is not used for bursts. Its own pacing would look like a pause, and it would never be probed again.
+const LEAST_KEPT: f64 = 8e6;
 /// The share of the link that is used while programs fault.
 const SHARE: f64 = 0.9;
 /// How long the bulk is paced after a fault.
@@ -31,6 +35,9 @@ pub(super) struct Uplink {
     urgent: u64,
     /// Until when pieces are paced, and when the link will have sent the last one.
     paced: Option<(Instant, Instant)>,
+    /// The highest rate of all probes, in bytes a second.
+    best_rate: f64,
+    last_reply: Option<Instant>,
 }
 
 enum State {
@@ -56,6 +63,8 @@ impl Uplink {
             state: State::Free,
             urgent,
             paced: None,
+            best_rate: 0.0,
+            last_reply: None,
         }
     }
 
@@ -71,6 +80,14 @@ impl Uplink {
     pub(super) fn observe(&mut self, now: Instant, backlog: Backlog, urgent: u64) {
         let is_hindered = backlog.bytes > QUEUED_BYTES && backlog.window_bytes >= OPEN_WINDOW_BYTES;
         let total = (self.written + urgent).saturating_sub(backlog.bytes.into());
+        let has_paused = self.last_reply.replace(now).is_some_and(|at| now - at > BURST.0);
+        let ends_soon = !matches!(self.state, State::Slow { until, .. } if until > now + BURST.1);
+        if has_paused && backlog.bytes == 0 && ends_soon && (LEAST_KEPT..FAST).contains(&self.best_rate) {
+            self.state = State::Slow {
+                bytes_per_second: self.best_rate,
+                until: now + BURST.1,
+            };
+        }
         match &mut self.state {
             State::Free if is_hindered => {
                 self.state = State::Probing {
@@ -99,6 +116,9 @@ impl Uplink {
                             },
                             false => State::Free,
                         };
+                    if self.is_slow() || bytes_per_second >= FAST {
+                        self.best_rate = self.best_rate.max(bytes_per_second);
+                    }
                 }
             }
             State::Slow { until, .. } if *until < now => self.state = State::Free,
@@ -162,6 +182,22 @@ mod tests {
         }
         let share = time_for(uplink.written + urgent).div_duration_f64(empty_at - began);
         (uplink, share, bytes)
+    }
+
+    #[test]
+    fn a_burst_after_a_pause_needs_no_probe() {
+        for (rate, is_slow) in [(125e6, true), (1250e6, false)] {
+            let (mut uplink, ..) = simulate(rate, 1 << 20, 0);
+            let later = Instant::now() + 5 * VALID_FOR;
+            let idle = Backlog {
+                bytes: 0,
+                window_bytes: 1 << 20,
+            };
+            uplink.observe(later, idle, 0);
+            assert_eq!(uplink.is_slow(), is_slow);
+            (1..=11).for_each(|step| uplink.observe(later + BURST.1 / 10 * step, idle, 0));
+            assert!(!uplink.is_slow());
+        }
     }
 
     #[test]
