@@ -106,3 +106,22 @@ fn a_pager_on_standby_connects_early_and_drains_when_it_is_told() {
     assert_eq!(unused.recv_timeout(LONG).unwrap(), image);
     assert_eq!(program.hand(0).verify(BASE, 4096 * PAGE, 3, 0).unwrap(), None);
 }
+
+#[test]
+fn pages_that_were_requested_on_standby_arrive_before_post_copy() {
+    let (regions, holder) = ([(BASE, 100)], Holder::encrypted(1));
+    let (source, connect) = (filled(&regions, 3), connector(&[&holder]));
+    let (image, _unused) = holder.register(&source, &regions);
+    let standby = Pager::new().stand_by(ClientId(7), vec![image], connect).unwrap();
+    standby.ask_for_stale(image, &[BASE + 100 * PAGE], &regions);
+    let ((program, uffd), mut map) = (watched(&regions), map_of(&regions, image));
+    map.settle(BASE + 99 * PAGE, 1);
+    let space = adopt_undrained(standby, &program, uffd, map, &holder);
+    assert_eq!(space.wait_finished(LONG), Some(Finish::Drained));
+    assert_eq!(program.hand(0).verify(BASE, 99 * PAGE, 3, 0).unwrap(), None);
+    assert_eq!(
+        program.hand(0).peek(BASE + 99 * PAGE).unwrap(),
+        0,
+        "the map did not lack it"
+    );
+}

@@ -203,6 +203,7 @@ fn only_pages_that_differ_from_the_stock_are_sent() {
     write(&[0, 63, 64, 2000], 1);
     write(&[2001], 0);
     assert_eq!(fetched(image, 1), 5);
+    assert_eq!(pager.stocks().hot(image.holder, 7), [(0, 1 | 1 << 63), (64, 1)]);
     // Another attempt finds the stock.
     let link = |puppet: &Puppet| format!("/proc/{}/map_files/{BASE:x}-{:x}", puppet.pid(), BASE + PAGES * PAGE);
     let ((again, _unused), file) = (holder.register(&original, &[]), File::open(link(&original)).unwrap());

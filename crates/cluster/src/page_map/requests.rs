@@ -77,11 +77,15 @@ impl PageMap {
         self.order.faulted(address);
     }
 
+    /// Whether a page of this image is elsewhere and not requested.
+    pub fn has_unasked(&self, image: ImageId) -> bool {
+        self.asked.get(&image) < self.away.get(&image)
+    }
+
     /// The next request to an image that `ready` accepts: first the pages around the latest faults, then region by
     /// region, small regions first. Does not mark the pages as requested.
     pub fn next(&mut self, ready: impl Fn(ImageId) -> bool) -> Option<Want> {
-        let unasked = |(image, away): (&ImageId, &u64)| self.asked.get(image).is_none_or(|asked| asked < away);
-        if !self.away.iter().any(|entry| unasked(entry) && ready(*entry.0)) {
+        if !self.away.keys().any(|image| self.has_unasked(*image) && ready(*image)) {
             return None;
         }
         let mut order = std::mem::take(&mut self.order);

@@ -8,6 +8,7 @@
 
 mod backing;
 mod commands;
+mod early;
 mod recovery;
 mod shared;
 mod standby;
@@ -98,8 +99,6 @@ pub(super) struct Family {
     pub(super) pace: Pace,
     /// When to begin fetching the pages that no thread waits for. `None` once that has begun.
     post_copy_at: Option<Instant>,
-    /// The pages to fetch first then.
-    hot: Vec<Want>,
     /// See [`TIDY_AFTER`]. `None` once that has passed.
     tidy_at: Option<Instant>,
     /// Whether complete address spaces wait for the next turn.

@@ -23,7 +23,7 @@ pub struct Stock {
     key: DigestKey,
     /// The file has exactly this content for each of these pages.
     digests: BTreeMap<u64, PageDigest>,
-    /// The pages that had changed in both of the last two rounds, as a first page and 64 bits.
+    /// See [`Stocks::hot`].
     hot: Vec<(u64, u64)>,
 }
 
@@ -94,10 +94,5 @@ impl Stock {
             // Otherwise they are freed with the stock.
             let _ = punch_pages(&self.file, first + run.start..first + run.end);
         }
-    }
-
-    /// The pages that the programs write all the time, as a first page and 64 bits.
-    pub(super) fn hot(&self) -> &[(u64, u64)] {
-        &self.hot
     }
 }

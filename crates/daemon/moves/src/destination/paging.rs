@@ -4,6 +4,7 @@
 use crate::destination::Destination;
 use crate::memory::shared::SharedPlace;
 use crate::memory::userfaultfds::SecondHand;
+use crate::payload::FrozenProcess;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::page_map::PageMap;
 use dunlin_pager::journal::Journal;
@@ -87,16 +88,31 @@ impl Paging {
         Ok(())
     }
 
+    fn standby(&mut self, image: ImageId) -> Option<&mut Standby> {
+        let has_image = |it: &&mut Family| it.members.iter().any(|member| member.1 == image);
+        self.0.iter_mut().find(has_image).map(|family| &mut family.standby)
+    }
+
+    /// Requests the pages that a process wrote last, if the freeze is long enough for them to come meanwhile.
+    pub(super) fn ask_early(&mut self, destination: &Destination, blank: &Blank, image: ImageId, of: &FrozenProcess) {
+        let is_long = self.0.iter().flat_map(|family| &family.members).nth(7).is_some();
+        if is_long && let Some((standby, ahead)) = self.standby(image).zip(of.ahead.as_ref()) {
+            let mappings = &of.essence.space.as_ref().unwrap_or(blank.space()).mappings;
+            standby.ask_for_stale(image, &Vec::from_iter(mappings.iter().map(|it| it.end)), &ahead.stale);
+            for place in of.shared.iter().filter(|place| place.is_served) {
+                let hot = destination.tasks.pager.stocks().hot(image.holder, place.memory);
+                standby.ask_for_hot(image, place.at, &hot);
+            }
+        }
+    }
+
     /// Gives the pager what has come ahead of the shared memory that this image serves.
     pub(super) fn add_stocks(&mut self, destination: &Destination, image: ImageId, places: &[SharedPlace]) {
         for place in places.iter().filter(|place| place.is_served) {
-            if let Some(family) = self
-                .0
-                .iter_mut()
-                .find(|it| it.members.iter().any(|member| member.1 == image))
+            if let Some(standby) = self.standby(image)
                 && let Some(stock) = destination.tasks.pager.stocks().take(image.holder, place.memory)
             {
-                family.standby.add_stock(image, place.at, stock);
+                standby.add_stock(image, place.at, stock);
             }
         }
     }

@@ -5,16 +5,13 @@
 //! [`SHARED`]. When the process of the keeper ends, another one takes over.
 
 use super::Family;
+use crate::spaces::Finish;
 use crate::spaces::space::{Need, Outcome, Run, runs};
-use crate::spaces::{Finish, Stock};
 use dunlin_cluster::page_map::{PAGE, PageMap, Place, SHARED, Want};
 use dunlin_proto::ids::ImageId;
 use dunlin_sys::uffd::UffdError;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-
-/// The most pages that are fetched first because the programs write them all the time. A fault may wait behind them.
-const HOT_PAGES: u32 = 256;
 
 /// What a thread that waits for a page needs, and whose map says so: the index of the address space, and the page's
 /// address in its map.
@@ -25,22 +22,6 @@ pub(super) struct Needed {
 }
 
 impl Family {
-    /// Uses a stock for the memory that an image serves at this shared address.
-    pub(super) fn add_stock(&mut self, image: ImageId, at: u64, stock: Stock) {
-        let mut count: u32 = self.hot.iter().map(|want| want.pages.count_ones()).sum();
-        for &(first, pages) in stock.hot() {
-            count += pages.count_ones();
-            if count > HOT_PAGES {
-                break;
-            }
-            let source = at + first * PAGE;
-            self.hot.push(Want { image, source, pages });
-        }
-        if let Some(holder) = self.holders.get_mut(&image) {
-            holder.store.add_stock(at, stock);
-        }
-    }
-
     /// Answers a fault if it needs no page from elsewhere. Otherwise returns the page.
     pub(super) fn needed(&mut self, index: usize, page: u64) -> Result<Needed, UffdError> {
         let space = &mut self.spaces[index];

@@ -1,9 +1,9 @@
 //! The thread of a new family. It can start and connect before its address spaces exist, so that a freeze need not wait for that.
 
-use super::Family;
 use super::backing::Backing;
 use super::shared::{away, shared_away};
 use super::start::Founders;
+use super::{Family, early};
 use crate::bell::Bell;
 use crate::journal::Journal;
 use crate::pool::Pool;
@@ -12,7 +12,9 @@ use crate::spaces::link::Link;
 use crate::spaces::needs::Need;
 use crate::spaces::space::Space;
 use crate::spaces::stats::Shared;
+use crate::spaces::store::{Store, Urgency};
 use crate::spaces::{Connect, NewSpace, Registry, SpaceHandle, Stock};
+use dunlin_cluster::page_map::{PAGE, Want};
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
 use std::collections::BTreeMap;
@@ -31,6 +33,8 @@ pub struct Standby {
     handle: FamilyHandle,
     /// The thread closes this channel when it has connected or stopped to wait for that.
     connected: Receiver<()>,
+    /// The thread takes these requests until the channel is closed, and then the adoption.
+    early: Sender<Vec<Want>>,
     adoption: Sender<Adoption>,
     stocks: Vec<(ImageId, u64, Stock)>,
 }
@@ -53,6 +57,7 @@ impl Standby {
         connect: Arc<Connect>,
     ) -> io::Result<Standby> {
         let ((send, commands), (connecting, connected), (adoption, adopted)) = (channel(), channel(), channel());
+        let (early, wanted) = channel::<Vec<Want>>();
         let handle = FamilyHandle {
             commands: send,
             bell: Arc::new(Bell::new()?),
@@ -62,6 +67,7 @@ impl Standby {
             client,
             handle: handle.clone(),
             connected,
+            early,
             adoption,
             stocks: Vec::new(),
         };
@@ -77,10 +83,19 @@ impl Standby {
             let spare = pool.take();
             pool.give(spare);
             drop(connecting);
+            let mut asked = Vec::new();
+            for wants in wanted {
+                let link = wants.first().and_then(|want| links.get_mut(&want.image));
+                if let Some(link) = link.filter(|link| link.is_up()) {
+                    wants.iter().for_each(|want| link.request(*want, Urgency::Later));
+                    link.flush();
+                    asked.extend(wants);
+                }
+            }
             if let Some(founders) = adopted
                 .recv()
                 .ok()
-                .and_then(|adoption: Adoption| adoption.found(links, pool))
+                .and_then(|adoption: Adoption| adoption.found(links, asked, pool))
             {
                 Family::new(registry, handle, commands, founders).run();
             }
@@ -92,6 +107,24 @@ impl Standby {
     /// Waits until the thread has connected, for at most a second since its start.
     pub fn await_connections(&self) {
         let _ = self.connected.recv();
+    }
+
+    /// Requests the short runs of `stale` now. The image must not change any more. `ends` are those of its mappings.
+    pub fn ask_for_stale(&self, image: ImageId, ends: &[u64], stale: &[(u64, u64)]) {
+        // If the thread has died, the adoption fails.
+        let _ = self.early.send(early::wants(image, ends, stale));
+    }
+
+    /// The same for the [hot pages](crate::spaces::Stocks::hot) of the memory at this shared address.
+    pub fn ask_for_hot(&self, image: ImageId, at: u64, hot: &[(u64, u64)]) {
+        let want = |&(first, pages): &(u64, u64)| {
+            Some(Want {
+                image,
+                source: at.checked_add(first * PAGE)?,
+                pages,
+            })
+        };
+        let _ = self.early.send(hot.iter().filter_map(want).collect());
     }
 
     /// Gives it what has come ahead of the memory that an image serves at this shared address.
@@ -147,7 +180,7 @@ impl Standby {
 
 impl Adoption {
     /// `None` if there are no address spaces.
-    fn found(self, links: BTreeMap<ImageId, Link>, pool: Pool) -> Option<Founders> {
+    fn found(self, links: BTreeMap<ImageId, Link>, asked: Vec<Want>, pool: Pool) -> Option<Founders> {
         let first = self.spaces.first()?;
         let mut founders = Founders {
             spaces: Vec::new(),
@@ -156,6 +189,7 @@ impl Adoption {
             observer: first.observer.clone(),
             inherited: Vec::new(),
             links,
+            asked,
             pool,
             post_copy_at: self.post_copy_at,
             needs: self.needs,

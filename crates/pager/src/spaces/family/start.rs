@@ -12,6 +12,7 @@ use crate::spaces::space::Space;
 use crate::spaces::stats::Shared;
 use crate::spaces::store::{Arrival, Store};
 use crate::spaces::{Connect, Observer, Registry, SpaceHandle, Stock, Survivor};
+use dunlin_cluster::page_map::Want;
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -54,6 +55,7 @@ pub(in crate::spaces) fn resume(
         post_copy_at: Instant::now(),
         backing,
         stocks: Vec::new(),
+        asked: Vec::new(),
     };
     super::recovery::settle_all(&mut survivors);
     for survivor in survivors {
@@ -90,6 +92,8 @@ pub(super) struct Founders {
     pub(super) inherited: Vec<Claims>,
     /// The connections that exist already.
     pub(super) links: BTreeMap<ImageId, Link>,
+    /// What was requested on them.
+    pub(super) asked: Vec<Want>,
     pub(super) pool: Pool,
     pub(super) post_copy_at: Instant,
     pub(super) backing: Backing,
@@ -126,7 +130,6 @@ impl Family {
             observer: founders.observer,
             client: founders.client,
             tidy_at: (founders.spaces.len() > 1).then(|| Instant::now() + TIDY_AFTER),
-            hot: Vec::new(),
             spaces: founders.spaces,
             holders: BTreeMap::new(),
             postponed: VecDeque::new(),
@@ -143,6 +146,12 @@ impl Family {
         };
         let mut claimed = Vec::new();
         family.spaces.iter_mut().for_each(|space| space.map.forget_asked());
+        for want in founders.asked {
+            family
+                .spaces
+                .iter_mut()
+                .for_each(|space| space.map.set_asked(want, true));
+        }
         // Include the images that have no missing pages any more, because they must be released.
         let images = family.spaces.iter().flat_map(|space| space.map.images());
         for image in images.chain(founders.links.keys().copied()).collect::<BTreeSet<_>>() {
@@ -162,7 +171,9 @@ impl Family {
             family.holders.insert(image, holder);
         }
         for (image, at, stock) in founders.stocks {
-            family.add_stock(image, at, stock);
+            if let Some(holder) = family.holders.get_mut(&image) {
+                holder.store.add_stock(at, stock);
+            }
         }
         claimed.into_iter().for_each(|image| family.arrived(image, Arrival::Up));
         // From here on, the holders have their own.

@@ -316,7 +316,6 @@ impl Family {
     /// Sends the requests of this turn.
     pub(super) fn ask(&mut self) {
         if self.post_copy_at.take_if(|at| *at <= Instant::now()).is_some() {
-            self.ask_for_hot();
             self.survey();
         }
         if self.post_copy_at.is_none() {
@@ -327,21 +326,11 @@ impl Family {
         }
     }
 
-    fn ask_for_hot(&mut self) {
-        for want in std::mem::take(&mut self.hot) {
-            let targets = self.spaces.iter().flat_map(|space| space.map.targets(want));
-            let pages = targets.fold(0, |all, it| all | (u64::MAX >> (64 - it.pages) << it.bit));
-            if pages != 0 && self.holders.get(&want.image).is_some_and(|it| it.store.is_up()) {
-                self.ask_for(Want { pages, ..want }, Urgency::Later);
-            }
-        }
-    }
-
     /// Asks the holders which of the missing pages have content.
     fn survey(&mut self) {
         for (image, holder) in &mut self.holders {
             let maps = self.spaces.iter().map(|space| &space.map);
-            let lacking = maps.filter(|map| map.per_image().contains_key(image));
+            let lacking = maps.filter(|map| map.has_unasked(*image));
             let mut ranges: Vec<_> = lacking.flat_map(|map| map.sources(*image)).collect();
             // One request for the pages of a small region tells as much, and each scan delays the bulk.
             ranges.retain(|(_, pages)| *pages > 64);

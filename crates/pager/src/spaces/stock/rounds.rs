@@ -24,6 +24,10 @@ const LOOK: Duration = Duration::from_millis(250);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The tag of all requests. Replies come in order.
 const TAG: u32 = 0;
+/// The most requests and pages for what is hot in one memory.
+const MOST_HOT: (usize, u32) = (96, 1536);
+/// If so many of 64 pages change all the time, those that change now and then count as hot too.
+const DENSE: u32 = 8;
 
 /// Shared memory that an image serves while its programs run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +108,14 @@ impl Stocks {
             job.asked.notify_one();
         }
         Ok(*round)
+    }
+
+    /// The pages of that memory which its programs write all the time, as a first page and 64 bits.
+    pub fn hot(&self, source: Slot, memory: u64) -> Vec<(u64, u64)> {
+        let shelf = lock(&self.shelves).get(&(source, memory)).and_then(Weak::upgrade);
+        shelf
+            .and_then(|shelf| lock(&shelf).as_ref().map(|stock| stock.hot.clone()))
+            .unwrap_or_default()
     }
 
     /// Takes what has come of the memory with this inode on that node.
@@ -244,10 +256,27 @@ impl Memory {
             });
         }
         let before = std::mem::replace(&mut self.changed, changed);
-        let again = |(first, bits): (&u64, &u64)| Some((*first, bits & before.get(first)?));
-        let hot = self.changed.iter().filter_map(again).filter(|(_, bits)| *bits != 0);
-        self.with(|stock| stock.hot = hot.collect())
+        self.with(|stock| stock.hot = hot(&before, &self.changed))
     }
+}
+
+/// The pages that two rounds have both fetched. Dense ones come first, because a single one may be chance.
+fn hot(before: &Pages, last: &Pages) -> Vec<(u64, u64)> {
+    let mut all = Vec::from_iter(last.iter().filter_map(|(first, bits)| {
+        let earlier = before.get(first)?;
+        let twice = (bits & earlier).count_ones();
+        (twice > 0).then_some((
+            twice,
+            *first,
+            if twice >= DENSE { bits | earlier } else { bits & earlier },
+        ))
+    }));
+    all.sort_unstable();
+    let fitting = all.into_iter().rev().scan(MOST_HOT.1, |room, (_, first, bits)| {
+        *room = room.checked_sub(bits.count_ones())?;
+        Some((first, bits))
+    });
+    fitting.take(MOST_HOT.0).collect()
 }
 
 const UNASKED: Malformed = Malformed("an answer to what was not asked");
