@@ -10,6 +10,50 @@ use std::time::{Duration, Instant};
 const STEP_PAGES: (u32, u32) = (8, 64);
 /// If a program has not faulted for this long, the steps are as large as possible.
 const CALM: Duration = Duration::from_millis(2);
+/// If a program has faulted within this time, it counts as running.
+const RUNNING: Duration = Duration::from_millis(100);
+/// How long a tree works off what has piled up in its freeze: for each process, and at most.
+const CATCH_UP: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
+/// A rest is so many times as long as the work before it, and at most so long.
+const REST: (u32, Duration) = (2, Duration::from_millis(10));
+
+/// Spaces the comparison of a stock out while its programs run. No link limits it, so it would take all CPUs.
+///
+/// The work includes waits for a CPU at both nodes. So the rests grow with their load.
+pub(crate) struct Rests {
+    caught_up: Instant,
+    until: Instant,
+    working_since: Option<Instant>,
+}
+
+impl Rests {
+    pub(crate) fn new(now: Instant, processes: usize) -> Rests {
+        let caught_up = now + (CATCH_UP.0 * processes as u32).min(CATCH_UP.1);
+        Rests {
+            caught_up,
+            until: caught_up,
+            working_since: None,
+        }
+    }
+
+    pub(crate) fn is_catching_up(&self, now: Instant) -> bool {
+        now < self.caught_up
+    }
+
+    /// Whether the next requests may go. The last ones must be answered.
+    pub(crate) fn is_over(&mut self, now: Instant) -> bool {
+        if let Some(since) = self.working_since {
+            self.until = now + ((now - since) * REST.0).min(REST.1);
+        }
+        self.working_since = (self.until <= now).then_some(now);
+        self.working_since.is_some()
+    }
+
+    /// When to ask again, after [`Rests::is_over`] has said no.
+    pub(crate) fn next_look(&self, now: Instant) -> Instant {
+        self.until.min(now + REST.1)
+    }
+}
 
 /// The step size for one family of address spaces.
 #[derive(Debug)]
@@ -51,6 +95,11 @@ impl Pace {
         self.last_fault.is_some_and(|at| now.duration_since(at) <= CALM)
     }
 
+    /// Whether the program runs, as far as its faults tell.
+    pub(crate) fn is_running(&self, now: Instant) -> bool {
+        self.last_fault.is_some_and(|at| now.duration_since(at) <= RUNNING)
+    }
+
     /// The number of pages to handle before the next look for faults.
     pub(crate) fn step_pages(&self, now: Instant) -> u32 {
         if self.is_pressed(now) {
@@ -64,6 +113,14 @@ impl Pace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_comparison_waits_for_a_tree_and_then_rests_in_proportion() {
+        let start = Instant::now();
+        let mut rests = Rests::new(start, 20);
+        let over = [99, 100, 102, 105, 106, 900, 910].map(|ms| rests.is_over(start + Duration::from_millis(ms)));
+        assert_eq!(over, [false, true, false, false, true, false, true]);
+    }
 
     #[test]
     fn steps_are_small_for_programs_that_work_between_faults_and_grow_for_others() {

@@ -22,7 +22,7 @@ use super::stats::Shared;
 use super::store::Store;
 use super::{Connect, Finish, Observer, Registry, SpaceHandle, SpaceId};
 use crate::journal::Journal;
-use crate::pace::Pace;
+use crate::pace::{Pace, Rests};
 use crate::pool::Pool;
 use dunlin_cluster::page_map::{PageMap, Want};
 use dunlin_proto::ids::ImageId;
@@ -61,6 +61,8 @@ pub(super) struct Holder {
     pub(super) bulk_waits_since: Option<Instant>,
     /// How many pages of the bulk were requested again for faults, since its last answer.
     pub(super) overtaken: u64,
+    /// Set if the store has a stock.
+    rests: Option<Rests>,
     /// Whether the journals record that no page of the image is needed any more.
     done: bool,
 }
@@ -99,6 +101,8 @@ pub(super) struct Family {
     pub(super) pace: Pace,
     /// When to begin fetching the pages that no thread waits for. `None` once that has begun.
     post_copy_at: Option<Instant>,
+    /// When to look whether a rest of the bulk is over.
+    rested_at: Option<Instant>,
     /// See [`TIDY_AFTER`]. `None` once that has passed.
     tidy_at: Option<Instant>,
     /// Whether complete address spaces wait for the next turn.
@@ -148,7 +152,7 @@ impl Family {
         for holder in self.holders.values() {
             timeout = timeout.into_iter().chain(holder.bulk_delay(now)).min();
         }
-        let due = self.post_copy_at.into_iter().chain(self.tidy_at);
+        let due = self.post_copy_at.into_iter().chain(self.tidy_at).chain(self.rested_at);
         timeout = due.map(|at| at.saturating_duration_since(now)).chain(timeout).min();
         if busy {
             timeout = Some(Duration::ZERO);

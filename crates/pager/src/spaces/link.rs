@@ -41,6 +41,7 @@ pub(super) struct Link {
     survey: Vec<(u64, u64)>,
     /// By the shared address of their memory.
     stocks: BTreeMap<u64, Stock>,
+    is_comparing: bool,
 }
 
 enum State {
@@ -78,6 +79,7 @@ impl Link {
             releasing: false,
             survey: Vec::new(),
             stocks: BTreeMap::new(),
+            is_comparing: false,
         };
         link.start();
         link
@@ -232,6 +234,14 @@ impl Store for Link {
         }
     }
 
+    fn has_bulk(&self) -> bool {
+        matches!(&self.state, State::Up(lanes) if lanes.bulk.outstanding() > 0)
+    }
+
+    fn is_comparing(&self) -> bool {
+        self.is_comparing
+    }
+
     fn is_urgent(&self) -> bool {
         match &self.state {
             State::Up(lanes) => lanes.faults.outstanding() > 0,
@@ -341,6 +351,9 @@ impl Store for Link {
                         // Reset the pause only now. Otherwise a holder that accepts connections and breaks them would
                         // be called at full speed.
                         self.backoff = BACKOFF.0;
+                        if urgency == Urgency::Later && present | compared.same != 0 {
+                            self.is_comparing = compared.same.count_ones() > present.count_ones();
+                        }
                         let Err(error) = self.complete(want, present, compared, &mut data) else {
                             let present = present | compared.same;
                             return Some(Arrival::Pages { want, present, data });

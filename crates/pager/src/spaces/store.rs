@@ -53,6 +53,10 @@ pub(super) trait Store {
     fn request(&mut self, want: Want, urgency: Urgency);
     /// Whether it is connected and every request is answered.
     fn is_idle(&self) -> bool;
+    /// Whether a request that is not urgent is unanswered.
+    fn has_bulk(&self) -> bool;
+    /// Whether the last pages of the bulk came mostly from a stock.
+    fn is_comparing(&self) -> bool;
     /// Whether an urgent request is unanswered.
     fn is_urgent(&self) -> bool;
     /// Whether the page was requested and will arrive about as soon as after a new request.

@@ -3,7 +3,7 @@
 use super::backing::Backing;
 use super::{Family, Holder, TIDY_AFTER};
 use crate::bell::Bell;
-use crate::pace::Pace;
+use crate::pace::{Pace, Rests};
 use crate::pool::Pool;
 use crate::spaces::claims::{Claims, Command, FamilyHandle};
 use crate::spaces::link::Link;
@@ -130,6 +130,7 @@ impl Family {
             observer: founders.observer,
             client: founders.client,
             tidy_at: (founders.spaces.len() > 1).then(|| Instant::now() + TIDY_AFTER),
+            rested_at: None,
             spaces: founders.spaces,
             holders: BTreeMap::new(),
             postponed: VecDeque::new(),
@@ -166,6 +167,7 @@ impl Family {
                 claim: Arc::new(()),
                 bulk_waits_since: None,
                 overtaken: 0,
+                rests: None,
                 done: false,
             };
             family.holders.insert(image, holder);
@@ -173,6 +175,7 @@ impl Family {
         for (image, at, stock) in founders.stocks {
             if let Some(holder) = family.holders.get_mut(&image) {
                 holder.store.add_stock(at, stock);
+                holder.rests = Some(Rests::new(Instant::now(), family.spaces.len()));
             }
         }
         claimed.into_iter().for_each(|image| family.arrived(image, Arrival::Up));

@@ -1,7 +1,7 @@
 //! Requests pages from the stores of a family and installs what arrives.
 
 use super::shared::Needed;
-use super::{Family, PAUSE, Postponed, SHORTAGE};
+use super::{Family, Holder, PAUSE, Postponed, SHORTAGE};
 use crate::bits;
 use crate::spaces::claims::Probe;
 use crate::spaces::space::{Need, Outcome};
@@ -341,12 +341,27 @@ impl Family {
     }
 
     fn ask_for_bulk(&mut self) {
-        let narrow = self.pace.is_pressed(Instant::now());
-        self.holders.values_mut().for_each(|holder| holder.store.narrow(narrow));
+        let (now, mut resting) = (Instant::now(), Vec::new());
+        let (is_pressed, is_running) = (self.pace.is_pressed(now), self.pace.is_running(now));
+        self.rested_at = None;
+        for (image, Holder { store, rests, .. }) in &mut self.holders {
+            let rests = rests
+                .as_mut()
+                .filter(|it| is_running && (store.is_comparing() || it.is_catching_up(now)));
+            store.narrow(is_pressed || rests.is_some());
+            let Some(rests) = rests else { continue };
+            if store.has_bulk() {
+                resting.push(*image);
+            } else if !rests.is_over(now) {
+                resting.push(*image);
+                self.rested_at = self.rested_at.into_iter().chain([rests.next_look(now)]).min();
+            }
+        }
         for index in 0..self.spaces.len() {
             loop {
                 let holders = &self.holders;
-                let ready = |image| holders.get(&image).is_some_and(|h| h.store.has_room());
+                let ready =
+                    |image| !resting.contains(&image) && holders.get(&image).is_some_and(|h| h.store.has_room());
                 let Some(want) = self.spaces[index].map.next(ready) else {
                     break;
                 };
