@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 const RESUMED_WITHIN: Duration = Duration::from_millis(10);
 /// The same for a move without keepers. Its cleanup frees all memory.
 const KEEPERLESS_WITHIN: Duration = Duration::from_millis(250);
-/// How much longer it waits for each thread. After the resume, it waits as long for each further process, because a tree first
+/// How much longer it waits for each thread. After the resume, it waits four times as long for each further process, because a tree first
 /// works off what has piled up in its freeze.
 const PER_TASK: Duration = Duration::from_millis(1);
 const MAX_TASKS: usize = 250;
@@ -102,7 +102,7 @@ impl DepartedMove {
         let mut runs = driver.resumes_by(deadline);
         if runs {
             frozen.held.parts.iter_mut().for_each(|part| part.resumed());
-            std::thread::sleep(for_tasks(stopped.len()));
+            std::thread::sleep(for_tasks((4 * stopped.len()).saturating_sub(3)));
         }
         let needed = mover.relatives.needed(&frozen.prepared.process_set.members);
         for process in &stopped {
