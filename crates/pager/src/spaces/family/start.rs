@@ -145,7 +145,7 @@ impl Family {
             is_shared_away: true,
             backing: founders.backing,
         };
-        let mut claimed = Vec::new();
+        let mut claimed = None;
         family.spaces.iter_mut().for_each(|space| space.map.forget_asked());
         for want in founders.asked {
             family
@@ -158,12 +158,14 @@ impl Family {
         for image in images.chain(founders.links.keys().copied()).collect::<BTreeSet<_>>() {
             let connect = || Link::new(image, family.client, family.connect.clone(), family.handle.bell.clone());
             let link = founders.links.remove(&image).unwrap_or_else(connect);
+            let mut need = Need::new(&family.registry, image);
             if link.is_up() {
-                claimed.push(image);
+                need.claimed();
+                claimed = Some(image);
             }
             let holder = Holder {
                 store: Box::new(link),
-                need: Need::new(&family.registry, image),
+                need,
                 claim: Arc::new(()),
                 bulk_waits_since: None,
                 overtaken: 0,
@@ -178,7 +180,10 @@ impl Family {
                 holder.rests = Some(Rests::new(Instant::now(), family.spaces.len()));
             }
         }
-        claimed.into_iter().for_each(|image| family.arrived(image, Arrival::Up));
+        // Once is enough. It tells all address spaces.
+        if let Some(image) = claimed {
+            family.arrived(image, Arrival::Up);
+        }
         // From here on, the holders have their own.
         drop(founders.needs);
         family
