@@ -71,6 +71,8 @@ impl RebuiltArrival {
                 ));
             }
             site.blanks[all.len()].expand_pages(&process.plan, &mut frozen.essence)?;
+            let blank = &site.blanks[all.len()];
+            site.paging.ask_early(&site.destination, blank, process.image, &frozen);
             all.push((process, frozen));
         }
         let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;
