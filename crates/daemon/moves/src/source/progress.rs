@@ -169,16 +169,14 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// Reports that the processes have moved, once. If their pages follow later, an event tells of the waits.
+    /// Reports that the processes have moved, once. If their pages follow later, the log tells of the waits.
     pub(super) fn report_moved(&mut self, context: &Context, members: &[Pid]) {
-        /// Shorter waits get no event of their own.
-        const NOTABLE_MS: f64 = 1.0;
         let (reports, events) = (self.reports(context, members), &context.mover.tasks.events);
         let (program, to) = (self.history.program.clone(), context.request.to.clone());
         let waits = self.drained.and_then(|_| Waits::longest(&reports));
         if std::mem::replace(&mut self.is_reported, true) {
-            if let Some(waits) = waits.filter(|it| it.page_ms + it.file_ms.unwrap_or(0.0) >= NOTABLE_MS) {
-                events.record(&What::Waited(program, to, waits));
+            if let Some(waits) = waits {
+                tracing::info!("{program} has {waits} after its move to {to}");
             }
             return;
         }

@@ -34,8 +34,6 @@ pub enum What {
     /// A process has moved from this node to that one, with so many others, and this freeze. It has the waits if all
     /// pages have followed.
     Moved(Program, String, usize, Duration, Option<Waits>),
-    /// The pages of a process have followed it to that node, after [`What::Moved`].
-    Waited(Program, String, Waits),
     /// The first process of a detached run has ended here.
     Exited(Program, ExitStatus),
     /// A run, which this node may not know, has reached its limit of so many bytes. The kernel has killed so many processes.
@@ -116,7 +114,6 @@ impl What {
             What::Dead(node) => ("dead", true, Some(node), None),
             What::Off(node) => ("off", false, Some(node), None),
             What::Moved(program, node, ..) => ("moved", false, Some(node), Some(program)),
-            What::Waited(program, node, _) => ("waited", false, Some(node), Some(program)),
             What::Exited(program, _) => ("exited", false, None, Some(program)),
             What::OutOfMemory(program, ..) => ("out-of-memory", false, None, program.as_ref()),
             What::Restarted(program) => ("restarted", false, None, Some(program)),
@@ -190,7 +187,6 @@ impl fmt::Display for What {
                 )?;
                 waits.iter().try_for_each(|waits| write!(f, ", {waits}"))
             }
-            What::Waited(program, node, waits) => write!(f, "{program} has {waits} after its move to {node}"),
             What::Exited(program, ExitStatus::Code(code)) => write!(f, "{program} has exited with {code}"),
             What::Exited(program, ExitStatus::Signal { signal, .. }) => {
                 write!(f, "{program} was killed by signal {signal}")
