@@ -209,11 +209,8 @@ impl Server {
                 }
             }
             let request: FileRequest = frame::read_within(&mut channel, MAX_FRAME)?;
-            let is_harmless = matches!(request.call, FileCall::Forget(..) | FileCall::Close(_));
-            let visit = self
-                .own_cache()
-                .filter(|_| !is_harmless)
-                .map(own_cache::OwnCache::visit);
+            let visit_if = |is_due: bool| self.own_cache().filter(|_| is_due).map(own_cache::OwnCache::visit);
+            let (visit, mut is_contested) = (visit_if(!own_cache::is_harmless(&request.call)), false);
             let pass = self.admit(from, &request.call, PATIENCE)?;
             let lane = session.lanes.get(request.lane as usize);
             let mut last = lock(lane.ok_or(io::ErrorKind::InvalidData)?);
@@ -224,9 +221,12 @@ impl Server {
             if request.number > last.0 {
                 let context = self.context(&session, request.rights.as_ref());
                 let reply: FileReply = context.answer(request.call, request.known).map_err(Errno::raw_os_error);
+                is_contested = matches!(&reply, Ok(FileAnswer::Node(found)) if found.is_contested);
                 *last = (request.number, frame::encode(&reply)?);
             }
             drop((pass, visit));
+            // The owner learns by the attributes of a FIFO that another node holds it too.
+            drop(visit_if(is_contested));
             session.outlet.send(&mut channel, &last.1)?;
         }
     }

@@ -1,6 +1,6 @@
-//! Lets the kernel of a volume's owner cache, while no other node uses the volume.
+//! Lets the kernel of a volume's owner cache, while no other node opens or changes its files.
 //!
-//! That kernel knows of its own changes, so no file is watched. It caches for one *period* at a time. A call of another node
+//! That kernel knows of its own changes, so no file is watched. It caches for one *period* at a time. Such a call
 //! ends the period, and waits until the caches are dropped.
 
 use super::CallContext;
@@ -46,8 +46,25 @@ pub(crate) struct Period<'a> {
     pub stamp: Stamp,
 }
 
-/// A call of another node, or a copy of the volume. The owner caches nothing meanwhile.
+/// A call of another node, or a handover. The owner caches nothing meanwhile.
 pub(crate) struct Visit<'a>(&'a OwnCache);
+
+/// Whether a call leaves all names, attributes and content as they are. The destination of a move prepares with these.
+pub(super) fn is_harmless(call: &FileCall) -> bool {
+    use FileCall::{Adopt, Attributes, Close, Forget, GetExtended, Hold, Locate, Lookup, Space};
+    matches!(
+        call,
+        Lookup(_)
+            | Hold(_)
+            | Forget(..)
+            | Locate(_)
+            | Attributes(_)
+            | GetExtended { .. }
+            | Space(_)
+            | Adopt(_)
+            | Close(_)
+    )
+}
 
 impl OwnCache {
     /// No program has the files from before they became a volume. It would change them unseen.
