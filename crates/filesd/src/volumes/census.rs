@@ -22,6 +22,8 @@ const MAX_NEW_BYTES: usize = 16 << 20;
 pub(super) struct Census {
     pub all: Inventory,
     pub writes: WriteWatch,
+    /// Whether it is certain that no other process has changed a file since the first listing, or closed a writable one.
+    pub is_undisturbed: bool,
     /// The files that clients hold and that have no name.
     pub nameless: HashMap<Inode, OwnedFd>,
     spots: BTreeSet<(Inode, Spot)>,
@@ -45,6 +47,7 @@ impl Census {
         Ok(Census {
             all: Inventory::default(),
             writes: WriteWatch::new().map_err(|error| io::Error::other(format!("fanotify: {error}")))?,
+            is_undisturbed: true,
             nameless: HashMap::new(),
             spots: BTreeSet::new(),
             watch: NameWatch::new().ok(),
@@ -69,6 +72,8 @@ impl Census {
         let (mut has_changed, touched) = (false, &mut self.touched);
         let is_complete = self.watch.as_ref().is_some_and(|watch| {
             watch.drain(|change| {
+                // A new directory is not watched at first.
+                self.is_undisturbed &= change.is_own && !(change.is_of_directory && change.is_of_entry);
                 let (directory, name) = match (self.directories.get(&change.directory), change.name) {
                     // It is reserved, or so new that its name has an event too.
                     (None, b".") => return,
@@ -84,6 +89,7 @@ impl Census {
                 }
             })
         });
+        self.is_undisturbed &= is_complete;
         self.touched.take_if(|it| !is_complete || it.len() > MAX_TOUCHED);
         has_changed
     }
@@ -115,6 +121,7 @@ impl Census {
         if let Some(touched) = &mut self.touched {
             for spot in now.linked_outside() {
                 touched.entry(spot).or_default();
+                self.is_undisturbed = false;
             }
         }
         self.spots

@@ -36,6 +36,11 @@ pub(super) struct Fence {
 impl Outsiders<'_> {
     /// Fails for any use by a program, which is then older than the volume, and for a writer outside the nest.
     pub fn check(&self, inventory: &Inventory) -> io::Result<()> {
+        self.search(inventory, true)
+    }
+
+    /// Unless the files `may_have_writers`, it reads only the descriptors and working directories of programs.
+    fn search(&self, inventory: &Inventory, may_have_writers: bool) -> io::Result<()> {
         let (top, served) = (inventory.names.values().next().copied(), self.root.table.all_nodes());
         if served
             .iter()
@@ -52,12 +57,11 @@ impl Outsiders<'_> {
             .filter(|it| !self.daemon.is_ours(*it) && !holders::shares_descriptors(self.daemon.pid(), *it))
         {
             let namespace = ProcDir::process(process).link("ns/pid");
-            match find_use(
-                process,
-                namespace.is_ok_and(|it| it.as_os_str().as_bytes() == nest.as_bytes()),
-                files.clone(),
-                &devices,
-            ) {
+            let is_program = namespace.is_ok_and(|it| it.as_os_str().as_bytes() == nest.as_bytes());
+            if !is_program && !may_have_writers {
+                continue;
+            }
+            match find_use(process, is_program, files.clone(), may_have_writers.then_some(&devices)) {
                 Answer::None => {}
                 Answer::Found(all) => all.iter().try_for_each(blame)?,
                 Answer::Unknown => stalled = Some(process),
@@ -73,7 +77,9 @@ impl Outsiders<'_> {
     }
 
     /// Holds up new writers, and then checks for old ones. [`Outsiders::confirm`] must follow.
-    pub fn fence(&self, server: &Server) -> io::Result<Fence> {
+    ///
+    /// `is_undisturbed` tells whether no other process has closed a writable file since the last [`Outsiders::check`].
+    pub fn fence(&self, server: &Server, is_undisturbed: impl FnOnce() -> bool) -> io::Result<Fence> {
         let (blocker, mut blocked) = (OpenBlocker::start(Access::Write, self.daemon.clone())?, Ok(()));
         let inventory = self.tree.scan(|directory| {
             if blocked.is_ok() {
@@ -84,14 +90,24 @@ impl Outsiders<'_> {
         if let Err(error) = blocked {
             tracing::warn!(%error, "a process outside the nest can open a file just as its volume leaves");
         }
-        self.check(&inventory)?;
-        let own = server.table.descriptors(|_| true);
+        let (own, mut is_counted) = (server.table.descriptors(|_| true), true);
         let is_doubtful = |(id, file): &(FileId, OwnedFd)| {
             let others = || holders::count(file.as_fd(), Access::Write, own.get(id).map_or(&[], Vec::as_slice));
-            holders::descriptions(file.as_fd(), Access::Write).is_some_and(|all| all > 0)
-                && others().is_none_or(|it| it.descriptions > 0)
+            let all = holders::descriptions(file.as_fd(), Access::Write);
+            is_counted &= all.is_some();
+            all.is_some_and(|all| all > 0) && others().is_none_or(|it| it.descriptions > 0)
         };
-        let doubtful = self.regular_files(&inventory).filter(is_doubtful).collect();
+        let doubtful = Vec::from_iter(self.regular_files(&inventory).filter(is_doubtful));
+        // The counts miss only a mapping on overlayfs whose descriptor is closed. The kernel reports a close before it lowers
+        // the count, so the events come second.
+        let may_have_writers =
+            !(is_counted && doubtful.is_empty() && inventory.linked_outside().is_empty() && is_undisturbed());
+        tracing::debug!(
+            doubtful = doubtful.len(),
+            may_have_writers,
+            "the writers of a volume are counted"
+        );
+        self.search(&inventory, may_have_writers)?;
         Ok(Fence { blocker, doubtful })
     }
 
@@ -131,7 +147,8 @@ impl Outsiders<'_> {
     }
 }
 
-fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>, devices: &HashSet<u64>) -> Answer {
+/// It reads the mappings only if it gets the `devices` of the files.
+fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>, devices: Option<&HashSet<u64>>) -> Answer {
     let (mut thread, access) = (process, if is_program { Access::Any } else { Access::Write });
     for descriptor in holders::descriptors(process) {
         if files.contains(&descriptor.file) && (is_program || descriptor.has(access)) {
@@ -147,6 +164,7 @@ fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>, devices
     {
         return Answer::Found(vec![Holder { process, link }]);
     }
+    let Some(devices) = devices else { return Answer::None };
     let (wanted, devices) = (files.clone(), devices.clone());
     let is_wanted = move |inode| devices.iter().any(|it| wanted.contains(&(*it, inode)));
     match may_map(process, is_wanted) {

@@ -113,6 +113,7 @@ impl Sender<'_> {
             work = self.keep_close(lead, work)?;
             std::thread::sleep(AFTER_FREEZE);
         }
+        tracing::debug!("the handover of a volume begins");
         self.catch_up(work)
     }
 
@@ -145,9 +146,12 @@ impl Sender<'_> {
 
     /// Sends a round that is not the last, and returns its work.
     fn round(&mut self, (steps, work): Plan) -> io::Result<u64> {
+        let began = Instant::now();
         self.send_round(&steps)?;
+        let sent = began.elapsed();
         self.feed
             .confirm(if work > 0 { &CopyStep::Sync } else { &CopyStep::Check })?;
+        tracing::debug!(work, ?sent, synced = ?began.elapsed(), "a round of a volume is sent");
         self.original.left.store(0, Ordering::Relaxed);
         Ok(work)
     }
@@ -221,7 +225,11 @@ impl Sender<'_> {
             self.feed.send(&CopyStep::Approach)?;
             self.feed.confirm(&CopyStep::Sync)?;
         }
-        let fence = self.original.outsiders.fence(self.original.server)?;
+        let Original { outsiders, server, .. } = self.original;
+        let fence = outsiders.fence(server, || {
+            self.note_events();
+            self.census.is_undisturbed
+        })?;
         // No event tells of a new link outside the volume, or of a new mount.
         self.census.distrust();
         let plan = self.plan()?;
@@ -268,6 +276,7 @@ impl Sender<'_> {
         if !is_complete || written.iter().any(Result::is_err) {
             distrust(&mut self.dirt, self.census.all.files.keys());
         }
+        self.census.is_undisturbed &= is_complete && written.is_empty();
         self.census.note_events() || !is_complete || !written.is_empty()
     }
 

@@ -22,6 +22,10 @@ pub struct NameChange<'a> {
     pub name: &'a [u8],
     /// Whether the name was made, removed or renamed. Otherwise only its file has changed.
     pub is_of_entry: bool,
+    /// Whether the file is a directory.
+    pub is_of_directory: bool,
+    /// Whether this process has made the change.
+    pub is_own: bool,
 }
 
 impl NameWatch {
@@ -75,12 +79,15 @@ fn take<'a>(events: &mut &'a [u8]) -> Option<NameChange<'a>> {
     let info = event.get(METADATA..)?;
     (*info.first()? == libc::FAN_EVENT_INFO_TYPE_DFID_NAME).then_some(())?;
     let (bytes, name) = info.get(20..)?.split_at_checked(word(info, 12)? as usize)?;
+    let mask = u64::from_ne_bytes(*event[8..].first_chunk()?);
     Some(NameChange {
         directory: Handle {
             kind: word(info, 16)? as i32,
             bytes: bytes.to_vec(),
         },
         name: name.split(|byte| *byte == 0).next()?,
-        is_of_entry: u64::from_ne_bytes(*event[8..].first_chunk()?) & OF_ENTRIES != 0,
+        is_of_entry: mask & OF_ENTRIES != 0,
+        is_of_directory: mask & libc::FAN_ONDIR != 0,
+        is_own: word(event, 20)? == std::process::id(),
     })
 }
