@@ -34,8 +34,8 @@ const BRIEF_HOLDS: (Duration, u32) = (Duration::from_millis(20), 8);
 const REST: Duration = Duration::from_millis(250);
 /// After so many rounds that leave three quarters of the work, the writers are too fast for a copy ahead.
 const MAX_FUTILE: u32 = 2;
-/// How long moved programs may catch up with their clients, so that no request waits for the freeze and the last round.
-const AFTER_FREEZE: Duration = Duration::from_millis(200);
+/// How long the handover leaves the CPUs to the end of the freeze, and to the requests that have waited for that.
+const AFTER_COMMIT: Duration = Duration::from_millis(20);
 
 /// A volume that is to be copied.
 pub(super) struct Original<'a> {
@@ -111,7 +111,7 @@ impl Sender<'_> {
         let mut work = self.round(first)?;
         if let Some(lead) = self.original.lead {
             work = self.keep_close(lead, work)?;
-            std::thread::sleep(AFTER_FREEZE);
+            std::thread::sleep(AFTER_COMMIT);
         }
         tracing::debug!("the handover of a volume begins");
         self.catch_up(work)

@@ -229,6 +229,8 @@ impl<'a> Outgoing<'a> {
             Stage::Frozen(frozen) => *frozen,
             other => return self.stage = other,
         };
+        let volumes = &self.context.mover.preflight.volumes;
+        volumes.finish_copies(&mut self.progress.history.copies, &self.members);
         self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context, driver)));
         steps::mark("making the image (not waited for)");
     }
@@ -299,8 +301,6 @@ impl Work for Outgoing<'_> {
                 self.progress.steps = steps::take(Side::Source);
                 self.progress.resumed = Some(driver.resumed_at.unwrap_or_else(Instant::now));
                 self.progress.tell_phase(&self.context, MovePhase::Resume);
-                let volumes = &self.context.mover.preflight.volumes;
-                volumes.finish_copies(&mut self.progress.history.copies, &self.members);
                 if self.context.request.wait == WaitFor::Resumed {
                     self.progress.report_moved(&self.context, &self.members);
                 }

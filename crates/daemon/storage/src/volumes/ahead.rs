@@ -73,7 +73,7 @@ impl Volumes {
         }
     }
 
-    /// These processes run at the destination. Their volumes follow, unless another program has got one meanwhile.
+    /// These processes belong to the destination. Their volumes follow, unless another program has got one meanwhile.
     pub fn finish_copies(&self, copies: &mut CopiesAhead, members: &[Pid]) {
         copies.end(|id| self.leaves_with(id, members));
     }
