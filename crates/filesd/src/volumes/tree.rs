@@ -328,12 +328,13 @@ pub(super) fn set_properties(file: &OwnedFd, wanted: &FileProperties) -> io::Res
 
 /// Reads up to `length` bytes. There are fewer only at the end of the file.
 pub(super) fn read_at(file: &OwnedFd, offset: u64, length: u64) -> io::Result<Vec<u8>> {
-    let (mut bytes, mut filled) = (vec![0; length as usize], 0);
-    while filled < bytes.len() {
-        match rustix::io::pread(file, &mut bytes[filled..], offset + filled as u64)? {
-            0 => bytes.truncate(filled),
-            read => filled += read,
+    let mut bytes = Vec::with_capacity(length as usize);
+    while bytes.len() < length as usize {
+        let at = offset + bytes.len() as u64;
+        if rustix::io::pread(file, rustix::buffer::spare_capacity(&mut bytes), at)? == 0 {
+            break;
         }
     }
+    bytes.truncate(length as usize);
     Ok(bytes)
 }
