@@ -62,6 +62,7 @@ pub fn detach<const N: usize>(name: &CStr, cgroup: Option<&Path>) -> io::Result<
         },
     );
     open_files::raise_limit();
+    open_files::grow_table();
     allocator::limit_arenas(4);
     allocator::reuse_blocks(4 * MAX_DATA as i32, 8 * MAX_DATA as i32);
     Ok(Some(fds))

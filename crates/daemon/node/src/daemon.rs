@@ -153,6 +153,7 @@ impl Daemon {
         }
         // Raise the limit only now: programs of a new nest inherit the limit that this daemon was started with.
         open_files::raise_limit();
+        open_files::grow_table();
         if let Err(error) = dunlin_sys::holders::prepare() {
             tracing::warn!(%error, "moves will miss the holders of a file that /proc does not show");
         }
