@@ -13,8 +13,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 
 const RANGES_PER_CALL: usize = 256;
-/// How many pages one call protects. The program's mmap(2) waits meanwhile.
-const PROTECTED_PER_CALL: u64 = 16_384;
+/// How many pages one call finds. An mmap(2) or exec in that address space waits meanwhile, and all readers wait behind it.
+const PAGES_PER_CALL: u64 = 8192;
 
 /// A set of properties of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -76,6 +76,11 @@ impl Query {
         report: Kinds(0),
         protect: false,
     };
+    /// The same for anonymous mappings. It is faster, because [`Kinds::FILE`] costs a cache miss for each page.
+    pub const ANONYMOUS_CONTENT: Query = Query {
+        none_of: Kinds(Kinds::ZERO.0 | Kinds::GUARD.0),
+        ..Query::CONTENT
+    };
     /// Pages that are certainly in memory, whatever their content. (A page in swap cannot be told from the marker of a
     /// missing one.)
     pub const HERE: Query = Query {
@@ -116,7 +121,7 @@ pub struct Range {
 
 /// Scans the addresses from `start` to before `end`. `fd` is an open `/proc/PID/pagemap`.
 pub fn scan<Fd: AsFd>(fd: Fd, start: u64, end: u64, query: Query) -> Scan<Fd> {
-    let found = Vec::with_capacity(RANGES_PER_CALL).into_iter();
+    let found = Vec::new().into_iter();
     let next = match query.all_of.contains(Kinds::GUARD) && !shows_guards() {
         true => end,
         false => start,
@@ -150,26 +155,25 @@ pub struct Scan<Fd> {
     found: std::vec::IntoIter<Range>,
 }
 
-impl<Fd> Scan<Fd> {
-    /// The address up to which the scan has come. Ranges below it may still wait to be returned.
-    pub fn walked(&self) -> u64 {
-        self.next
-    }
-}
-
 impl<Fd: AsFd> Iterator for Scan<Fd> {
     type Item = Result<Range, Errno>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(range) = self.found.next() {
-                return Some(Ok(range));
-            }
-            if self.next >= self.end {
-                return None;
+            let range = self.found.next();
+            // A range that ends where the call has ended may go on.
+            if self.next >= self.end || range.is_some_and(|it| it.end < self.next || self.found.len() > 0) {
+                return range.map(Ok);
             }
             match scan_once(&self.fd, self.next, self.end, self.query) {
-                Ok((found, walked)) => {
+                Ok((mut found, walked)) => {
+                    match (range, found.first_mut()) {
+                        (Some(cut), Some(rest)) if (cut.end, cut.kinds) == (rest.start, rest.kinds) => {
+                            rest.start = cut.start;
+                        }
+                        (Some(whole), _) => found.insert(0, whole),
+                        (None, _) => {}
+                    }
                     self.found = found.into_iter();
                     self.next = walked;
                 }
@@ -209,7 +213,7 @@ fn scan_ioctl(fd: &impl AsFd, start: u64, end: u64, query: Query, known: Kinds) 
         0,
         found.as_mut_ptr() as u64,
         found.len() as u64,
-        if query.protect { PROTECTED_PER_CALL } else { 0 },
+        PAGES_PER_CALL,
         query.none_of.0 & known.0,
         (query.all_of.0 | query.none_of.0) & known.0,
         query.any_of.0 & known.0,
@@ -269,4 +273,22 @@ pub fn entries(pagemap: &File, start: u64, count: usize) -> Result<impl Iterator
             bytes[8 * i..8 * i + 8].try_into().expect("eight bytes"),
         ))
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_whole_although_it_takes_several_calls() {
+        let bytes = (2 * PAGES_PER_CALL + 1) * PAGE;
+        let memory = std::hint::black_box(vec![1u8; (bytes + PAGE) as usize]);
+        let start = (memory.as_ptr() as u64).next_multiple_of(PAGE);
+        let own = File::open("/proc/self/pagemap").unwrap();
+        let found = scan(&own, start, start + bytes, Query::ANONYMOUS_CONTENT).map(Result::unwrap);
+        assert_eq!(
+            Vec::from_iter(found.map(|it| (it.start, it.end))),
+            [(start, start + bytes)]
+        );
+    }
 }

@@ -130,11 +130,11 @@ impl DirtyTracker {
     /// The pages with content in these private anonymous regions that were not written since the last collection. This
     /// changes nothing, and a region may have grown or been split since then.
     pub fn unwritten(&self, regions: &[Run]) -> Result<Vec<Run>, DirtyError> {
-        // A mapping that is new, or has moved, is not watched. To ask for FILE would cost a cache miss for each page.
+        // A mapping that is new, or has moved, is not watched.
         let query = Query {
             all_of: Kinds::WATCHED,
-            none_of: Kinds::WRITTEN | Kinds::ZERO | Kinds::GUARD,
-            ..Query::CONTENT
+            none_of: Kinds::WRITTEN | Query::ANONYMOUS_CONTENT.none_of,
+            ..Query::ANONYMOUS_CONTENT
         };
         let trusted = both(regions, &Vec::from_iter(self.armed.difference(&self.fresh).copied()));
         let mut all = Vec::new();
