@@ -206,7 +206,7 @@ impl Image {
             self.shared(start, end)?.content(start, end).try_for_each(&mut add)?;
         } else {
             self.check(start, end)?;
-            let mut found = pagemap::scan(&self.pagemap, start, end, pagemap::Query::CONTENT);
+            let mut found = pagemap::scan(&self.pagemap, start, end, pagemap::Query::ANONYMOUS_CONTENT);
             found.try_for_each(|range| add(range.map(|range| (range.start, range.end)).map_err(io::Error::from)))?;
         }
         part(&ranges, end, true)
