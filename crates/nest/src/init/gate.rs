@@ -4,7 +4,7 @@
 //! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
 
 use super::death_signals::{DeathSignals, PR_SET_PDEATHSIG};
-use super::groups::SpreadGroups;
+use super::groups::{SpreadGroups, names_program_here};
 use super::movers::Movers;
 use super::outbox::Outbox;
 use super::reapers::Reapers;
@@ -99,6 +99,7 @@ impl Gate {
         }
         let goes_on = match call.route() {
             _ if is_signal(call) && self.users.is_scoped(tid) => true,
+            _ if is_signal(call) && names_program_here(tid, call.args[0] as i32, &self.movers) => true,
             Route::IfSharing => !is_open || is_ordinary_private_mapping(call),
             Route::IfSharingOrAbsent => !is_open && dunlin_sys::sysv::exists(call.args[0] as i32),
             Route::IfNotLocal if ListQuery::of(nr::SHMCTL, call.args).is_some() => false,

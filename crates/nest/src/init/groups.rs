@@ -61,6 +61,15 @@ impl SpreadGroups {
     }
 }
 
+/// Whether a thread's signal to this PID stays on this node. The daemon would only let such a call go on.
+pub fn names_program_here(caller: i32, target: i32, movers: &Movers) -> bool {
+    let status = |pid| ProcDir::process(pid).status();
+    // A surrogate blocks all signals until it is registered, so the order of the two questions matters.
+    let is_program = || status(target).is_ok_and(|it| !is_being_made(&it)) && !movers.has(caller, target);
+    // The processes of an inner PID namespace move together.
+    target > 0 && (is_program() || status(caller).is_ok_and(|own| own.ns_pids.len() > 1))
+}
+
 /// Whether a task is new, and its maker waits for it: a child of init, a keeper, or a child of posix_spawn(3). The last two
 /// block even the signals of libc.
 fn is_being_made(task: &Status) -> bool {
