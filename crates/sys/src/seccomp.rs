@@ -79,6 +79,12 @@ pub fn tracee_of(arguments: [u64; 6]) -> Option<i32> {
     (arguments[0] as u32 != libc::PTRACE_TRACEME).then_some(arguments[1] as i32)
 }
 
+/// Which argument of madvise(2) or process_madvise(2) is the advice. The kernel takes notified advice only for the caller's
+/// own memory.
+pub fn place_of_advice(number: i64) -> usize {
+    if number == libc::SYS_process_madvise { 3 } else { 2 }
+}
+
 /// Whether the filter of some nest notifies this call of a 64-bit program.
 pub fn may_be_notified(number: i64, arguments: [u64; 6]) -> bool {
     static PROGRAM: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -128,6 +134,7 @@ fn label_of(test: Test) -> Label {
         Test::ShmOpen => Label::Openat,
         Test::SemOpen => Label::Link,
         Test::Advice => Label::Madvise,
+        Test::ListedAdvice => Label::ProcessMadvise,
         Test::Attaches => Label::Ptrace,
         Test::Unmarked => Label::Copy,
         Test::Family => Label::Prctl,
@@ -156,6 +163,24 @@ fn test_mapping(p: &mut Assembler) {
     p.jump_if(JUMP_GT, MAX_UNSEEN_BYTES, Label::Notify);
     p.place(Label::AllowMapping);
     p.ret(RET_ALLOW);
+}
+
+/// See [`Test::Advice`] and [`Test::ListedAdvice`].
+fn test_advice(p: &mut Assembler) {
+    let test_common = |p: &mut Assembler| {
+        p.jump_if(JUMP_EQ, MADV_REMOVE, Label::NotifyUnlessCookie);
+        for advice in HIDING_ADVICE {
+            p.jump_if(JUMP_EQ, advice, Label::Notify);
+        }
+        p.ret(RET_ALLOW);
+    };
+    p.place(Label::Madvise);
+    p.load(ARG2_LOW);
+    p.jump_if(JUMP_EQ, crate::shared::MADV_RELEASE_CONSISTENCY, Label::Notify);
+    test_common(p);
+    p.place(Label::ProcessMadvise);
+    p.load(ARG3_LOW);
+    test_common(p);
 }
 
 impl Filter {
@@ -213,14 +238,7 @@ impl Filter {
         p.load(ARG0_LOW + 4);
         p.jump_unless(JUMP_EQ, crate::vmcopy::OWN_CALL, Label::Notify);
         p.ret(RET_ALLOW);
-        p.place(Label::Madvise);
-        p.load(ARG2_LOW);
-        p.jump_if(JUMP_EQ, MADV_REMOVE, Label::NotifyUnlessCookie);
-        for advice in HIDING_ADVICE {
-            p.jump_if(JUMP_EQ, advice, Label::Notify);
-        }
-        p.jump_if(JUMP_EQ, crate::shared::MADV_RELEASE_CONSISTENCY, Label::Notify);
-        p.ret(RET_ALLOW);
+        test_advice(&mut p);
         p.place(Label::KillCall);
         p.load(ARG0_LOW);
         p.jump_if(JUMP_GE, 0x8000_0000, Label::NotifyUnlessCookie);

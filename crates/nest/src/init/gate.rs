@@ -22,7 +22,7 @@ use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::seccomp::{
-    Answer, Answerer, HIDING_ADVICE, Listener, MADV_GUARD_INSTALL, Notification, Notified, Route,
+    Answer, Answerer, HIDING_ADVICE, Listener, MADV_GUARD_INSTALL, Notification, Notified, Route, place_of_advice,
 };
 use dunlin_sys::vmcopy::{Span, gather};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -120,10 +120,11 @@ impl Gate {
             Route::IfOtherMayMove => !self.movers.has(tid, call.args[0] as i32),
             // Init's own threads must not wait for the daemon.
             Route::IfPaging => {
-                if call.args[2] as u32 == MADV_GUARD_INSTALL && tid > LAST_OWN_PID {
+                let advice = call.args[place_of_advice(call.number())] as u32;
+                if advice == MADV_GUARD_INSTALL && tid > LAST_OWN_PID {
                     *lock(&self.guarded_at) = Some(Instant::now());
                 }
-                HIDING_ADVICE.contains(&(call.args[2] as u32)) && (tid <= LAST_OWN_PID || !self.views.has(PAGING_KIND))
+                HIDING_ADVICE.contains(&advice) && (tid <= LAST_OWN_PID || !self.views.has(PAGING_KIND))
             }
             Route::IfInView => !self.views.may_have(tid),
             Route::IfProxy => !(self.views.may_have(tid) && is_pipe(tid, call.args[0] as i32)),

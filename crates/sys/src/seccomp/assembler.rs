@@ -36,6 +36,7 @@ pub(super) enum Label {
     Fcntl,
     TestLock,
     Madvise,
+    ProcessMadvise,
     Mmap,
     AllowMapping,
     Openat,

@@ -47,6 +47,8 @@ pub(super) enum Test {
     /// It removes pages of shared memory that may still be on their way, hides such pages, or asks for release
     /// consistency.
     Advice,
+    /// It removes or hides pages in a list of ranges.
+    ListedAdvice,
     /// It attaches to a thread, whose escort must give way first.
     Attaches,
     /// It is PR_SET_CHILD_SUBREAPER or PR_SET_PDEATHSIG.
@@ -175,6 +177,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_mq_notify,         None,      T::Always,              R::IfStandIn,         A::QueueCalls),
         row(libc::SYS_mq_getsetattr,     None,      T::Always,              R::IfStandIn,         A::QueueCalls),
         row(libc::SYS_madvise,           None,      T::Advice,              R::IfPaging,          A::Advice),
+        row(libc::SYS_process_madvise,   None,      T::ListedAdvice,        R::IfPaging,          A::Advice),
         row(libc::SYS_fcntl,             None,      T::TestsLock,           R::IfLockedElsewhere, A::Locks),
         row(libc::SYS_link,              None,      T::SemOpen,             R::ByPath,            A::Segments),
         row(libc::SYS_ptrace,            None,      T::Attaches,            R::IfEscorted,        A::Escorts),

@@ -155,11 +155,18 @@ fn watching_a_directory_by_signals_is_refused() {
 
 #[test]
 fn only_advice_that_the_pager_misses_is_notified() {
-    let advise = |advice: i32| run(ARCH_X86_64, nr::MADVISE as u32, [1 << 20, 4096, advice as u64, 0, 0, 0]).0;
-    assert_eq!(advise(libc::MADV_REMOVE), RET_NOTIFY);
-    assert_eq!(advise(libc::MADV_WIPEONFORK), RET_NOTIFY);
-    assert_eq!(advise(libc::MADV_DONTNEED), RET_ALLOW);
-    assert_eq!(advise(libc::MADV_FREE), RET_ALLOW);
+    for number in [nr::MADVISE, libc::SYS_process_madvise] {
+        let advise = |advice: i32| {
+            let mut arguments = [0; 6];
+            arguments[place_of_advice(number)] = advice as u64;
+            run(ARCH_X86_64, number as u32, arguments).0
+        };
+        assert_eq!(advise(MADV_GUARD_INSTALL as i32), RET_NOTIFY);
+        assert_eq!(advise(libc::MADV_REMOVE), RET_NOTIFY);
+        assert_eq!(advise(libc::MADV_WIPEONFORK), RET_NOTIFY);
+        assert_eq!(advise(libc::MADV_DONTNEED), RET_ALLOW);
+        assert_eq!(advise(libc::MADV_FREE), RET_ALLOW);
+    }
 }
 
 #[test]

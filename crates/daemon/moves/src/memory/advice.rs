@@ -10,40 +10,36 @@ use dunlin_nest::{Nest, Response};
 use dunlin_pager::spaces::Pager;
 use dunlin_process::tracee::injection::ERESTARTNOINTR;
 use dunlin_shm::SharedMemory;
-use dunlin_sys::PAGE;
-use dunlin_sys::seccomp::{Answerer, HIDING_ADVICE};
+use dunlin_sys::seccomp::{Answerer, HIDING_ADVICE, place_of_advice};
 use dunlin_sys::shared::MADV_RELEASE_CONSISTENCY;
+use dunlin_sys::{PAGE, nr};
 use dunlin_tasks::Tasks;
 use dunlin_tasks::calls::{Call, Handler};
 use std::sync::Arc;
 use std::time::Duration;
 
 const EOPNOTSUPP: i32 = 95;
+const IOV_MAX: u64 = 1024;
 /// How often to check whether the process still exists.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The longest range whose pages are fetched one by one. A call on a longer one waits for all pages of its process.
 const MAX_FETCHED_BYTES: u64 = 256 * PAGE;
 
-/// The handler of madvise(2). The nest's filter passes on only these kinds of advice.
+/// The handler of madvise(2) and process_madvise(2). The nest's filter passes on only these kinds of advice.
 pub fn handler(tasks: &Tasks, segments: Arc<SharedMemory>) -> Handler {
     let parts = (tasks.nest.clone(), tasks.pager.clone(), segments);
     let take = move |call: Call| {
         let (nest, pager, segments) = parts.clone();
         call.answer_by(Response::Continue, move |call| {
-            if call.number(2) as u32 == MADV_RELEASE_CONSISTENCY {
-                return relax(&segments, call);
+            match call.number(place_of_advice(call.nr)) as u32 {
+                MADV_RELEASE_CONSISTENCY => relax(&segments, call),
+                advice if HIDING_ADVICE.contains(&advice) => match call.nr == nr::MADVISE && fetch_range(call) {
+                    true => Response::Continue,
+                    false => await_pages(&nest, &pager, call),
+                },
+                _ if is_on_segment(&nest, &segments, call) => Response::Errno(EOPNOTSUPP),
+                _ => await_pages(&nest, &pager, call),
             }
-            if HIDING_ADVICE.contains(&(call.number(2) as u32)) {
-                return if fetch_range(call) {
-                    Response::Continue
-                } else {
-                    await_pages(&nest, &pager, call)
-                };
-            }
-            if is_on_segment(&nest, &segments, call) {
-                return Response::Errno(EOPNOTSUPP);
-            }
-            await_pages(&nest, &pager, call)
         });
     };
     Handler {
@@ -65,7 +61,13 @@ fn relax(segments: &SharedMemory, call: &Call) -> Response {
 fn is_on_segment(nest: &Nest, segments: &SharedMemory, call: &Call) -> bool {
     let Ok(sender) = call.sender() else { return false };
     let host = nest.host_pid(sender.process).ok().flatten();
-    host.is_some_and(|host| segments.has_at(host, call.number(0), call.number(1)))
+    let has = |[start, length]: [u64; 2]| host.is_some_and(|host| segments.has_at(host, start, length));
+    if call.nr == nr::MADVISE {
+        return has([call.number(0), call.number(1)]);
+    }
+    let mut ranges = vec![[[0; 8]; 2]; call.number(2).min(IOV_MAX) as usize];
+    let read = call.read(call.number(1), ranges.as_flattened_mut().as_flattened_mut());
+    read.is_ok() && ranges.iter().any(|it| has(it.map(u64::from_ne_bytes)))
 }
 
 /// Reads a byte of each page that a call names. Returns whether all are here then.
