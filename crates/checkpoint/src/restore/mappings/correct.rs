@@ -267,9 +267,35 @@ fn differences(old: &Space, new: &Space, inherited: &Inherited) -> (Vec<Mapping>
         let plain = parts.iter().filter(|m| !matches!(m.kind, MappingKind::Kernel(_)));
         plain.filter(|m| !has_twin(m)).cloned().collect()
     };
-    let gone = missing(&old_parts, old, &new_parts, new);
-    let come = missing(&new_parts, new, &old_parts, old);
+    let mut gone = missing(&old_parts, old, &new_parts, new);
+    let mut come = missing(&new_parts, new, &old_parts, old);
+    come.retain(|whole| {
+        let [from, to] = [whole.start, whole.end].map(|address| gone.partition_point(|m| m.start < address));
+        let is_kept = is_joined((whole, new), (&gone[from..to], old));
+        if is_kept {
+            gone.drain(from..to);
+        }
+        !is_kept
+    });
     (gone, come)
+}
+
+/// Whether a private mapping of a file consists of these parts. The kernel joins such parts when their writes are tracked.
+fn is_joined((whole, new): (&Mapping, &Space), (parts, old): (&[Mapping], &Space)) -> bool {
+    let MappingKind::PrivateFile { file, offset } = whole.kind else {
+        return false;
+    };
+    let end = parts.iter().try_fold(whole.start, |start, part| {
+        let offset = offset.checked_add(start - whole.start)?;
+        let expected = Mapping {
+            start,
+            end: part.end,
+            kind: MappingKind::PrivateFile { file, offset },
+            ..whole.clone()
+        };
+        is_same((&expected, new), (part, old)).then_some(part.end)
+    });
+    end == Some(whole.end)
 }
 
 fn is_same((a, a_space): (&Mapping, &Space), (b, b_space): (&Mapping, &Space)) -> bool {
@@ -397,6 +423,23 @@ mod tests {
         );
         assert_eq!(ranges(&gone), [(0x1000, 0x2000)]);
         assert_eq!(ranges(&come), [(0x4000, 0x5000)]);
+    }
+
+    #[test]
+    fn joined_parts_of_a_file_are_not_remapped() {
+        let at = |file, offset| MappingKind::PrivateFile { file, offset };
+        let new = space(&[(0x1000, 0x4000, at(0, 0))]);
+        for (second, changed) in [
+            ((0x2000, 0x4000, at(0, 0x1000)), (0, 0)),
+            ((0x2000, 0x4000, at(0, 0x2000)), (2, 1)),
+            ((0x2000, 0x4000, at(1, 0x1000)), (2, 1)),
+            ((0x2000, 0x3000, at(0, 0x1000)), (2, 1)),
+            ((0x3000, 0x4000, at(0, 0x2000)), (2, 1)),
+        ] {
+            let old = space(&[(0x1000, 0x2000, at(0, 0)), second]);
+            let (gone, come) = differences(&old, &new, &Inherited::default());
+            assert_eq!((gone.len(), come.len()), changed, "{second:?}");
+        }
     }
 
     #[test]
