@@ -105,7 +105,7 @@ impl Glimpse {
 
     /// Whether the name belongs to exactly one description, in all processes.
     pub(crate) fn names_one(&self) -> bool {
-        self.link.as_os_str().as_encoded_bytes().starts_with(b"socket:") || self.line("eventfd-id:").is_some()
+        self.link.as_os_str().as_encoded_bytes().starts_with(b"socket:") || self.steady.contains("\neventfd-id:")
     }
 
     /// The line of fdinfo that begins with `key`.

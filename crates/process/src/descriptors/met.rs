@@ -9,17 +9,20 @@ use dunlin_sys::holders::{self, TableEntry};
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
 use std::collections::{BTreeSet, HashMap};
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::sync::LazyLock;
 
 /// The open file descriptions that were found in the processes of a move, and their keys.
 #[derive(Default)]
 pub struct Met {
     all: Vec<Known>,
     /// The indexes of the descriptions with each name.
-    named: HashMap<PathBuf, Vec<usize>>,
+    named: HashMap<OsString, Vec<usize>>,
+    /// The indexes of those that had a clue at some time. Thousands may have one name.
+    by_clue: HashMap<Clue, Vec<usize>>,
     /// The shared memory that was found in this round.
     memories: BTreeSet<u64>,
     /// The nameless files that were found in this round.
@@ -34,6 +37,13 @@ pub struct Met {
     round: u32,
     /// Our own descriptors of descriptions in flight.
     held: Vec<OwnedFd>,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+enum Clue {
+    /// The PID on this machine, and the number of the descriptor.
+    Place(i32, i32),
+    Tag(Option<u64>),
 }
 
 struct Known {
@@ -93,21 +103,29 @@ impl Met {
 
     /// Returns the key of a description, and gives it one if it is new.
     pub fn key(&mut self, host: i32, glimpse: &Glimpse) -> io::Result<u64> {
-        let named = self.named.get(&glimpse.link).into_iter().flatten();
-        let tag = self.entry(host, glimpse.number).map(|it| it.description);
+        let (tag, names_one) = (
+            self.entry(host, glimpse.number).map(|it| it.description),
+            glimpse.names_one(),
+        );
+        let candidates = match tag.filter(|_| !names_one) {
+            Some(_) => {
+                [Clue::Place(host, glimpse.number), Clue::Tag(tag), Clue::Tag(None)].map(|it| self.by_clue.get(&it))
+            }
+            None => [self.named.get(glimpse.link.as_os_str()), None, None],
+        };
         let is_of_now = |at: &&usize| self.all[**at].round == self.round;
         let has_its_number = |at: &&usize| {
             let known = &self.all[**at];
             (known.host, known.glimpse.number) == (host, glimpse.number) && !is_own(host)
         };
-        // Each of many processes may have opened the same file. Their tags spare a comparison of all with all.
-        let names_one = glimpse.names_one();
         let may_be_it = |at: &&usize| {
             names_one || self.all[**at].tag.zip(tag).is_none_or(|(one, other)| one == other) || has_its_number(at)
         };
         let alike = || {
-            named
-                .clone()
+            candidates
+                .into_iter()
+                .flatten()
+                .flatten()
                 .filter(|at| may_be_it(at) && self.all[**at].glimpse.is_like(glimpse))
         };
         let is_it = |at: &&usize| {
@@ -127,25 +145,39 @@ impl Met {
             .find(has_its_number)
             .or_else(|| earlier().find(is_it))
             .copied();
-        let now = Known {
-            host,
-            glimpse: glimpse.clone(),
-            tag,
-            round: self.round,
+        let Some(at) = lends else {
+            return Ok(self.new_key(host, glimpse.clone(), tag));
         };
-        let at = match lends {
-            Some(at) => {
-                self.all[at] = now;
-                at
-            }
-            None => {
-                self.all.push(now);
-                let named = self.named.entry(glimpse.link.clone()).or_default();
-                named.push(self.all.len() - 1);
-                self.all.len() - 1
-            }
-        };
+        let known = &mut self.all[at];
+        known.round = self.round;
+        if (known.host, known.glimpse.number, known.tag) != (host, glimpse.number, tag) {
+            (known.host, known.glimpse.number, known.tag) = (host, glimpse.number, tag);
+            self.add_clues(at);
+        }
         Ok(at as u64 + 1)
+    }
+
+    /// A key that no description has had.
+    pub(super) fn new_key(&mut self, host: i32, glimpse: Glimpse, tag: Option<u64>) -> u64 {
+        let (at, round) = (self.all.len(), self.round);
+        self.named.entry(glimpse.link.clone().into()).or_default().push(at);
+        self.all.push(Known {
+            host,
+            glimpse,
+            tag,
+            round,
+        });
+        self.add_clues(at);
+        at as u64 + 1
+    }
+
+    fn add_clues(&mut self, at: usize) {
+        let Known { host, glimpse, tag, .. } = &self.all[at];
+        if !glimpse.names_one() {
+            for clue in [Clue::Place(*host, glimpse.number), Clue::Tag(*tag)] {
+                self.by_clue.entry(clue).or_default().push(at);
+            }
+        }
     }
 
     /// Whether the descriptors share descriptions as they did when they had these keys. Two descriptors of one file can
@@ -162,7 +194,8 @@ impl Met {
 
 /// Our own descriptors belong to descriptions in flight, and their numbers are used again.
 fn is_own(host: i32) -> bool {
-    host == std::process::id() as i32
+    static OWN: LazyLock<u32> = LazyLock::new(std::process::id);
+    host == *OWN as i32
 }
 
 #[cfg(test)]
