@@ -40,7 +40,7 @@ use crate::capture::descriptors::{add_mapped, find_mapped};
 use dunlin_process::confinement::landlock;
 use dunlin_process::confinement::{self, filters, keys, rights, tasks};
 use dunlin_process::descriptors::Files;
-use dunlin_process::descriptors::glimpse::{Glimpse, glimpse};
+use dunlin_process::descriptors::glimpse::Glimpse;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::sandbox::Sandbox;
@@ -230,7 +230,7 @@ impl Source {
             obstacles.extend(key.iter().map(|key| keys::refused(pid, key)));
             obstacles.extend(is_confined.then(|| landlock::refused(pid, pid)));
 
-            let glimpses = glimpse(&dir)?;
+            let glimpses = met.glimpse_first(host, around.moving.len() > 1)?;
             let owner = descriptors::Owner { pid, host, around };
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;

@@ -49,9 +49,6 @@ pub fn read(
     let dir = ProcDir::process(owner.host);
     let mut sets = Vec::new();
     let mut known = BTreeMap::new();
-    if before.is_none() && owner.around.moving.len() > 1 {
-        met.list(owner.host);
-    }
     for glimpse in glimpses {
         let key = met.key(owner.host, glimpse)?;
         let look = owner.look(&dir, glimpse);

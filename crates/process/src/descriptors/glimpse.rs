@@ -5,10 +5,11 @@ use dunlin_sys::holders::TableEntry;
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{Descriptors, ProcDir};
 use rustix::fs::FileType;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
+use std::sync::{PoisonError, RwLock};
 
 const O_ACCMODE: u32 = 0o3;
 
@@ -142,16 +143,16 @@ pub(super) fn glimpse_after(dir: &ProcDir, earlier: &[Glimpse], infos: &[File]) 
     read(dir, dir.numbers("fd")?, earlier, infos)
 }
 
-/// The files that a freeze has seen in /proc, by the tags of their names. Stopped processes keep them open, so no tag gets
-/// another meaning.
+/// The files that a round has seen in /proc, by the tags of their names. Stopped processes keep them open, so no tag gets
+/// another meaning in a freeze.
 #[derive(Default)]
-pub(super) struct Glimpsed(HashMap<[u64; 2], Glimpse>);
+pub(super) struct Glimpsed(RwLock<BTreeMap<[u64; 2], Glimpse>>);
 
 impl Glimpsed {
-    /// Like [`glimpse_after`] for a stopped process with this table, but reads each file once for all processes.
+    /// Like [`glimpse_after`] for a process with this table, but reads each file once for all processes.
     /// `None` if all is as it was `earlier`.
     pub fn of(
-        &mut self,
+        &self,
         dir: &ProcDir,
         table: &[TableEntry],
         earlier: &[Glimpse],
@@ -159,31 +160,35 @@ impl Glimpsed {
     ) -> io::Result<Option<Vec<Glimpse>>> {
         let (mut known, mut unseen) = (Vec::with_capacity(table.len()), Vec::new());
         let mut is_same = table.iter().map(|it| it.number).eq(earlier.iter().map(Glimpse::number));
+        let names = self.0.read().unwrap_or_else(PoisonError::into_inner);
         for (at, entry) in table.iter().enumerate() {
-            let Some(seen) = self.0.get(&entry.name).filter(|_| !entry.may_have_locks) else {
+            let Some(seen) = names.get(&entry.name).filter(|_| !entry.may_have_locks) else {
                 unseen.push(entry.number);
                 continue;
             };
             is_same = is_same
                 && earlier[at].info == info_of(entry)
-                && (&earlier[at].link, &earlier[at].steady) == (&seen.link, &seen.steady);
+                && (earlier[at].link.as_os_str(), &earlier[at].steady) == (seen.link.as_os_str(), &seen.steady);
             known.push(entry);
         }
+        drop(names);
         let mut all = read(dir, unseen, earlier, infos)?;
         for glimpse in &all {
             let at = table.partition_point(|it| it.number < glimpse.number);
             is_same = is_same && earlier[at] == *glimpse;
             if is_plain(&table[at], glimpse) {
-                self.0.insert(table[at].name, glimpse.clone());
+                let mut names = self.0.write().unwrap_or_else(PoisonError::into_inner);
+                names.insert(table[at].name, glimpse.clone());
             }
         }
         if is_same && all.len() + known.len() == table.len() {
             return Ok(None);
         }
+        let names = self.0.read().unwrap_or_else(PoisonError::into_inner);
         all.extend(known.into_iter().map(|entry| Glimpse {
             number: entry.number,
             info: info_of(entry),
-            ..self.0[&entry.name].clone()
+            ..names[&entry.name].clone()
         }));
         all.sort_by_key(Glimpse::number);
         Ok(Some(all))
@@ -204,7 +209,9 @@ fn is_plain(entry: &TableEntry, glimpse: &Glimpse) -> bool {
     let is_file = matches!(entry.kind, FileType::RegularFile | FileType::Directory)
         && glimpse.link.is_absolute()
         && !glimpse.link.starts_with("/dev/shm");
-    (is_file || matches!(entry.kind, FileType::Socket | FileType::Fifo)) && glimpse.info == info_of(entry)
+    // A device that has lines of its own is not the null device, whatever its name.
+    let is_null = glimpse.link.as_os_str() == "/dev/null" && glimpse.steady.lines().count() == 2;
+    (is_file || is_null || matches!(entry.kind, FileType::Socket | FileType::Fifo)) && glimpse.info == info_of(entry)
 }
 
 fn read(dir: &ProcDir, mut numbers: Vec<i32>, earlier: &[Glimpse], infos: &[File]) -> io::Result<Vec<Glimpse>> {
@@ -262,7 +269,7 @@ mod tests {
             .spawn()
             .unwrap();
         child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
-        let (host, mut seen) = (child.id() as i32, Glimpsed::default());
+        let (host, seen) = (child.id() as i32, Glimpsed::default());
         let (dir, table) = (ProcDir::process(host), dunlin_sys::holders::table(host).unwrap());
         let (right, found) = (
             glimpse(&dir).unwrap(),
@@ -273,7 +280,7 @@ mod tests {
         let compared = [&right, &older].map(|earlier| seen.of(&dir, &table, earlier, &[]).unwrap());
         child.wait().unwrap();
         assert_eq!(compared, [None, Some(right.clone())]);
-        assert!(seen.0.values().any(|it| it.link.ends_with("os.py")));
+        assert!(seen.0.read().unwrap().values().any(|it| it.link.ends_with("os.py")));
         assert_eq!(found, [right.clone(), right]);
     }
 }

@@ -5,6 +5,7 @@
 use crate::descriptors::glimpse::{Glimpse, Glimpsed, glimpse_after};
 use crate::descriptors::nameless::Outlines;
 use crate::descriptors::once::ReadOnce;
+use crate::parallel;
 use dunlin_sys::holders::{self, TableEntry};
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
@@ -32,12 +33,20 @@ pub struct Met {
     glimpsed: Glimpsed,
     /// The process that is being read, and its table.
     listed: Option<(i32, Vec<TableEntry>)>,
+    /// The stopped processes that were read side by side.
+    sighted: HashMap<i32, Sighted>,
     /// The IPC namespaces whose objects were read in this round.
     namespaces: BTreeSet<u64>,
     round: u32,
     /// Our own descriptors of descriptions in flight.
     held: Vec<OwnedFd>,
 }
+
+/// The table of a process, and its descriptors unless they are as planned.
+type Sighted = (Vec<TableEntry>, io::Result<Option<Vec<Glimpse>>>);
+
+/// So many descriptors of a single process are compared sooner than the kernel lists them.
+const FEW: usize = 32;
 
 #[derive(PartialEq, Eq, Hash)]
 enum Clue {
@@ -61,7 +70,7 @@ impl Met {
         self.held.clear();
         self.memories.clear();
         self.nameless.clear();
-        (self.once, self.glimpsed, self.listed) = Default::default();
+        (self.once, self.glimpsed, self.listed, self.sighted) = Default::default();
         self.namespaces.clear();
     }
 
@@ -70,9 +79,44 @@ impl Met {
         self.memories.insert(memory)
     }
 
-    /// Has the kernel list the table of the process that is read next.
-    pub fn list(&mut self, host: i32) {
+    fn list(&mut self, host: i32) {
         self.listed = holders::table(host).map(|table| (host, table));
+    }
+
+    /// Reads all descriptors of a process for its plan.
+    pub fn glimpse_first(&mut self, host: i32, is_of_tree: bool) -> io::Result<Vec<Glimpse>> {
+        let mut all = self.glimpse(host, is_of_tree, &[], &[])?.unwrap_or_default();
+        if is_of_tree {
+            // The processes run, so a new file may have the tag of one that was closed meanwhile.
+            let links = ProcDir::process(host).descriptors()?;
+            if !all
+                .iter()
+                .all(|it| links.link(it.number).is_ok_and(|link| link == it.link))
+            {
+                self.glimpsed = Glimpsed::default();
+                all = self.glimpse(host, true, &[], &[])?.unwrap_or_default();
+            }
+        }
+        if !is_of_tree && are_many(&all) {
+            self.list(host);
+        }
+        Ok(all)
+    }
+
+    /// Does the work of [`Met::glimpse`] for the stopped processes of a tree on all CPUs.
+    pub fn glimpse_all(&mut self, all: &[(i32, &[Glimpse], &[File])]) {
+        let Some((last, others @ [_, ..])) = all.split_last() else {
+            return;
+        };
+        let glimpsed = &self.glimpsed;
+        let sight = |&(host, planned, infos): &(i32, &[Glimpse], &[File])| {
+            let table = holders::table(host)?;
+            let changed = glimpsed.of(&ProcDir::process(host), &table, planned, infos);
+            Some((host, (table, changed)))
+        };
+        // One goes first, so that no two threads read what all of them share.
+        self.sighted.extend(sight(last));
+        self.sighted.extend(parallel::map(others, sight).into_iter().flatten());
     }
 
     /// A descriptor of the process that was listed last.
@@ -82,8 +126,22 @@ impl Met {
     }
 
     /// Reads all descriptors of a stopped process. `infos` are the open fdinfo files of the first `planned` ones.
-    /// `None` if all are as planned.
-    pub fn glimpse(&mut self, host: i32, planned: &[Glimpse], infos: &[File]) -> io::Result<Option<Vec<Glimpse>>> {
+    /// `None` if all are as planned. A small table is listed only if the caller `needs_table`.
+    pub fn glimpse(
+        &mut self,
+        host: i32,
+        needs_table: bool,
+        planned: &[Glimpse],
+        infos: &[File],
+    ) -> io::Result<Option<Vec<Glimpse>>> {
+        if let Some((table, changed)) = self.sighted.remove(&host) {
+            self.listed = Some((host, table));
+            return changed;
+        }
+        self.listed = None;
+        if needs_table || are_many(planned) {
+            self.list(host);
+        }
         let dir = ProcDir::process(host);
         match self.listed.as_ref().filter(|it| it.0 == host) {
             Some((_, table)) => self.glimpsed.of(&dir, table, planned, infos),
@@ -190,6 +248,10 @@ impl Met {
         }
         Ok(true)
     }
+}
+
+fn are_many(all: &[Glimpse]) -> bool {
+    all.iter().filter(|it| !it.names_one()).nth(FEW).is_some()
 }
 
 /// Our own descriptors belong to descriptions in flight, and their numbers are used again.

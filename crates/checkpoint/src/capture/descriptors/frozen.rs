@@ -38,6 +38,14 @@ impl Source {
         }
     }
 
+    /// Reads the tables of stopped processes side by side, before each is compared with its plan.
+    pub fn glimpse_all<'a>(all: impl Iterator<Item = &'a Source>, met: &mut Met) {
+        met.glimpse_all(&Vec::from_iter(
+            all.map(|it| (it.host, &it.glimpses[..], &it.infos[..])),
+        ));
+        dunlin_process::steps::mark("tables of descriptors");
+    }
+
     /// Returns the descriptor table and the files that travel, if they are not as in the plan. `space` is the address space,
     /// if that has changed.
     pub(crate) fn files_now(
@@ -47,10 +55,8 @@ impl Source {
         met: &mut Met,
         obstacles: &mut Vec<Obstacle>,
     ) -> Result<Option<Files>, CaptureError> {
-        if around.moving.len() > 1 || self.plan.image.files.has_served() {
-            met.list(self.host);
-        }
-        let changed = met.glimpse(self.host, &self.glimpses, &self.infos)?;
+        let needs_table = around.moving.len() > 1 || self.plan.image.files.has_served();
+        let changed = met.glimpse(self.host, needs_table, &self.glimpses, &self.infos)?;
         let glimpses = changed.as_deref().unwrap_or(&self.glimpses);
         obstacles.extend(self.readings.obstacles(self.pid, glimpses));
         // The program may have closed a locked descriptor since the plan.

@@ -67,6 +67,7 @@ impl Frozen {
             around.note_mappings(source.host, source.latest_listing().iter().map(|it| &it.0));
         }
         steps::mark("lists of mappings");
+        Source::glimpse_all(all.iter().map(|it| &it.source), met);
         let mut essences = Vec::with_capacity(all.len());
         for ((frozen, tasks), tunables) in all.iter_mut().zip(tasks).zip(tunables).rev() {
             let essence = frozen.read_essence(tasks, tunables, around, met);

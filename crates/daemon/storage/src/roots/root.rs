@@ -96,7 +96,8 @@ impl Root {
         let mut openings = lock(&self.loans.openings);
         openings.clear();
         let mut by_device: HashMap<u64, HashSet<FuseHandle>> = HashMap::new();
-        for handle in hosts.filter_map(holders::table).flatten().filter_map(|it| it.fuse) {
+        let tables = dunlin_process::parallel::map(hosts, holders::table);
+        for handle in tables.into_iter().flatten().flatten().filter_map(|it| it.fuse) {
             by_device.entry(handle.device).or_default().insert(handle);
         }
         for (device, handles) in by_device {
