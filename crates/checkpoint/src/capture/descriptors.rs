@@ -56,11 +56,18 @@ pub fn read(
             Some(index) => *index,
             None => {
                 let planned = before.and_then(|(glimpses, files)| unchanged(glimpse, glimpses, files));
-                let kind = match planned.or_else(|| met.once.captured(key)) {
+                let handle = met.entry(owner.host, glimpse.number).and_then(|it| it.fuse);
+                let of_others = || met.once.captured(key).or_else(|| met.once.served(handle?, &look));
+                let kind = match planned.or_else(of_others) {
                     Some(kind) => Ok(kind.clone()),
                     // The running program has closed the descriptor meanwhile. The freeze will see the final state.
                     None if before.is_none() && !look.is_there()? => continue,
-                    None => capture(&look)?.inspect(|kind| met.once.add_captured(key, &look, kind)),
+                    None => capture(&look)?.inspect(|kind| {
+                        met.once.add_captured(key, &look, kind);
+                        if let Some(handle) = handle {
+                            met.once.add_served(handle, &look, kind, before.is_some());
+                        }
+                    }),
                 };
                 // In the freeze, `refresh` reads the nameless files.
                 let kind = match kind {

@@ -120,7 +120,7 @@ impl Met {
     }
 
     /// A descriptor of the process that was listed last.
-    pub(crate) fn entry(&self, host: i32, number: i32) -> Option<&TableEntry> {
+    pub fn entry(&self, host: i32, number: i32) -> Option<&TableEntry> {
         let (_, table) = self.listed.as_ref().filter(|it| it.0 == host)?;
         table.get(table.binary_search_by_key(&number, |it| it.number).ok()?)
     }

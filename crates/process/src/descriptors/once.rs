@@ -1,7 +1,9 @@
 //! Keeps what was read of a description for the other processes that share it.
 
+use crate::descriptors::glimpse::Glimpse;
 use crate::descriptors::{DescriptionKind, Look};
-use std::collections::{BTreeMap, HashMap};
+use dunlin_sys::holders::FuseHandle;
+use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 
 /// The findings of one round, by the keys of the descriptions.
@@ -10,7 +12,10 @@ pub struct ReadOnce {
     captured: HashMap<u64, DescriptionKind>,
     /// The state of the plan, and that of the freeze.
     recaptured: HashMap<u64, (DescriptionKind, DescriptionKind)>,
-    checked: BTreeMap<u64, Discriminant<DescriptionKind>>,
+    /// Keys are consecutive numbers.
+    checked: Vec<Option<Discriminant<DescriptionKind>>>,
+    /// A plain description of each file of a view, by device and node.
+    served: HashMap<(u64, u64), (Glimpse, DescriptionKind)>,
     /// The numbers of the descriptions that were lent to the file service.
     pub(super) openings: HashMap<u64, u64>,
 }
@@ -25,6 +30,26 @@ impl ReadOnce {
     pub fn add_captured(&mut self, key: u64, look: &Look<'_>, state: &DescriptionKind) {
         if look.glimpse.names_one() && is_same_for_all(look, state) {
             self.captured.insert(key, state.clone());
+        }
+    }
+
+    /// The state of another description of the same file in a view. Only locks, other users of the offset and the opening
+    /// can differ, and the freeze reads those for each description.
+    pub fn served(&self, handle: FuseHandle, look: &Look<'_>) -> Option<&DescriptionKind> {
+        let (file, own) = ((handle.device, handle.node), look.glimpse);
+        let (seen, state) = self.served.get(&file)?;
+        let is_alike = (&seen.link, &seen.steady, seen.info.flags) == (&own.link, &own.steady, own.info.flags);
+        (is_alike && own.info.locks.is_empty() && look.around.opener(file, false).is_none()).then_some(state)
+    }
+
+    /// Keeps such a state. A plan must know if another node shares an offset, which only a volume rules out.
+    pub fn add_served(&mut self, handle: FuseHandle, look: &Look<'_>, state: &DescriptionKind, is_frozen: bool) {
+        if let DescriptionKind::Served(it) = state
+            && (it.file.served, it.shared_at) == (Some(handle.node), None)
+            && (is_frozen || it.file.volume.is_some())
+        {
+            self.served
+                .insert((handle.device, handle.node), (look.glimpse.clone(), state.clone()));
         }
     }
 
@@ -47,7 +72,8 @@ impl ReadOnce {
 
     /// Whether nobody has asked yet if a process that stays shares this description.
     pub fn is_first_check(&mut self, key: u64, state: &DescriptionKind) -> bool {
-        self.checked.insert(key, discriminant(state)) != Some(discriminant(state))
+        self.checked.resize(self.checked.len().max(key as usize + 1), None);
+        self.checked[key as usize].replace(discriminant(state)) != Some(discriminant(state))
     }
 }
 
