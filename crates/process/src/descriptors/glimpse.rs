@@ -126,6 +126,11 @@ impl Glimpse {
         &self.link
     }
 
+    /// The inode number of its file.
+    pub fn inode(&self) -> Option<u64> {
+        self.line("ino:")?.split_ascii_whitespace().nth(1)?.parse().ok()
+    }
+
     /// The file offset.
     pub fn position(&self) -> u64 {
         self.info.position

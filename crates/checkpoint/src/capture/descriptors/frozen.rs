@@ -65,8 +65,19 @@ impl Source {
                 .binary_search_by_key(&old.number, |it| it.number)
                 .is_ok_and(|at| glimpses[at].link == old.link && glimpses[at].info.locks == old.info.locks)
         };
+        // Only a mapping of its file keeps the lock then. An overlay may show another inode number there.
+        let is_mapped = |old: &Glimpse| {
+            let (inode, name) = (old.inode(), old.link.as_os_str().as_encoded_bytes());
+            self.listing
+                .iter()
+                .any(|(it, _)| inode.is_none_or(|inode| inode == it.inode) || it.name.starts_with(name))
+        };
         if space.is_some_and(|now| now.files != self.plan.image.space.files)
-            || changed.is_some() && self.glimpses.iter().any(|it| it.link.is_absolute() && is_gone(it))
+            || changed.is_some()
+                && self
+                    .glimpses
+                    .iter()
+                    .any(|it| it.link.is_absolute() && is_gone(it) && is_mapped(it))
         {
             obstacles.extend(mapped_locks::look_again((self.pid, self.host), &self.listing, around));
         }
