@@ -356,7 +356,7 @@ impl Plan {
         self.hot_pages[at].bytes.get(..dunlin_sys::PAGE_BYTES)
     }
 
-    /// A copy without the content of files and segments, which `examine` does not need.
+    /// A copy without internet sockets and the content of files and segments, which `examine` does not need.
     pub fn outline(&self) -> Plan {
         let image = &self.image;
         Plan {
@@ -364,7 +364,7 @@ impl Plan {
                 lineage: image.lineage.clone(),
                 traits: image.traits.clone(),
                 space: image.space.clone(),
-                files: image.files.outline(),
+                files: image.files.outline_of_files(),
                 signals: image.signals.clone(),
                 threads: image.threads.clone(),
                 seccomp: image.seccomp.clone(),

@@ -37,8 +37,11 @@ pub type Locks = Vec<(i32, FileLock)>;
 /// The locks of a descriptor table that must be handed over. A description of the file root stays the same one, so its own
 /// locks are not among them.
 pub fn of(files: &Files) -> Locks {
-    let mut all = Locks::new();
-    for (number, description) in files.numbers().into_iter().zip(&files.descriptions) {
+    let (mut all, numbers) = (Locks::new(), std::cell::LazyCell::new(|| files.numbers()));
+    for (index, description) in files.descriptions.iter().enumerate() {
+        if description.locks.is_empty() && !matches!(description.kind, DescriptionKind::Served(_)) {
+            continue;
+        }
         let mut locks = description.locks.clone();
         if let DescriptionKind::Served(served) = &description.kind {
             let kind = LockKind::Process;
@@ -50,7 +53,7 @@ pub fn of(files: &Files) -> Locks {
                 length,
             }));
         }
-        all.extend(locks.into_iter().filter_map(|lock| Some((number?, lock))));
+        all.extend(locks.into_iter().filter_map(|lock| Some((numbers[index]?, lock))));
     }
     all
 }

@@ -153,8 +153,14 @@ pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreErr
 /// Like [`connect`], but during the freeze, with the complete state. Descriptions that are no longer needed are closed.
 /// For instance, if the program has closed one end of a pipe, the other end must see that.
 pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    let all = blanks.iter().flat_map(|blank| &blank.files().descriptions);
-    let listed: BTreeSet<u64> = all.map(|description| description.key).collect();
+    // Forked workers list the same descriptions.
+    let mut lists = Vec::from_iter(
+        blanks
+            .iter()
+            .map(|it| Vec::from_iter(it.files().descriptions.iter().map(|it| it.key))),
+    );
+    lists.dedup();
+    let listed = BTreeSet::from_iter(lists.concat());
     kit.common.descriptions.retain(|key, _| listed.contains(key));
     kit.common.made.retain(|key, _| listed.contains(key));
     let is_closed = |id: &u64| {

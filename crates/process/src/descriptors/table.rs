@@ -49,6 +49,21 @@ impl Files {
         }
     }
 
+    /// Like [`Files::outline`], but without the TCP and UDP sockets, whose options are most of a server's plan.
+    pub fn outline_of_files(&self) -> Files {
+        let (mut files, mut places) = (Files::default(), Vec::new());
+        for description in &self.descriptions {
+            let is_kept = !matches!(description.kind, DescriptionKind::Socket(_));
+            places.push(is_kept.then_some(files.descriptions.len() as u32));
+            files.descriptions.extend(is_kept.then(|| description.clone()));
+        }
+        let placed =
+            |it: &Descriptor| places[it.description as usize].map(|description| Descriptor { description, ..*it });
+        files.table.extend(self.table.iter().filter_map(placed));
+        files.nameless.extend(self.nameless.iter().map(NamelessFile::outline));
+        files
+    }
+
     /// The lowest descriptor number of each description. `None` for a description in flight.
     pub fn numbers(&self) -> Vec<Option<i32>> {
         let mut numbers = vec![None; self.descriptions.len()];

@@ -31,7 +31,6 @@ use std::fs::File;
 use std::mem::take;
 use std::os::fd::AsFd;
 use std::os::fd::OwnedFd;
-use std::time::Instant;
 
 pub(super) struct SocketsPart {
     nest: Nest,
@@ -233,13 +232,11 @@ impl DestinationPart for AtDestination {
         self.frozen = take(&mut sent.sockets);
         self.unrecorded = self.frozen.iter().map(|it| it.key).zip(0..).collect();
         if !self.frozen.is_empty() || !self.arriving.is_empty() {
-            let (started, network) = (Instant::now(), self.network()?);
+            let network = self.network()?;
             let rebuilt = self
                 .arriving
                 .rebuild(&self.datapath, network.as_fd(), &self.frozen, common);
             rebuilt.map_err(other)?;
-            let (sockets, sockets_us) = (self.frozen.len(), started.elapsed().as_micros());
-            tracing::debug!(sockets, sockets_us, "sockets");
         }
         steps::mark("sockets");
         Ok(())
@@ -250,13 +247,14 @@ impl DestinationPart for AtDestination {
     }
 
     fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        if self.unrecorded.is_empty() {
+            return Ok(());
+        }
         let first = |key| self.frozen.get(self.unrecorded.remove(&key)?);
         record.sockets = recovery::kept(&self.arriving, first, process.blank.files());
-        record
-            .sockets
-            .iter_mut()
-            .filter(|_| self.own_network.is_some())
-            .for_each(|it| it.endpoints.clear());
+        if self.own_network.is_some() {
+            record.sockets.iter_mut().for_each(|it| it.endpoints.clear());
+        }
         Ok(())
     }
 

@@ -218,11 +218,16 @@ impl Leaving {
     /// Copies a descriptor of each socket, and checks the socket again: it may have been bound or connected since the
     /// plan was made.
     fn take(&mut self, datapath: &Datapath, owners: &[Owner<'_>], mut early: EarlyLooks) -> Result<(), LeaveError> {
-        let mut seen_keys = BTreeSet::new();
+        // Keys are consecutive numbers, and each worker of a server repeats them.
+        let mut seen = Vec::new();
+        let mut is_first = |key: usize| {
+            seen.resize(seen.len().max(key + 1), false);
+            !std::mem::replace(&mut seen[key], true)
+        };
         let mut wanted = Vec::new();
         for owner in owners {
             let table = Table::of(owner.host).map_err(kernel(owner.pid, -1))?;
-            for (key, number, flags, _) in owner.sockets().filter(|(key, ..)| seen_keys.insert(*key)) {
+            for (key, number, flags, _) in owner.sockets().filter(|(key, ..)| is_first(*key as usize)) {
                 let looked = early
                     .0
                     .remove(&key)
