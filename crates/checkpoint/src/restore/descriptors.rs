@@ -243,7 +243,8 @@ fn make_missing(blank: &Blank, files: &Files, stage: Stage, kit: &mut Kit<'_>) -
 /// Installs the descriptors that are missing or have changed.
 fn install_changed(blank: &mut Blank, files: &Files, stage: Stage, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let pid = blank.tracee.pid;
-    let mut wanted = Vec::new();
+    // The descriptors are lent, because closing a copy may wait for a view. Each key has its place among them.
+    let (mut wanted, mut lent) = (Vec::<Wanted>::new(), BTreeMap::<u64, usize>::new());
     let mut installed = Installed::new();
     let mut paths = Vec::new();
     for descriptor in &files.table {
@@ -270,7 +271,10 @@ fn install_changed(blank: &mut Blank, files: &Files, stage: Stage, kit: &mut Kit
             continue;
         }
         kit.common.unstow(key).during(pid, "dup")?;
-        let fd = kit.common.descriptions.get(&key).map(OwnedFd::try_clone);
+        let fd = match wanted.get(*lent.entry(key).or_insert(wanted.len())) {
+            Some(first) => Some(first.fd.try_clone()),
+            None => kit.common.descriptions.remove(&key).map(Ok),
+        };
         let fd = fd
             .ok_or(RestoreError::Unsound {
                 pid,
@@ -288,7 +292,13 @@ fn install_changed(blank: &mut Blank, files: &Files, stage: Stage, kit: &mut Kit
         script.attempt("close", nr::CLOSE, &[*number as u64]);
     }
     blank.tracee.run(blank.tracee.host, script, "closing descriptors")?;
-    kit.install(&blank.tracee, wanted)?;
+    if !wanted.is_empty() {
+        let (thread, at) = (&blank.tracee.leader, blank.tracee.foothold.syscall_at);
+        let back = kit.installer.install_and_keep(thread, at, pid, wanted, kit.options);
+        for Wanted { fd, number, .. } in back.during(pid, "installing descriptors")? {
+            kit.common.descriptions.entry(installed[&number].0).or_insert(fd);
+        }
+    }
     blank.installed = installed;
     paths.dedup();
     paths

@@ -65,8 +65,8 @@ pub enum Verdict {
 enum State {
     /// Waits for the call with this mark.
     Waiting(u64, Parcel),
-    /// The call with this mark was answered with this result.
-    Done(u64, Result<i32, i32>),
+    /// The call with this mark was answered with this result. Closing the descriptors may wait for a file service.
+    Done(u64, Result<i32, i32>, Vec<Wanted>),
 }
 
 /// What one call brings.
@@ -110,7 +110,19 @@ impl Installer {
     }
 
     /// Installs descriptors through a stopped thread. `at` is the address of a `syscall` instruction in the process.
-    /// `tid` is the thread's TID in the nest, and `options` are those with which it is traced.
+    /// `tid` is the thread's TID in the nest, and `options` are those with which it is traced. Gives the descriptors back.
+    pub fn install_and_keep(
+        &self,
+        thread: &Stopped,
+        at: u64,
+        tid: Pid,
+        wanted: Vec<Wanted>,
+        options: Options,
+    ) -> Result<Vec<Wanted>, InstallError> {
+        Ok(self.bring(thread, at, tid, Parcel::Numbered(wanted), options)?.1)
+    }
+
+    /// Like [`Installer::install_and_keep`], but closes the daemon's descriptors.
     pub fn install(
         &self,
         thread: &Stopped,
@@ -119,7 +131,7 @@ impl Installer {
         wanted: Vec<Wanted>,
         options: Options,
     ) -> Result<(), InstallError> {
-        self.bring(thread, at, tid, Parcel::Numbered(wanted), options).map(drop)
+        self.install_and_keep(thread, at, tid, wanted, options).map(drop)
     }
 
     /// Installs a descriptor as the lowest free number, and returns that. Other threads of the process may run.
@@ -131,7 +143,7 @@ impl Installer {
         fd: OwnedFd,
         options: Options,
     ) -> Result<i32, InstallError> {
-        self.bring(thread, at, tid, Parcel::Anywhere(fd), options)
+        Ok(self.bring(thread, at, tid, Parcel::Anywhere(fd), options)?.0)
     }
 
     fn bring(
@@ -141,7 +153,7 @@ impl Installer {
         tid: Pid,
         parcel: Parcel,
         options: Options,
-    ) -> Result<i32, InstallError> {
+    ) -> Result<(i32, Vec<Wanted>), InstallError> {
         // The nest's filter must see the call, so no filter may be suspended.
         thread.set_options(Options {
             suspend_seccomp: false,
@@ -149,9 +161,9 @@ impl Installer {
         })?;
         let mark = self.expect(tid, parcel)?;
         let answer = thread.inject(at, TRIGGER_CALL, [self.foreign.0 as u64, 0, 0, 0, 0, mark])?;
-        let number = self.outcome(tid, answer)?;
+        let outcome = self.outcome(tid, answer)?;
         thread.set_options(options)?;
-        Ok(number)
+        Ok(outcome)
     }
 
     /// Registers an installation for the next trigger call of thread `tid`. Returns the random mark that the call must
@@ -165,10 +177,11 @@ impl Installer {
     }
 
     /// The result of an installation, after the trigger call has returned `answer`.
-    fn outcome(&self, tid: Pid, answer: i64) -> io::Result<i32> {
-        match self.pending().remove(&tid) {
-            Some(State::Done(_, Ok(number))) => Ok(number),
-            Some(State::Done(_, Err(errno))) => Err(io::Error::from_raw_os_error(errno)),
+    fn outcome(&self, tid: Pid, answer: i64) -> io::Result<(i32, Vec<Wanted>)> {
+        let state = self.pending().remove(&tid);
+        match state {
+            Some(State::Done(_, Ok(number), wanted)) => Ok((number, wanted)),
+            Some(State::Done(_, Err(errno), _)) => Err(io::Error::from_raw_os_error(errno)),
             Some(State::Waiting(..)) | None => Err(io::Error::other(format!(
                 "the nest's filter did not report the call, which answered {answer}"
             ))),
@@ -197,12 +210,16 @@ impl Installer {
                 // ENOENT means that a signal interrupted the thread while it waited. It repeats the call, so keep the
                 // installation.
                 if outcome != Err(Errno::NOENT.raw_os_error()) {
-                    *state = State::Done(*mark, outcome);
+                    let wanted = match parcel {
+                        Parcel::Numbered(wanted) => std::mem::take(wanted),
+                        Parcel::Anywhere(_) => Vec::new(),
+                    };
+                    *state = State::Done(*mark, outcome, wanted);
                 }
                 outcome
             }
             // The thread was interrupted before it received the answer, and repeats the call.
-            State::Done(mark, outcome) if *mark == arguments[5] => *outcome,
+            State::Done(mark, outcome, _) if *mark == arguments[5] => *outcome,
             State::Waiting(..) | State::Done(..) => return None,
         };
         Some(match outcome {
