@@ -233,14 +233,7 @@ impl Blank {
         let each = blanks.iter().zip(&essences);
         let tables = each.map(|(blank, essence)| (&blank.tracee, essence.files.as_ref().unwrap_or(blank.files())));
         dunlin_process::descriptors::unix::call::connect_all(&dunlin_process::descriptors::unix_sockets(tables), kit)?;
-        for (blank, essence) in blanks.iter_mut().zip(essences) {
-            // The files have their content already, and the plan lacks that of large ones.
-            let same = || kit.common.sockets_remade.then(|| blank.image.files.outline());
-            if let Some(files) = essence.files.clone().or_else(same) {
-                kit.options = blank.tracee.options;
-                descriptors::correct(blank, &files, kit)?;
-            }
-        }
+        descriptors::correct_all(blanks, essences.iter().map(|it| it.files.as_ref()), kit)?;
         descriptors::connect_at_last(blanks, kit)?;
         blanks
             .iter()

@@ -9,6 +9,7 @@ mod served;
 use crate::caches::Holding;
 use crate::restore::blank::{Blank, Installed};
 use crate::restore::paths::install_path;
+use crate::restore::scripts::run_all;
 use dunlin_process::descriptors::file::{Named, NamedKind};
 use dunlin_process::descriptors::kind::Making;
 use dunlin_process::descriptors::nameless::Nameless;
@@ -29,7 +30,6 @@ use std::os::fd::OwnedFd;
 
 const O_LARGEFILE: u32 = 0o100_000;
 const SEEK_SET: u64 = 0;
-const CALLS_PER_SCRIPT: usize = 4096;
 
 /// How far a move is restored, which decides what descriptions can be made.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,8 +52,36 @@ pub fn install_all(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Resul
     install_changed(blank, files, Stage::Alone, kit)
 }
 
-/// Updates the table to the state in the freeze.
-pub fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+/// Updates the tables to their states in the freeze. `None` stands for one that is as planned.
+pub fn correct_all<'a>(
+    blanks: &mut [Blank],
+    tables: impl Iterator<Item = Option<&'a Files>>,
+    kit: &mut Kit<'_>,
+) -> Result<(), RestoreError> {
+    let mut offsets = Vec::new();
+    for (index, (blank, files)) in blanks.iter_mut().zip(tables).enumerate() {
+        // The files have their content already, and the plan lacks that of large ones.
+        let same = (files.is_none() && kit.common.sockets_remade).then(|| blank.image.files.outline());
+        if let Some(files) = files.or(same.as_ref()) {
+            kit.options = blank.tracee.options;
+            offsets.extend(correct(blank, files, kit)?.into_iter().map(|it| (index, it)));
+        }
+    }
+    let blanks = &*blanks;
+    run_all(
+        offsets
+            .into_iter()
+            .map(|(index, it)| (&blanks[index], blanks[index].tracee.host, it)),
+        "setting offsets",
+        |script, _, arguments: [u64; 3]| script.call("lseek", nr::LSEEK, &arguments),
+        |_, _, _| Ok(()),
+    )?;
+    steps::mark("offsets");
+    Ok(())
+}
+
+/// Returns the arguments of the calls of lseek(2) that are left to the blank.
+fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<Vec<[u64; 3]>, RestoreError> {
     let pid = blank.tracee.pid;
     if !files.is_sound() {
         return Err(RestoreError::Unsound {
@@ -83,20 +111,13 @@ pub fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<()
             kit.common.forget(description.key);
         }
     }
-    for some in offsets.chunks(CALLS_PER_SCRIPT) {
-        let mut script = Script::new(&blank.tracee.foothold.arena);
-        for arguments in some {
-            script.call("lseek", nr::LSEEK, arguments);
-        }
-        blank.tracee.run(blank.tracee.host, script, "setting offsets")?;
-    }
     blank.image.files = files.clone();
     steps::mark("changed descriptions");
     make_missing(blank, files, Stage::Complete, kit)?;
     steps::mark("new descriptions");
     install_changed(blank, files, Stage::Complete, kit)?;
     steps::mark("new descriptors");
-    Ok(())
+    Ok(offsets)
 }
 
 /// Makes the files that travel, or updates their content.
