@@ -25,6 +25,7 @@ pub mod namespace;
 mod network;
 pub mod offset;
 pub mod once;
+pub mod opened;
 pub mod owner;
 pub mod passed;
 pub mod pipe;

@@ -4,6 +4,7 @@
 //! freeze, whichever process has it. [`dunlin_process::descriptors`] knows how each kind is made. What has not changed since the
 //! plan is not touched. A file that is not the same here is an obstacle.
 
+mod opened;
 mod served;
 
 use crate::caches::Holding;

@@ -28,8 +28,9 @@ use crate::parts::Parts;
 use crate::parts::streams::StreamsPart;
 use crate::precopy::{GetPreCopy, PreCopies, Recall};
 use crate::relatives::Relatives;
-use crate::requests::{Examine, GetClocks};
+use crate::requests::{AddOpened, Examine, GetClocks};
 use crate::router::Router;
+use crate::threads::MoveEvent;
 use crate::transfer::Transfers;
 use dunlin_nest::Response;
 use dunlin_peers::RequestHandlers;
@@ -120,6 +121,15 @@ impl Destination {
         handlers.add(self, |destination, _, FillStocks { image, memories, round }| {
             let (stocks, connect) = (destination.tasks.pager.stocks(), destination.arrivals.connect());
             Ok(stocks.round(image, &memories, round, connect).ok())
+        });
+        handlers.add(self, |destination, from, AddOpened(by, files)| {
+            let (done, is_done) = std::sync::mpsc::channel();
+            let threads = destination.router.destinations.lock();
+            let thread = threads.get(&by).filter(|_| by.source == from);
+            let _ = thread.map(|it| it.send(MoveEvent::Opened(files, done)));
+            drop(threads);
+            let _ = is_done.recv();
+            Ok(())
         });
         handlers.add(self, |_, _, GetClocks| Ok(clocks::now()));
         handlers.add(self, |_, _, _: LinkProbe| Ok(()));

@@ -35,7 +35,7 @@ pub struct Router {
     /// The threads of the moves away from this node.
     sources: Watched<Threads>,
     /// The threads of the moves to this node.
-    destinations: Watched<Threads>,
+    pub(super) destinations: Watched<Threads>,
     /// It calls the destination, which is above the router and is built later.
     accept: OnceLock<Accept>,
     started: Instant,
@@ -242,7 +242,7 @@ impl Router {
             .send(MoveEvent::Destination(event))
             .map_err(|unsent| match unsent {
                 MoveEvent::Destination(event) => event,
-                MoveEvent::Source(..) | MoveEvent::Reached(_) => DestinationEvent::Tick,
+                MoveEvent::Source(..) | MoveEvent::Reached(_) | MoveEvent::Opened(..) => DestinationEvent::Tick,
             })
     }
 }

@@ -2,6 +2,7 @@
 
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::SourceEvent;
+use dunlin_process::descriptors::opened::OpenedFile;
 use dunlin_proto::ids::{MoveId, Slot};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Instant;
@@ -13,6 +14,8 @@ pub(crate) enum MoveEvent {
     Destination(DestinationEvent),
     /// All events before this one are handled. The thread says so.
     Reached(Sender<()>),
+    /// New descriptors for prepared blanks. The thread says when they have them.
+    Opened(Vec<OpenedFile>, Sender<()>),
 }
 
 /// The thread of a move, as others see it.

@@ -47,6 +47,16 @@ pub struct Served {
 }
 
 impl Served {
+    pub(super) fn plain(file: FileRef) -> Served {
+        Served {
+            file,
+            opening: None,
+            records: Vec::new(),
+            shared_at: None,
+            lease: None,
+        }
+    }
+
     pub(super) fn with_shared_offset(look: &Look<'_>) -> io::Result<Served> {
         let root = look
             .around
@@ -184,13 +194,8 @@ impl Kind for Served {
         if let Some(shared) = offset::capture_if_shared(look, is_regular)? {
             return Ok(shared);
         }
-        Ok(Ok(Captured::State(Served {
-            file: look.around.files.describe(&look.link()?)?,
-            opening: None,
-            records: Vec::new(),
-            shared_at: None,
-            lease: None,
-        })))
+        let file = look.around.files.describe(&look.link()?)?;
+        Ok(Ok(Captured::State(Served::plain(file))))
     }
 
     fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Captured<Self>> {

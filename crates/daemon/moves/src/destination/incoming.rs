@@ -3,13 +3,14 @@
 use crate::destination::Destination;
 use crate::destination::preparation::PreparedArrival;
 use crate::destination::rebuild::RebuiltArrival;
-use crate::destination::site::Site;
+use crate::destination::site::{Site, with_kit};
 use crate::destination::waiting::WaitingArrival;
 use crate::error::ArrivalError;
 use crate::payload::{self, Proposal};
 use crate::records::IncomingRecord;
 use crate::threads::{MoveEvent, span_of};
 use dunlin_checkpoint::capture::abandoned::Abandoned;
+use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::destination::{DestinationAction, DestinationEvent, DestinationMove, Found};
 use dunlin_pager::spaces::Withdrawn;
@@ -166,7 +167,7 @@ impl Incoming {
     }
 
     /// Waits for the next event.
-    fn wait(&self, events: &Receiver<MoveEvent>, until: Option<Duration>) -> DestinationEvent {
+    fn wait(&mut self, events: &Receiver<MoveEvent>, until: Option<Duration>) -> DestinationEvent {
         let longest = Duration::from_secs(1);
         let left = until.map_or(longest, |at| {
             at.saturating_sub(self.site.destination.router.now()).min(longest)
@@ -174,7 +175,15 @@ impl Incoming {
         loop {
             match events.recv_timeout(left) {
                 Ok(MoveEvent::Destination(event)) => return event,
-                Ok(MoveEvent::Source(..)) => {}
+                Ok(MoveEvent::Opened(files, done)) if matches!(self.stage, Stage::Prepared(_)) => {
+                    let site = &mut self.site;
+                    with_kit(&site.destination, site.file_root.as_ref(), &mut site.common, |kit| {
+                        Blank::add_opened(&mut site.blanks, &files, kit);
+                    });
+                    tracing::debug!(files = files.len(), "opened since the plans");
+                    let _ = done.send(());
+                }
+                Ok(MoveEvent::Source(..) | MoveEvent::Opened(..)) => {}
                 Ok(MoveEvent::Reached(asked)) => drop(asked.send(())),
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return DestinationEvent::Tick,
             }

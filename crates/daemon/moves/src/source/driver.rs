@@ -163,7 +163,7 @@ impl<'a> Driver<'a> {
                 MoveEvent::Source(event @ SourceEvent::FromDestination(..), _) => return Some(event),
                 MoveEvent::Source(event, _) => self.push(event),
                 // This thread has events that it has not handled yet. The question is asked again.
-                MoveEvent::Destination(_) | MoveEvent::Reached(_) => {}
+                MoveEvent::Destination(_) | MoveEvent::Reached(_) | MoveEvent::Opened(..) => {}
             }
         }
         Some(SourceEvent::Failed(why))
@@ -179,7 +179,7 @@ impl<'a> Driver<'a> {
         loop {
             match self.messages.recv_timeout(left) {
                 Ok(MoveEvent::Source(event, at)) => return self.received(event, at),
-                Ok(MoveEvent::Destination(_)) => {}
+                Ok(MoveEvent::Destination(_) | MoveEvent::Opened(..)) => {}
                 Ok(MoveEvent::Reached(asked)) => drop(asked.send(())),
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return SourceEvent::Tick,
             }
@@ -250,7 +250,7 @@ impl<'a> Driver<'a> {
             let left = until.saturating_duration_since(Instant::now());
             let event = match self.messages.recv_timeout(left) {
                 Ok(MoveEvent::Source(event, at)) => self.received(event, at),
-                Ok(MoveEvent::Destination(_) | MoveEvent::Reached(_)) => continue,
+                Ok(MoveEvent::Destination(_) | MoveEvent::Reached(_) | MoveEvent::Opened(..)) => continue,
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
             };
             self.enqueue(event);

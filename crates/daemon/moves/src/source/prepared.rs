@@ -8,6 +8,7 @@ use crate::outcome::{Report, Reporter};
 use crate::parts::SourceParts;
 use crate::payload::{self, ForkGroup, Prepare, Prepared};
 use crate::precopy::Rounds;
+use crate::requests::AddOpened;
 use crate::source::Mover;
 use crate::source::process_set::ProcessSet;
 use crate::transfer::StateWriter;
@@ -17,6 +18,7 @@ use dunlin_cluster::relocation::source::Plan;
 use dunlin_nest::Nest;
 use dunlin_pager::server::NewImage;
 use dunlin_process::descriptors::nameless::bulk::Bulk;
+use dunlin_process::descriptors::opened;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::control::{MoveMode, MoveRequest};
 use dunlin_proto::ids::{ImageId, Modulus, Pid};
@@ -194,6 +196,7 @@ impl PreparedMove {
     pub(crate) fn send_ahead(&mut self, context: &Context, reporter: &Reporter) -> Result<Option<u64>, CaptureError> {
         let (request, running) = (&context.request, &mut self.process_set.running);
         if request.mode == MoveMode::Demand {
+            self.send_opened(context);
             return Ok(None);
         }
         let rounds = Rounds {
@@ -215,7 +218,17 @@ impl PreparedMove {
         ahead.try_for_each(Source::relist)?;
         let last = rounds.catch_up(running)?.or(last);
         self.process_set.await_same_members()?;
+        self.send_opened(context);
         Ok(last)
+    }
+
+    /// Has the destination open the files that are newer than the plans. One of protocol 8 fails to.
+    fn send_opened(&mut self, Context { mover, plan, .. }: &Context) {
+        let set = &mut self.process_set;
+        let all = Vec::from_iter(set.running.iter().map(|it| (it.pid, it.host, &it.plan.image.files)));
+        let send = |new| mover.tasks.peers.ask(plan.destination, &AddOpened(plan.move_id, new));
+        let files = mover.files.in_root(set.file_root.as_deref());
+        opened::send_opened(&all, &files, &mut set.met, |new| send(new).is_ok());
     }
 
     /// Gives the move up. The processes continue as if nothing had happened.
