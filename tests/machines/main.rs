@@ -2,6 +2,7 @@
 //!
 //! Emulation is slow. `scripts/test` runs `readme` alone, and `scripts/soak` the tests below `soak`.
 
+mod manual;
 mod readme;
 mod site;
 mod soak;

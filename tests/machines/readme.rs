@@ -1,7 +1,7 @@
-//! The main job on unlike machines, by the commands that README.md gives for it.
+//! The main job on unlike machines, by the commands that README.md and the guide give for it.
 
+use crate::manual::steps;
 use crate::site::{Host, Machine, Site, UNLIKE};
-use crate::support::manual::steps;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-/// How many commands README.md may take from two bare machines to a running server.
+/// How many commands the manual may take from two bare machines to a running server.
 const MOST_COMMANDS: usize = 6;
 /// How long the client waits for an answer. Only a server that hangs takes longer.
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -18,18 +18,18 @@ const BETWEEN_WRITES: Duration = Duration::from_millis(200);
 
 #[test]
 fn redis_on_nfs_serves_a_client_while_it_moves_there_and_back() {
-    let commands = commands_of_readme();
+    let commands = commands_of_manual();
     let first_move = commands.iter().position(|(_, line)| line.starts_with("dunlin move "));
-    let (setup, moves) = commands.split_at(first_move.expect("README.md moves the server"));
+    let (setup, moves) = commands.split_at(first_move.expect("the guide moves the server"));
     assert!(setup.len() <= MOST_COMMANDS, "{setup:#?}");
     assert_eq!(moves.len(), 2, "there and back: {moves:#?}");
-    let (server_host, server) = setup.last().expect("README.md starts the server");
+    let (server_host, server) = setup.last().expect("the guide starts the server");
 
     let site = Site::new("readme", UNLIKE);
     // The first command of each machine installs the package. They do that at the same time.
     let (installs, setup) = setup.split_at(2);
     site.both(|machine| {
-        machine.mount_nfs("/srv");
+        machine.mount_nfs("/mnt/nfs");
         let own = installs.iter().find(|(name, _)| *name == machine.name());
         machine.must(&own.expect("README.md begins with a command for each machine").1);
     });
@@ -86,10 +86,11 @@ fn round_trips() -> usize {
     std::env::var("DUNLIN_ROUND_TRIPS").map_or(1, |number| number.parse().expect("a number of round trips"))
 }
 
-/// The commands of the section "On several machines", each with the name in its prompt and without its comment.
-fn commands_of_readme() -> Vec<(String, String)> {
-    let steps = steps("README.md", "On several machines").into_iter();
-    steps.map(|step| (step.host, step.command)).collect()
+/// The commands that form a cluster and move a server on NFS, each with the name in its prompt.
+fn commands_of_manual() -> Vec<(String, String)> {
+    let mut all = steps("README.md", "On several machines");
+    all.extend(steps("docs/guide/storage.md", "A shared file system"));
+    all.into_iter().map(|step| (step.host, step.command)).collect()
 }
 
 /// The value of an option in a command line.

@@ -7,7 +7,6 @@ pub mod commands;
 pub mod compiler;
 pub mod disks;
 pub mod fuse;
-pub mod manual;
 pub mod outside;
 pub mod postgres;
 

@@ -9,8 +9,6 @@ pub struct Step {
     pub host: String,
     /// The command, without its comment.
     pub command: String,
-    /// The lines that follow without a prompt. The command prints them, among others.
-    pub output: Vec<String>,
 }
 
 /// The steps below a heading of the second level. `page` is a path from the repository's root.
@@ -30,11 +28,7 @@ pub fn steps(page: &str, heading: &str) -> Vec<Step> {
             steps.push(Step {
                 host: host.into(),
                 command: command.trim_end().into(),
-                output: Vec::new(),
             });
-        } else {
-            let step = steps.last_mut().expect("output follows a command");
-            step.output.push(line.into());
         }
     }
     steps
