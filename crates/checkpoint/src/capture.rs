@@ -37,6 +37,7 @@ pub use ahead::{Watch, demanded};
 pub use dunlin_process::memory::runs::Run;
 
 use crate::capture::descriptors::{add_mapped, find_mapped};
+use crate::identities::Subject;
 use dunlin_process::confinement::landlock;
 use dunlin_process::confinement::{self, filters, keys, rights, tasks};
 use dunlin_process::descriptors::Files;
@@ -390,6 +391,16 @@ impl Source {
     /// The standard streams of runs that the process has open, each as run and number.
     pub fn streams(&self) -> Vec<(RunId, u8)> {
         self.plan.image.files.streams()
+    }
+
+    fn subject(&self) -> Subject<'_> {
+        Subject {
+            host: self.host,
+            space: &self.plan.image.space,
+            files: &self.plan.image.files,
+            file_pages: &self.pages.store,
+            had_database: self.plan.numbering.had_database,
+        }
     }
 
     /// Whether the process holds file locks that must be handed over.

@@ -1,7 +1,6 @@
 //! Compares a process with the machine that it is to move to, and adds to its plan what that machine needs.
 
 use super::Source;
-use crate::identities::Subject;
 use dunlin_process::error::CaptureError;
 use dunlin_process::labels;
 use dunlin_process::machine::hiding::Hidden;
@@ -43,14 +42,7 @@ impl Source {
         obstacles.extend(self.aim_vdso(there)?);
         notes.extend(crate::identities::note(&self.plan.numbering));
         if !there.keeps_numbers {
-            let subject = Subject {
-                host: self.host,
-                space: &self.plan.image.space,
-                files: &self.plan.image.files,
-                file_pages: &self.pages.store,
-                had_database: self.plan.numbering.had_database,
-            };
-            obstacles.extend(subject.obstacle_of_older(self.pid));
+            obstacles.extend(self.subject().obstacle_of_older(self.pid));
         }
         self.plan.origin.cpu = (there.hides || seen.features != there.features).then_some(seen);
         let is_unlike = self.plan.origin.vdso.is_some()

@@ -9,7 +9,6 @@ mod tasks;
 use crate::capture::freeze::Frozen;
 use crate::capture::traits::Tunables;
 use crate::capture::{Source, mapped, read_traits, relatives, shared};
-use crate::identities::Subject;
 use dunlin_process::confinement::landlock;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
@@ -30,14 +29,7 @@ impl Source {
     /// Adds the pages to an essence. The plan has the present mappings and descriptors by now.
     fn add_pages(&mut self, essence: &mut Essence) -> Result<(), CaptureError> {
         let pages = self.search_pages(&essence.threads)?;
-        let subject = Subject {
-            host: self.host,
-            space: &self.plan.image.space,
-            files: &self.plan.image.files,
-            file_pages: &self.pages.store,
-            had_database: self.plan.numbering.had_database,
-        };
-        essence.identities = subject.read();
+        essence.identities = self.subject().read();
         (essence.file_pages, essence.file_pages_dropped, essence.guards) = (pages.changed, pages.dropped, pages.guards);
         essence.hot_pages = self.hot_pages(&essence.threads);
         self.shorten(essence);
