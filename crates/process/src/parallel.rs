@@ -1,7 +1,7 @@
 //! Spreads work on many processes or threads over the CPUs. ptrace(2) binds a tracee to one thread, so the work must not trace.
 
 use dunlin_sys::mutex::lock;
-use std::sync::Mutex;
+use std::sync::{Mutex, mpsc};
 use std::thread::Builder;
 
 /// More threads contend for the locks of /proc.
@@ -29,11 +29,24 @@ pub fn map_beside<T: Send, R: Send, O>(
     own: impl FnOnce() -> O,
 ) -> (Vec<R>, O) {
     let items = Vec::from_iter(items);
-    let threads = match items.len() {
+    map_fed(items.len(), work, |add| {
+        items.into_iter().for_each(add);
+        own()
+    })
+}
+
+/// Like [`map_beside`], for items that `feed` adds one by one. It adds `most` at most.
+pub fn map_fed<T: Send, R: Send, O>(
+    most: usize,
+    work: impl Fn(T) -> R + Sync,
+    feed: impl FnOnce(&mut dyn FnMut(T)) -> O,
+) -> (Vec<R>, O) {
+    let threads = match most {
         0 | 1 => 1,
         count => rustix::thread::sched_getaffinity(None).map_or(1, |cpus| count.min(cpus.count() as usize)),
     };
-    let done = Mutex::new(Vec::from_iter(items.iter().map(|_| None)));
+    let done = Mutex::new(Vec::from_iter((0..most).map(|_| None)));
+    let (sender, items) = mpsc::channel::<T>();
     let queue = Mutex::new(items.into_iter().enumerate());
     let next = || lock(&queue).next();
     let drain = || {
@@ -48,7 +61,8 @@ pub fn map_beside<T: Send, R: Send, O>(
             // Without this thread, the others take its share.
             let _ = Builder::new().spawn_scoped(scope, drain);
         }
-        let own = own();
+        let own = feed(&mut |item| drop(sender.send(item)));
+        drop(sender);
         drain();
         own
     });
@@ -59,6 +73,12 @@ pub fn map_beside<T: Send, R: Send, O>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_feed_may_end_early() {
+        let (found, ()) = map_fed(100, |it: u32| it * 2, |add| (0..3).for_each(add));
+        assert_eq!(found, [0, 2, 4]);
+    }
 
     #[test]
     fn results_keep_their_order_and_one_item_needs_no_thread() {

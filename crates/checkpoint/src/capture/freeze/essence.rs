@@ -8,7 +8,7 @@ mod tasks;
 
 use crate::capture::freeze::Frozen;
 use crate::capture::traits::Tunables;
-use crate::capture::{Source, mapped, read_traits, relatives, shared};
+use crate::capture::{Run, Source, demanded, mapped, read_traits, relatives, shared};
 use dunlin_process::confinement::landlock;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
@@ -25,15 +25,19 @@ use std::fs::File;
 use std::io;
 use tasks::Tasks;
 
+/// An essence, and the [stale](Source::stale) pages of a process whose memory was sent ahead.
+type WithStale = (Essence, Option<Vec<Run>>);
+
 impl Source {
     /// Adds the pages to an essence. The plan has the present mappings and descriptors by now.
-    fn add_pages(&mut self, essence: &mut Essence) -> Result<(), CaptureError> {
+    fn add_pages(&mut self, mut essence: Essence) -> Result<WithStale, CaptureError> {
         let pages = self.search_pages(&essence.threads)?;
         essence.identities = self.subject().read();
         (essence.file_pages, essence.file_pages_dropped, essence.guards) = (pages.changed, pages.dropped, pages.guards);
         essence.hot_pages = self.hot_pages(&essence.threads);
-        self.shorten(essence);
-        Ok(())
+        self.shorten(&mut essence);
+        let regions = self.is_sent_ahead().then(|| demanded(&self.plan));
+        Ok((essence, regions.map(|it| self.stale(&it)).transpose()?))
     }
 }
 
@@ -43,7 +47,7 @@ impl Frozen {
         all: &mut [Frozen],
         around: &Surroundings<'_>,
         met: &mut Met,
-    ) -> Result<Vec<Essence>, CaptureError> {
+    ) -> Result<Vec<WithStale>, CaptureError> {
         let dirs = Vec::from_iter(all.iter().map(|it| it.source.dir.clone()));
         // No script of the questions changes these files.
         let survey = |dir: &ProcDir| io::Result::Ok((dir.bytes("maps")?, Tunables::read(dir)?));
@@ -60,19 +64,27 @@ impl Frozen {
         }
         steps::mark("lists of mappings");
         Source::glimpse_all(all.iter().map(|it| &it.source), met);
-        let mut essences = Vec::with_capacity(all.len());
-        for ((frozen, tasks), tunables) in all.iter_mut().zip(tasks).zip(tunables).rev() {
-            let essence = frozen.read_essence(tasks, tunables, around, met);
-            essences.push(essence.map_err(|error| error.of_process(&frozen.source.dir))?);
-        }
-        essences.reverse();
-        Frozen::side_by_side(all, &mut essences, Source::add_pages)?;
-        steps::mark("hot pages and those of file mappings");
-        Ok(essences)
+        // Nothing that is read of one process writes to the memory of another.
+        let add_pages = |(source, essence): (&mut Source, Box<Essence>)| {
+            source
+                .add_pages(*essence)
+                .map_err(|error| error.of_process(&source.dir))
+        };
+        let each = all.iter_mut().zip(tasks).zip(tunables).rev();
+        let (essences, read) = parallel::map_fed(dirs.len(), add_pages, |add| -> Result<(), CaptureError> {
+            for ((frozen, tasks), tunables) in each {
+                let essence = frozen.read_essence(tasks, tunables, around, met);
+                let essence = essence.map_err(|error| error.of_process(&frozen.source.dir))?;
+                add((&mut frozen.source, Box::new(essence)));
+            }
+            Ok(())
+        });
+        steps::mark("written pages");
+        read.and_then(|()| essences.into_iter().rev().collect())
     }
 
     /// Calls `work` for each process with its input, on all CPUs.
-    pub fn side_by_side<T: Send, R: Send>(
+    fn side_by_side<T: Send, R: Send>(
         all: &mut [Frozen],
         inputs: impl IntoIterator<Item = T>,
         work: impl Fn(&mut Source, T) -> Result<R, CaptureError> + Sync,

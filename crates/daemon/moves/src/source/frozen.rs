@@ -152,12 +152,7 @@ impl FrozenMove {
                 context.mover.tasks.nest.since_guard_pages().unwrap_or_default()
             });
             let essences = Frozen::essences(stopped, around, &mut self.prepared.process_set.met)?;
-            let stale = Frozen::side_by_side(stopped, std::iter::repeat(()), |source, ()| {
-                let regions = source.is_sent_ahead().then(|| demanded(&source.plan));
-                regions.map(|regions| source.stale(&regions)).transpose()
-            })?;
-            steps::mark("written pages");
-            for ((frozen, essence), stale) in stopped.iter_mut().zip(essences).zip(stale) {
+            for (frozen, (essence, stale)) in stopped.iter_mut().zip(essences) {
                 let (member, process) = self.capture(context, frozen, essence, stale)?;
                 members.push(member);
                 processes.push(process);
