@@ -129,6 +129,15 @@ impl ProcessQuestions {
         }
     }
 
+    /// When the alarm (ITIMER_REAL) expires by this daemon's clock, if it is set.
+    pub fn alarm_ns(&self, answers: &Answers<'_>, signals: &Signals, offset_ns: i64) -> Option<i64> {
+        let left_us = Some(signals.interval_timers[0][1]).filter(|it| *it > 0)?;
+        let bounds = self
+            .stopwatch
+            .expiration(answers, offset_ns, left_us.saturating_mul(1000));
+        bounds.map(|(_, latest)| latest)
+    }
+
     /// Reads the results after the script has run.
     pub fn read(&self, answers: &Answers<'_>) -> ProcessAnswers {
         let actions = words(&answers.bytes(self.actions));

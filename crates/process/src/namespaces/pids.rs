@@ -53,6 +53,13 @@ impl InnerPids {
         )
     }
 
+    /// Adds those of a child. A parent outside the child's namespace has no use for them.
+    pub fn add_child(&mut self, child: &InnerPids) {
+        if !self.is_empty() {
+            self.0.extend(&child.0);
+        }
+    }
+
     /// Whether the process is in the nest's own namespace.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

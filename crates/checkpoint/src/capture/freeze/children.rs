@@ -5,13 +5,33 @@
 use crate::capture::freeze::Frozen;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Child, ChildStop, Lineage};
+use dunlin_process::namespaces::InnerPids;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::script::{Call, Script};
 use std::collections::BTreeMap;
 
+/// The processes of a move as their parents see them, by their PIDs on this machine.
+pub(crate) type Along = BTreeMap<i32, (Child, InnerPids)>;
+
 impl Frozen {
+    /// Its entry in [`Along`]. It has the group and session of its own essence.
+    pub(crate) fn as_child(&self, comm: &[u8]) -> (Child, InnerPids) {
+        let [pid, pgid, sid] = self.status.nest_ids().map(Pid);
+        let child = Child {
+            pid,
+            pgid,
+            sid,
+            along: true,
+            continued: false,
+            ended: None,
+            stop: self.is_stopped().then_some(ChildStop { waitable: false }),
+            comm: comm.to_vec(),
+        };
+        (child, InnerPids::of(&self.status, &[]))
+    }
+
     /// The PIDs on this machine of the children that it had when it stopped.
     pub fn children(&self) -> &[i32] {
         &self.children
@@ -41,8 +61,8 @@ impl Frozen {
         let mut script = Script::new(&self.source.foothold.arena);
         let mut asked = Vec::new();
         for child in children.iter_mut().filter(|child| child.ended.is_none()) {
-            // The arena has room for this many. Few shells have that many jobs.
-            if asked.len() >= 64 {
+            // That takes thousands of children.
+            if !script.has_room() {
                 break;
             }
             let pid = inner.own(child.pid).0 as u64;
@@ -67,25 +87,31 @@ impl Frozen {
 }
 
 /// The living children and the zombies of a process. Keepers of images are left out, because the program does not know
-/// them.
-pub(crate) fn children(dir: &ProcDir, along: &BTreeMap<Pid, bool>) -> Result<Vec<Child>, CaptureError> {
+/// them. `inner` gets their inner PIDs, if the process has one.
+pub(crate) fn children(dir: &ProcDir, along: &Along, inner: &mut InnerPids) -> Result<Vec<Child>, CaptureError> {
     let mut children = Vec::new();
     for host in dir.children()? {
+        if let Some((child, ids)) = along.get(&host) {
+            children.push(child.clone());
+            inner.add_child(ids);
+            continue;
+        }
         let child = ProcDir::process(host);
         let (Ok(status), Ok(stat)) = (child.status(), child.stat()) else {
             continue;
         };
+        inner.add_child(&InnerPids::of(&status, &[]));
         // This is a dead keeper that nobody has reaped, because its daemon was killed.
         if status.state == 'Z' && stat.exit_signal == 0 {
             continue;
         }
         let [pid, pgid, sid] = status.nest_ids().map(Pid);
-        let stopped = along.get(&pid).copied().unwrap_or(status.state == 'T');
+        let stopped = status.state == 'T';
         children.push(Child {
             pid,
             pgid,
             sid,
-            along: along.contains_key(&pid),
+            along: false,
             continued: false,
             ended: (status.state == 'Z').then_some(stat.exit_code),
             stop: stopped.then_some(ChildStop { waitable: false }),
@@ -110,7 +136,7 @@ pub(crate) fn note_late_end(dir: &ProcDir, listed: &mut Vec<Child>, pending: &[V
     let Some(at) = listed.iter().position(is_late) else {
         return Ok(());
     };
-    let mut now = children(dir, &BTreeMap::new())?.into_iter();
+    let mut now = children(dir, &Along::new(), &mut InnerPids::default())?.into_iter();
     match now.find(|child| Some(child.pid) == ended) {
         Some(child) if child.ended.is_some() => listed[at] = child,
         // The signal is of an earlier child with this PID.
@@ -131,7 +157,7 @@ mod tests {
     fn a_child_whose_signal_is_captured_counts_as_ended() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let (dir, pid) = (ProcDir::process(std::process::id() as i32), child.id() as i32);
-        let mut listed = children(&dir, &BTreeMap::new()).unwrap();
+        let mut listed = children(&dir, &Along::new(), &mut InnerPids::default()).unwrap();
         drop(child.stdin.take());
         let id = WaitId::Pid(rustix::process::Pid::from_child(&child));
         waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();

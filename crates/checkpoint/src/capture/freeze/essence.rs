@@ -4,6 +4,7 @@
 //! certainly touch at once.
 
 mod aio;
+mod leaders;
 mod tasks;
 
 use crate::capture::freeze::Frozen;

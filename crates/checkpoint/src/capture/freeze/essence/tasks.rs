@@ -1,8 +1,9 @@
 //! Asks the threads of stopped processes for their state, and reads their signals and children.
 
+use super::leaders::LeaderAnswers;
 use crate::capture::freeze::Frozen;
-use crate::capture::freeze::children::{children, note_late_end};
-use crate::capture::questions::{ProcessAnswers, ProcessQuestions, ThreadAnswers, ThreadQuestions};
+use crate::capture::freeze::children::{Along, children, note_late_end};
+use crate::capture::questions::{ProcessAnswers, ThreadAnswers, ThreadQuestions};
 use crate::capture::threads::{self, FrozenThread, ThreadAttributes};
 use dunlin_process::confinement::filters;
 use dunlin_process::error::CaptureError;
@@ -11,19 +12,14 @@ use dunlin_process::memory::aio::AioContext;
 use dunlin_process::namespaces::{CarriedKind, InnerPids};
 use dunlin_process::steps;
 use dunlin_process::surroundings::Surroundings;
+use dunlin_process::tracee::ended;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
-use dunlin_process::tracee::{clocks, ended};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::batch::Batch;
-use dunlin_sys::procfs::fdinfo::parse_timers;
 use dunlin_sys::ptrace::registers::to_words;
-use dunlin_sys::script::Script;
-use std::collections::BTreeMap;
 use std::io;
 
 const SIGCONT: i32 = 18;
-/// The result ECHILD.
-const ECHILD: i64 = -10;
 
 /// The part of an essence that only the tracer can read.
 pub(super) struct Tasks {
@@ -41,22 +37,27 @@ pub(super) struct Tasks {
 impl Frozen {
     /// Children are asked before their parents, because a child may still be stopped by a signal until then.
     pub(super) fn ask_all(all: &mut [Frozen], around: &Surroundings<'_>) -> Result<Vec<Tasks>, CaptureError> {
-        let mut along = BTreeMap::from_iter(all.iter().map(|it| (it.source.pid, it.is_stopped())));
+        let mut along = Along::from_iter(
+            all.iter()
+                .map(|it| (it.source.host, it.as_child(it.status.name.as_bytes()))),
+        );
         let mut found = Vec::with_capacity(all.len());
-        for frozen in all.iter_mut().rev() {
-            found.push(
-                frozen
-                    .ask(around, &along)
-                    .map_err(|error| error.of_process(&frozen.source.dir))?,
-            );
-            along.insert(frozen.source.pid, frozen.is_stopped());
+        let probe = |it: &mut Frozen| it.probe(around).map_err(|error| error.of_process(&it.source.dir));
+        let contexts = all.iter_mut().map(probe).collect::<Result<Vec<_>, _>>()?;
+        let leaders = Frozen::ask_leaders(all, around)?;
+        steps::mark("questions to the first thread");
+        for ((frozen, leader), aio) in all.iter_mut().zip(leaders).zip(contexts).rev() {
+            let tasks = frozen.ask(leader, aio, around, &along);
+            let tasks = tasks.map_err(|error| error.of_process(&frozen.source.dir))?;
+            along.insert(frozen.source.host, frozen.as_child(&tasks.images[0].comm));
+            found.push(tasks);
         }
         found.reverse();
         Ok(found)
     }
 
-    /// `along` has the processes of the move, and whether each is stopped by a signal.
-    fn ask(&mut self, around: &Surroundings<'_>, along: &BTreeMap<Pid, bool>) -> Result<Tasks, CaptureError> {
+    /// Runs the scripts that come before the questions.
+    fn probe(&mut self, around: &Surroundings<'_>) -> Result<Vec<AioContext>, CaptureError> {
         let who = (self.source.pid, self.status.uids[1]);
         if self.source.plan.image.traits.own(CarriedKind::Ipc).is_none() {
             self.adjusted = around
@@ -64,39 +65,38 @@ impl Frozen {
                 .adjusted(who, self.leader()?, &self.source.foothold)?;
         }
         // A request that completes writes to memory and signals an eventfd. Both are read later.
-        let aio = self.aio_contexts()?;
-        let timers = parse_timers(&self.source.dir.text("timers")?).map_err(io::Error::from)?;
-        let all_cpus = dunlin_sys::inspect::affinity(0).unwrap_or_default();
-        steps::mark("list of timers");
+        self.aio_contexts()
+    }
+
+    fn ask(
+        &mut self,
+        earlier: Option<LeaderAnswers>,
+        aio: Vec<AioContext>,
+        around: &Surroundings<'_>,
+        along: &Along,
+    ) -> Result<Tasks, CaptureError> {
         let mut images = Vec::with_capacity(self.threads.len());
-        let host = self.source.host;
-        // The first thread answers alone, because the remaining times of timers count from its answer.
+        let all_cpus = dunlin_sys::inspect::affinity(0).unwrap_or_default();
         let first = self.threads.first().ok_or(CaptureError::Gone)?;
-        let mut script = Script::new(&self.source.foothold.arena);
-        let comparison = around.comparison(&self.status, (self.status.uids[0], self.status.gids[0]))?;
-        let questions = ThreadQuestions::ask(&mut script, comparison);
-        let more = ProcessQuestions::ask(&mut script, &timers);
-        let of_children = self.ask_for_children(&mut script);
-        let answers = script.run(&first.thread)?;
-        let (clocks_ns, asked_ns) = (clocks::clocks(self.source.clock_offsets), monotonic_ns());
-        // Use the answer of the last script, because a SIGSTOP may take effect in any of them.
-        let mut stopped_by = answers.stopped_by();
-        let mut process = more.read(&answers);
-        more.keep_phases(
-            &answers,
-            &mut process.signals,
-            host,
-            (clocks_ns[0], self.source.clock_offsets[0]),
-        );
-        let childless = of_children.is_some_and(|asked| answers.of(asked) == ECHILD);
+        // Use `stopped_by` of the last script, because a SIGSTOP may take effect in any of them.
+        let LeaderAnswers {
+            thread,
+            mut process,
+            comparison,
+            is_childless,
+            mut stopped_by,
+            clocks_ns,
+            ..
+        } = self.leaders_answers(earlier, around)?;
+        let asked_ns = monotonic_ns();
         let attributes = threads::read_attributes(first.thread.tid(), &all_cpus)?;
         let mut confined = None;
         let mut image = |frozen: &FrozenThread, attributes, answers: ThreadAnswers| {
             confined = confined.or(answers.is_confined.then_some(frozen.tid));
             threads::image(frozen, attributes, answers)
         };
-        images.push(image(first, attributes, questions.read(&answers))?);
-        steps::mark("questions to the first thread");
+        images.push(image(first, attributes, thread)?);
+        steps::mark("state of the first thread");
         while images.len() < self.threads.len() {
             let mut batch = Batch::new(&self.source.foothold.arena);
             let mut asked = Vec::new();
@@ -145,20 +145,17 @@ impl Frozen {
         let threads = self.threads.iter().map(|thread| &*thread.thread).zip(own);
         let seccomp = filters::of_all(self.source.pid, threads, self.source.nest_filters)?;
         let [_, pgid, sid] = self.status.nest_ids().map(Pid);
+        let others = Vec::from_iter(self.threads[1..].iter().map(|it| it.thread.tid()));
+        let mut inner = InnerPids::of(&self.status, &others);
+        let children = match is_childless {
+            true => Vec::new(),
+            false => children(&self.source.dir, along, &mut inner)?,
+        };
         let mut lineage = Lineage {
             pgid,
             sid,
-            inner: match childless {
-                true => InnerPids::of(
-                    &self.status,
-                    &Vec::from_iter(self.threads[1..].iter().map(|it| it.thread.tid())),
-                ),
-                false => InnerPids::read(&self.source.dir, &self.status),
-            },
-            children: match childless {
-                true => Vec::new(),
-                false => children(&self.source.dir, along)?,
-            },
+            inner,
+            children,
             relatives: Vec::new(),
             ..self.source.plan.image.lineage.clone()
         };
@@ -200,9 +197,15 @@ impl Frozen {
     fn fail_interrupted_calls(&mut self, images: &mut [ThreadImage]) {
         let host = self.source.host;
         let leader_mask = self.threads.first().map_or(0, |leader| leader.thread.own().mask);
+        // A signal without an entry in a queue shows only in `status`.
+        let is_any_shared = (self.status.pending | self.status.process_pending) != 0
+            || !self
+                .leader()
+                .is_ok_and(|it| it.pending_signals(true).is_ok_and(|all| all.is_empty()));
         for (thread, image) in self.threads.iter_mut().zip(images) {
+            let may_fail = thread.is_ended && (is_any_shared || !image.pending.is_empty());
             let own = thread.thread.own_mut();
-            if thread.is_ended && ended::is_signalled(host, own.tid, own.mask, leader_mask) {
+            if may_fail && ended::is_signalled(host, own.tid, own.mask, leader_mask) {
                 own.registers = ended::interrupted(&own.registers);
                 image.registers = to_words(&own.registers);
                 (thread.sleep, thread.is_ended, image.sleep) = (None, false, None);
