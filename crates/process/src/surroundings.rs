@@ -12,7 +12,7 @@ use crate::confinement::landlock::Comparison;
 use crate::confinement::sharing;
 use crate::confinement::sharing::Pairs;
 use crate::error::CaptureError;
-use crate::files::{NestFiles, proc_fd};
+use crate::files::{FileRef, NestFiles, proc_fd};
 use crate::labels;
 use crate::memory::listing::Lister;
 use crate::memory::shared::{self, Memory};
@@ -32,6 +32,7 @@ use dunlin_sys::procfs::fdinfo::Lock;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::socket::{in_network, unix};
 use mappings::{Unread, search};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -121,6 +122,8 @@ pub struct Surroundings<'a> {
     terminals: OnceCell<Vec<(End, PixelSize)>>,
     semaphores: OnceCell<Sets>,
     findings: namespaces::Findings,
+    /// By mount, device and inode, and the path that /proc shows.
+    directories: RefCell<HashMap<([u64; 3], PathBuf), FileRef>>,
 }
 
 impl<'a> Surroundings<'a> {
@@ -163,6 +166,7 @@ impl<'a> Surroundings<'a> {
             terminals: OnceCell::new(),
             semaphores: OnceCell::new(),
             findings: Default::default(),
+            directories: RefCell::default(),
         }
     }
 
@@ -233,6 +237,36 @@ impl<'a> Surroundings<'a> {
             found[crate::namespaces::MOUNTS] = std::fs::read_link(proc_fd(&root.namespace()))?;
         }
         Ok(self.namespaces.get_or_init(|| found))
+    }
+
+    /// Describes the working or root directory behind a link of /proc. Processes that have the same one share that work.
+    pub fn directory(&self, link: &Path) -> io::Result<FileRef> {
+        let place = || {
+            let it = statx(
+                CWD,
+                link,
+                AtFlags::STATX_DONT_SYNC,
+                StatxFlags::INO | StatxFlags::MNT_ID,
+            )
+            .ok()?;
+            Some((
+                [it.stx_mnt_id, it.stx_dev_minor.into(), it.stx_ino],
+                std::fs::read_link(link).ok()?,
+            ))
+        };
+        let before = (self.moving.len() > 1).then(place).flatten();
+        let mut known = self.directories.borrow_mut();
+        if let Some(found) = before.as_ref().and_then(|it| known.get(it)) {
+            return Ok(found.clone());
+        }
+        let found = self.files.describe(link)?;
+        // A running process may have changed its directory meanwhile.
+        known.extend(
+            before
+                .filter(|it| place().as_ref() == Some(it))
+                .map(|it| (it, found.clone())),
+        );
+        Ok(found)
     }
 
     /// The security labels that the processes of the nest inherit.

@@ -97,7 +97,7 @@ pub(super) fn read_traits(
     obstacles: &mut Vec<Obstacle>,
 ) -> Result<Traits, CaptureError> {
     let mut directory = |name: &str, what: &str| -> Result<FileRef, CaptureError> {
-        let directory = around.files.describe(&dir.path(name))?;
+        let directory = around.directory(&dir.path(name))?;
         if directory.path.ends_with(b" (deleted)") && directory.served.is_none() && !directory.is_deleted_directory() {
             obstacles.push(obstacle(
                 pid,

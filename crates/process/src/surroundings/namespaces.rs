@@ -212,7 +212,8 @@ impl Surroundings<'_> {
         let theirs = dir
             .link("ns/pid_for_children")
             .ok()
-            .filter(|it| self.namespaces().is_ok_and(|usual| *it != usual[namespaces::PIDS]))?;
+            .filter(|it| self.namespaces().is_ok_and(|usual| *it != usual[namespaces::PIDS]))
+            .filter(|it| dir.link("ns/pid").is_ok_and(|own| own != *it))?;
         let [host] = dir.children().ok()?[..] else { return None };
         let child = ProcDir::process(host);
         let status = child.status().ok()?;

@@ -106,6 +106,9 @@ impl FrozenMove {
             // New ones stay on this node with everything that they share.
             false => others.iter().for_each(|child| around.meet(*child)),
         }
+        if !process_set.is_keeperless && process_set.lacks_tasks() {
+            return Err(CaptureError::Changed("it has come near its limit of tasks"));
+        }
         steps::mark("new children");
         let (members, mut processes) = self.capture_all(context, &around)?;
         // A member may have executed a set-user-ID program since it was examined.
@@ -173,9 +176,6 @@ impl FrozenMove {
         let (pid, mover) = (frozen.source.pid, &context.mover);
         let process_set = &mut self.prepared.process_set;
         let image = &frozen.source.plan.image;
-        if !process_set.is_keeperless && essence.lineage.inner.is_init(pid) && process_set.lacks_tasks() {
-            return Err(CaptureError::Changed("it has come near its limit of tasks"));
-        }
         // A change of its user or its filters is found by the destination.
         if !process_set.is_keeperless
             && essence.traits.limits != image.traits.limits

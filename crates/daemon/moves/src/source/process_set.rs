@@ -323,11 +323,12 @@ impl ProcessSet {
                 .min()
         });
         // A child that has ended counts too.
-        let tasks = |(_, host): &(Pid, i32)| {
-            let dir = ProcDir::process(*host);
+        let stopped = self.stopped.iter().map(|it| 1 + it.tids().len() + it.children().len());
+        let tasks = |source: &Source| {
+            let dir = ProcDir::process(source.host);
             1 + dir.threads().map_or(0, |it| it.len()) + dir.children().map_or(0, |it| it.len())
         };
-        limit.is_some_and(|limit| self.members.iter().map(tasks).sum::<usize>() > limit as usize)
+        limit.is_some_and(|limit| self.running.iter().map(tasks).chain(stopped).sum::<usize>() > limit as usize)
     }
 
     /// Lets all members continue.
