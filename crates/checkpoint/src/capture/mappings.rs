@@ -2,7 +2,7 @@
 
 use super::{MAX_LISTED_BYTES, Source};
 use dunlin_process::memory::listing::Listing;
-use dunlin_process::memory::space;
+use dunlin_process::memory::space::{self, Update};
 use dunlin_process::space::Space;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
@@ -15,6 +15,7 @@ use std::io;
 /// A list of mappings that is newer than the plan.
 pub(super) struct Relisted {
     listing: Listing,
+    update: Option<Update>,
     /// The content of `maps` that has exactly these mappings, if it is known.
     text: Option<Vec<u8>>,
     /// The layout and the auxiliary vector of the stopped process.
@@ -36,11 +37,16 @@ impl Source {
         let now = maps::parse(&text)?;
         let listing = self.lister.list(self.host, &now)?;
         self.relisted = Some(Relisted {
+            update: self.compare(&listing),
             text: are_listed(&now, &listing).then_some(text),
             listing,
             frame: None,
         });
         Ok(())
+    }
+
+    fn compare(&self, now: &Listing) -> Option<Update> {
+        Update::compare(&self.plan.image.space, &self.listing, now)
     }
 
     pub(super) fn latest_listing(&self) -> &Listing {
@@ -60,6 +66,7 @@ impl Source {
                     known.unwrap_or_else(|| space::relisting(now, self.latest_listing()))
                 };
                 self.relisted = Some(Relisted {
+                    update: self.compare(&listing),
                     listing,
                     text: None,
                     frame: None,
@@ -81,25 +88,18 @@ impl Source {
     ) -> io::Result<Option<Space>> {
         let (dir, planned) = (&self.dir, &self.plan.image.space);
         // The old list is freed with the source, after the freeze.
-        let (before, frame) = match &mut self.relisted {
+        let (update, frame) = match &mut self.relisted {
             None if brk == planned.layout[5] => return Ok(None),
-            None => (&self.listing, None),
+            None => (Update::compare(planned, &self.listing, &self.listing), None),
             Some(relisted) => {
                 std::mem::swap(&mut self.listing, &mut relisted.listing);
-                (&relisted.listing, relisted.frame.take())
+                (relisted.update.take(), relisted.frame.take())
             }
         };
         let (layout, auxv) = frame.map_or_else(|| read_frame(dir), Ok)?;
         let (files, segment) = ((&around.files, &around.mappings), |memory| around.segment(memory));
         Ok(
-            match space::update(
-                dir,
-                files,
-                &segment,
-                (planned, before),
-                (layout, brk, &auxv),
-                &self.listing,
-            ) {
+            match update.and_then(|it| it.apply(dir, files, &segment, planned, (layout, brk, &auxv))) {
                 Some(Cow::Borrowed(_)) => None,
                 Some(Cow::Owned(space)) => Some(space),
                 None => {

@@ -3,7 +3,7 @@
 
 mod update;
 
-pub use update::update;
+pub use update::Update;
 
 use crate::files::{DELETED, FileId, FileRef, NestFiles, is_in_shm, is_memory, is_silly};
 use crate::machine::origin;
