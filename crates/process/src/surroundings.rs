@@ -496,8 +496,13 @@ fn since_boot() -> Duration {
 
 /// Whether a process was forked less than [`CLOSES_WITHIN`] ago.
 pub fn is_young(host: i32) -> bool {
+    is_younger(host, CLOSES_WITHIN)
+}
+
+/// Whether a process was forked less than this time ago.
+pub fn is_younger(host: i32, age: Duration) -> bool {
     let stat = ProcDir::process(host).stat();
-    stat.is_ok_and(|stat| Duration::from_millis(TICK_MS * stat.start_time) + CLOSES_WITHIN > since_boot())
+    stat.is_ok_and(|stat| Duration::from_millis(TICK_MS * stat.start_time) + age > since_boot())
 }
 
 /// The PID in the nest; 0 if the process has ended.

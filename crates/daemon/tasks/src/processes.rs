@@ -9,6 +9,7 @@ pub mod exits;
 pub mod fence;
 pub mod forecast;
 pub mod load;
+pub mod newcomers;
 pub mod quotas;
 
 use crate::surrogates::registry::{HiddenTasks, Residents};

@@ -73,7 +73,7 @@ impl FrozenMove {
             );
             around.look();
             around
-        });
+        })?;
         Source::await_readers(&self.prepared.process_set.running);
         let mut obstacles = Vec::new();
         for (pid, _) in &self.prepared.process_set.members {

@@ -14,34 +14,28 @@ use crate::preflight::Purpose;
 use crate::source::{Mover, listeners};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
-use dunlin_nest::tasks::{children_of, has_ended, is_inner_init, orphans};
+use dunlin_nest::tasks::{has_ended, is_inner_init};
 use dunlin_peers::failure::{failure, nest_failure};
 use dunlin_peers::timers;
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
-use dunlin_process::surroundings::is_young;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_storage::roots::Root;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_tasks::processes::fence;
+use dunlin_tasks::processes::{fence, newcomers};
 use dunlin_tasks::surrogates::job_control::LastApplied;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// How often to look for new children while a tree is stopped. A tree that still has new ones is a fork bomb.
 const MAX_ROUNDS: usize = 64;
-/// How long to wait for a moment without young children, and how often to look.
-const CHILDREN_WITHIN: Duration = Duration::from_millis(150);
-const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// How many such moments a freeze waits for.
+/// How many moments without new children a freeze waits for.
 const MAX_LOOKS: usize = 4;
-/// How long a pre-copy waits at most for new processes to end, and how often it looks.
-const NEWCOMERS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 
 /// The processes of one move.
 pub(crate) struct ProcessSet {
@@ -114,30 +108,26 @@ impl ProcessSet {
         Ok(())
     }
 
-    /// A young child that shares a pipe is an obstacle. A process that keeps forking is seldom found without one by chance.
-    /// Returns whether none is in the way.
+    /// A young child that shares a pipe is an obstacle. Returns whether none is in the way.
     fn await_children(&self) -> bool {
-        timers::wait_until(CHILDREN_WITHIN, LOOK_EVERY, || !self.has_child_to_avoid())
+        !self.avoids_children || newcomers::await_gap(&self.members)
     }
 
-    fn has_child_to_avoid(&self) -> bool {
-        let mut children = self.members.iter().flat_map(|(_, host)| children_of(*host));
-        self.avoids_children && children.any(|(_, host)| is_young(host) && !has_ended(host))
-    }
-
-    /// Repeats the last `look` before the freeze until it begins and ends without a young child. On a busy machine, it
-    /// can take longer than the gap between two children.
-    pub(crate) fn between_children<T>(&self, look: impl Fn() -> T) -> T {
+    /// Repeats the last `look` before the freeze until it begins and ends without a young child, or a new process of the
+    /// tree. On a busy machine, it can take longer than the gap between two children.
+    pub(crate) fn between_children<T>(&self, look: impl Fn() -> T) -> Result<T, CaptureError> {
         for _ in 1..MAX_LOOKS {
+            self.await_same_members()?;
             if self.await_children() {
                 let found = look();
-                if !self.has_child_to_avoid() {
-                    return found;
+                let is_hindered = self.avoids_children && newcomers::has_young_child(&self.members);
+                if !is_hindered && (!self.is_tree || self.is_stopped_first || self.refuse_newcomers().is_ok()) {
+                    return Ok(found);
                 }
             }
         }
         self.await_children();
-        look()
+        Ok(look())
     }
 
     fn fence_relatives(&self) -> Result<(), MoveOutcome> {
@@ -237,29 +227,23 @@ impl ProcessSet {
     /// Fails if the tree has forked since it was examined, because a tree moves as a whole. The next attempt includes
     /// the new processes.
     pub(crate) fn refuse_newcomers(&self) -> Result<(), CaptureError> {
-        match self.newcomers() {
-            Ok(more) if more.is_empty() => Ok(()),
-            Ok(_) => Err(CaptureError::Forked),
-            // The root itself has ended.
-            Err(_) => Err(CaptureError::Gone),
-        }
+        let children = |host: &i32| ProcDir::process(*host).children().unwrap_or_default();
+        let hosts = self.hosts();
+        let others = hosts.iter().flat_map(children).filter(|it| !hosts.contains(it));
+        self.refuse_strays(&Vec::from_iter(others))
     }
 
-    /// Fails if a running tree has other members after its pre-copy, so that it is not frozen in vain. Many new processes
-    /// end soon, and waiting for that is cheaper than another attempt.
+    /// Fails if a running tree keeps other members than its plans have, so that it is not frozen in vain.
     pub(crate) fn await_same_members(&self) -> Result<(), CaptureError> {
-        let (patience, is_checked) = (
-            (self.began.elapsed() / 4).min(NEWCOMERS.0),
-            self.is_tree && !self.is_stopped_first,
-        );
         let check = || match self.running.iter().skip(1).all(Source::has_memory) {
-            true if is_checked => self.refuse_newcomers(),
+            true if self.is_tree && !self.is_stopped_first => self.refuse_newcomers(),
             true => Ok(()),
             false => Err(CaptureError::Changed(
                 "one of its processes has ended or executed another program",
             )),
         };
-        timers::retry(patience, NEWCOMERS.1, check, |found| {
+        let patience = newcomers::patience(self.began.elapsed());
+        timers::retry(patience, newcomers::LOOK_EVERY, check, |found| {
             matches!(found, Err(CaptureError::Forked))
         })
     }
@@ -270,13 +254,16 @@ impl ProcessSet {
         all.copied().filter(|child| !hosts.contains(child)).collect()
     }
 
-    /// Like [`ProcessSet::refuse_newcomers`], for a stopped tree with these [other children](ProcessSet::other_children).
+    /// Like [`ProcessSet::refuse_newcomers`], for a tree with these [other children](ProcessSet::other_children).
     pub(crate) fn refuse_strays(&self, children: &[i32]) -> Result<(), CaptureError> {
-        let hosts = self.hosts();
-        let mut orphans = orphans(self.mover.tasks.nest.init_pid()).into_iter();
-        match children.is_empty() && orphans.all(|(host, leader)| hosts.contains(&host) || !hosts.contains(&leader)) {
-            true => Ok(()),
-            false => self.refuse_newcomers(),
+        if children.is_empty() && !newcomers::have_other_orphan(&self.hosts(), self.mover.tasks.nest.init_pid()) {
+            return Ok(());
+        }
+        match self.newcomers() {
+            Ok(more) if more.is_empty() => Ok(()),
+            Ok(_) => Err(CaptureError::Forked),
+            // The root itself has ended.
+            Err(_) => Err(CaptureError::Gone),
         }
     }
 

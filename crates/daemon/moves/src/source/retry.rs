@@ -18,12 +18,12 @@ use dunlin_process::hint;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use dunlin_sys::ptrace::as_tracer;
 use dunlin_sys::stall::{Subject, Task};
-use dunlin_tasks::processes::program;
+use dunlin_tasks::processes::{newcomers, program};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-/// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it.
+/// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it. A tree gets one more.
 const PRE_COPIES: u32 = 2;
 /// A tree gets so many while each takes less than this time. Its shared memory and its volumes are not sent again, and a
 /// short attempt is likely to fall between two changes of its members.
@@ -76,6 +76,10 @@ impl Mover {
         let mut attempts = Attempts::new(request.tree);
         loop {
             let (sent_before, was_keeperless) = (history.pre_copies, history.is_keeperless);
+            let is_ahead = request.tree && request.mode != MoveMode::Demand && !attempts.hold_still(&request);
+            if is_ahead && let Ok((_, host)) = self.preflight.find(request.pid) {
+                newcomers::await_workers(host);
+            }
             // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
             let (still, began) = (attempts.hold_still(&request), Instant::now());
             let attempt = as_tracer(&format!("move-{}", request.pid), || {
@@ -109,7 +113,9 @@ impl Mover {
             let has_sent = history.pre_copies > sent_before;
             if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
                 let is_short = request.tree && began.elapsed() < SHORT_PRE_COPIES.1;
-                if !has_sent || history.pre_copies >= if is_short { SHORT_PRE_COPIES.0 } else { PRE_COPIES } {
+                let usual = PRE_COPIES + u32::from(request.tree);
+                tracing::debug!(pid = %request.pid, ?outcome, "a pre-copy has failed");
+                if !has_sent || history.pre_copies >= if is_short { SHORT_PRE_COPIES.0 } else { usual } {
                     tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
                     request.mode = MoveMode::Demand;
                     history.mode_reason = Some("its memory could not be sent ahead".into());
