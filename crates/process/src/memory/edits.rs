@@ -3,6 +3,8 @@
 //! A program changes few words of its data, stack and thread-local storage between the plan and the freeze. And the control
 //! blocks of its threads are nearly equal.
 
+pub mod twins;
+
 use dunlin_sys::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -67,21 +69,27 @@ pub fn expand<'a>(pages: &mut Vec<Pages>, edits: &[PageEdit], planned: impl Fn(u
     }
     let mut all: Vec<Pages> = Vec::with_capacity(edits.len() + pages.len());
     for edit in edits {
-        let (address, (mask, words)) = (edit.address, edit.bytes.split_at_checked(MASK_BYTES)?);
+        let address = edit.address;
         let mut bytes = match usize::from(edit.back) {
             0 => planned(address).unwrap_or(&ZEROS).to_vec(),
             back => all[all.len().checked_sub(back)?].bytes.clone(),
         };
-        let mut words = words.chunks_exact(WORD);
-        for (line, bits) in bytes.chunks_exact_mut(8 * WORD).zip(mask).filter(|it| *it.1 != 0) {
-            for at in (0..8usize).filter(|at| bits & (1 << at) != 0) {
-                line[at * WORD..][..WORD].copy_from_slice(words.next()?);
-            }
-        }
+        apply(&mut bytes, &edit.bytes)?;
         all.push(Pages { address, bytes });
     }
     all.append(pages);
     *pages = all;
+    Some(())
+}
+
+fn apply(page: &mut [u8], edit: &[u8]) -> Option<()> {
+    let (mask, words) = edit.split_at_checked(MASK_BYTES)?;
+    let mut words = words.chunks_exact(WORD);
+    for (line, bits) in page.chunks_exact_mut(8 * WORD).zip(mask).filter(|it| *it.1 != 0) {
+        for at in (0..8usize).filter(|at| bits & (1 << at) != 0) {
+            line[at * WORD..][..WORD].copy_from_slice(words.next()?);
+        }
+    }
     Some(())
 }
 
