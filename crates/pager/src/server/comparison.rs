@@ -21,7 +21,7 @@ pub(super) fn same(
         return Ok(0);
     }
     let (digester, mut digests) = (Digester::new(key), digests.iter());
-    let (mut data, mut same, mut zeros) = (vec![0; PIECE * PAGE_BYTES], 0, 0);
+    let (mut data, mut same, mut zeros) = (vec![0; PIECE.min(digests.len()) * PAGE_BYTES], 0, 0);
     let pieces = (0..64).step_by(PIECE).map(|first| have & (((1 << PIECE) - 1) << first));
     for piece in pieces.filter(|piece| *piece != 0) {
         image.read(start, piece, &mut data)?;

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 const PAGES_PER_TURN: u32 = 64;
 /// A fault takes one more page from the bulk for so many that faults have taken before.
 const OVERTAKING_SHARE: u64 = 4;
+/// How many pages a fault takes from a stock. Comparing one more costs a small part of the round trip.
+const STOCK_CLUSTER: u64 = 4;
 /// The longest time for which the bulk waits while a page is expected on the faults connection.
 pub(super) const MAX_BULK_DELAY: Duration = Duration::from_micros(150);
 
@@ -47,12 +49,14 @@ impl Family {
         };
         let is_in_bulk = asked && !holder.store.arrives_soon(source);
         if !asked || is_in_bulk {
+            let is_stocked = !asked && at >= SHARED && holder.rests.is_some();
+            let cluster = is_stocked.then(|| self.spaces[keeper].map.ahead(at, STOCK_CLUSTER));
             self.ask_for(
-                Want {
+                cluster.flatten().unwrap_or(Want {
                     image,
                     source,
                     pages: 1,
-                },
+                }),
                 Urgency::Now,
             );
         }

@@ -25,9 +25,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// The tag of all requests. Replies come in order.
 const TAG: u32 = 0;
 /// The most requests and pages for what is hot in one memory.
-const MOST_HOT: (usize, u32) = (96, 1536);
-/// If so many of 64 pages change all the time, those that change now and then count as hot too.
-const DENSE: u32 = 8;
+const MOST_HOT: (usize, u32) = (64, 768);
 
 /// Shared memory that an image serves while its programs run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -263,13 +261,8 @@ impl Memory {
 /// The pages that two rounds have both fetched. Dense ones come first, because a single one may be chance.
 fn hot(before: &Pages, last: &Pages) -> Vec<(u64, u64)> {
     let mut all = Vec::from_iter(last.iter().filter_map(|(first, bits)| {
-        let earlier = before.get(first)?;
-        let twice = (bits & earlier).count_ones();
-        (twice > 0).then_some((
-            twice,
-            *first,
-            if twice >= DENSE { bits | earlier } else { bits & earlier },
-        ))
+        let twice = bits & before.get(first)?;
+        (twice != 0).then_some((twice.count_ones(), *first, twice))
     }));
     all.sort_unstable();
     let fitting = all.into_iter().rev().scan(MOST_HOT.1, |room, (_, first, bits)| {
