@@ -14,8 +14,9 @@ const CALM: Duration = Duration::from_millis(2);
 const RUNNING: Duration = Duration::from_millis(100);
 /// How long a tree works off what has piled up in its freeze: for each process, and at most.
 const CATCH_UP: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
-/// A rest is so many times as long as the work before it, and at most so long.
-const REST: (u32, Duration) = (2, Duration::from_millis(10));
+/// For so long after that, the source cleans up. A rest is twice as long as the work before it then, and half as long later.
+const CLEANUP: Duration = Duration::from_secs(1);
+const LONGEST_REST: Duration = Duration::from_millis(10);
 
 /// Spaces the comparison of a stock out while its programs run. No link limits it, so it would take all CPUs.
 ///
@@ -43,7 +44,8 @@ impl Rests {
     /// Whether the next requests may go. The last ones must be answered.
     pub(crate) fn is_over(&mut self, now: Instant) -> bool {
         if let Some(since) = self.working_since {
-            self.until = now + ((now - since) * REST.0).min(REST.1);
+            let halves = if now < self.caught_up + CLEANUP { 4 } else { 1 };
+            self.until = now + ((now - since) / 2 * halves).min(LONGEST_REST);
         }
         self.working_since = (self.until <= now).then_some(now);
         self.working_since.is_some()
@@ -51,7 +53,7 @@ impl Rests {
 
     /// When to ask again, after [`Rests::is_over`] has said no.
     pub(crate) fn next_look(&self, now: Instant) -> Instant {
-        self.until.min(now + REST.1)
+        self.until.min(now + LONGEST_REST)
     }
 }
 

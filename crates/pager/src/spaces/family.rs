@@ -50,6 +50,8 @@ const LIFE_CHECK: Duration = Duration::from_secs(1);
 /// How long a family of several processes keeps the images that it no longer needs. Ending their connections, threads and
 /// address spaces would take the CPUs from programs that catch up after their freeze.
 const TIDY_AFTER: Duration = Duration::from_millis(500);
+/// It then releases one image in this time.
+const TIDY_EVERY: Duration = Duration::from_millis(10);
 
 /// The holder of one image, as the family uses it.
 pub(super) struct Holder {
@@ -322,8 +324,12 @@ impl Family {
                 // Record this before the release, because a later daemon may find the image gone.
                 if !std::mem::replace(&mut holder.done, true) {
                     self.spaces.iter_mut().for_each(|space| space.done_with(*image));
+                    self.tidy_at = (self.spaces.len() > 1).then(|| Instant::now() + TIDY_EVERY);
                 }
                 holder.store.release();
+                if self.tidy_at.is_some() {
+                    return;
+                }
             }
         }
     }
