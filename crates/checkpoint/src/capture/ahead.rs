@@ -7,6 +7,8 @@ use crate::capture::Source;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan;
 use dunlin_process::memory::dirty::{Content, DirtyError, DirtyTracker, is_direct_reader};
+use dunlin_process::memory::edits::PageEdit;
+use dunlin_process::memory::edits::twins::Twins;
 use dunlin_process::memory::runs::{Run, both, without};
 use dunlin_process::space::MappingKind;
 use dunlin_sys::foothold::{Foothold, take_descriptor};
@@ -24,7 +26,7 @@ pub(crate) enum Writes {
     /// Writes can be tracked from now on.
     Watchable(Uffd),
     /// Writes are being tracked.
-    Watched(DirtyTracker),
+    Watched(DirtyTracker, Twins),
 }
 
 /// A tracking that is no longer needed. Dropping it takes time.
@@ -59,7 +61,7 @@ impl Source {
     pub fn watch_writes(&mut self) -> Result<(), CaptureError> {
         let uffd = match std::mem::replace(&mut self.writes, Writes::Unwatched) {
             Writes::Watchable(uffd) => uffd,
-            Writes::Watched(_) | Writes::Unwatched => {
+            Writes::Watched(..) | Writes::Unwatched => {
                 return Err(CaptureError::Kernel {
                     what: "watching its writes",
                     source: "it was not prepared for that; hint: use --mode demand".into(),
@@ -69,17 +71,21 @@ impl Source {
         let pagemap = self.pagemap.try_clone()?;
         let mut tracker = DirtyTracker::new(uffd, pagemap, self.host).map_err(untracked)?;
         tracker.collect_running(&demanded(&self.plan)).map_err(untracked)?;
-        self.writes = Writes::Watched(tracker);
+        self.writes = Writes::Watched(tracker, Twins::default());
         Ok(())
     }
 
-    /// The pages with content that were written since the last call, or since the tracking began. The caller must read
-    /// them again, because their tracking starts anew with this call.
+    /// The pages with content that were written since the last call, or since the tracking began. Those with [`Twins`] are
+    /// left out. The destination must have read all of them again before the next call.
     pub fn written(&mut self) -> Result<Vec<Run>, CaptureError> {
         let regions = demanded(&self.plan);
-        let found = self.tracker()?.collect_running(&regions).map_err(untracked)?;
-        self.inherited = both(&self.inherited, &runs(found.iter().filter(|c| !c.written)));
-        Ok(runs(found.iter().filter(|c| c.written)))
+        let (tracker, twins) = self.writes.tracked()?;
+        twins.round(&self.memory, || {
+            let found = tracker.collect_running(&regions).map_err(untracked)?;
+            let unwritten = runs(found.iter().filter(|c| !c.written));
+            self.inherited = both(&self.inherited, &unwritten);
+            Ok((runs(found.iter().filter(|c| c.written)), unwritten))
+        })
     }
 
     /// The parts of `regions` that must be read again: all but the pages with content that were not written since the
@@ -88,12 +94,19 @@ impl Source {
         if self.reads_directly() && self.inherited.is_empty() {
             return Ok(regions.to_vec());
         }
-        let mut clean = self.tracker()?.unwritten(regions).map_err(untracked)?;
+        let clean = self.writes.tracked()?.0.unwritten(regions).map_err(untracked)?;
         // A shared page is copied before it is pinned for writing, and the tracking sees that.
         if self.reads_directly() {
-            clean = both(&clean, &self.inherited);
+            return Ok(without(regions, &both(&clean, &self.inherited)));
         }
-        Ok(without(regions, &clean))
+        Ok(self.writes.tracked()?.1.stale(&self.memory, regions, &clean))
+    }
+
+    /// The edits that bring some of the [stale](Source::stale) pages up to date at the destination.
+    pub fn take_edits(&mut self) -> Vec<PageEdit> {
+        self.writes
+            .tracked()
+            .map_or(Vec::new(), |(_, twins)| twins.take_edits())
     }
 
     /// The pages that were sent as [forked memory](super::forked), and are not known to have changed since.
@@ -105,7 +118,7 @@ impl Source {
     /// pages, which the tracking does not see. So only inherited pages are known to be up to date.
     pub fn reads_directly(&self) -> bool {
         let mut all = self.plan.image.files.descriptions.iter();
-        matches!(&self.writes, Writes::Watched(tracker) if tracker.may_miss_writes())
+        matches!(&self.writes, Writes::Watched(tracker, _) if tracker.may_miss_writes())
             || all.any(|description| is_direct_reader(description.flags))
     }
 
@@ -117,7 +130,7 @@ impl Source {
 
     /// Whether writes are being tracked.
     pub fn is_sent_ahead(&self) -> bool {
-        matches!(self.writes, Writes::Watched(_))
+        matches!(self.writes, Writes::Watched(..))
     }
 
     /// Takes the tracking out, to be dropped after the freeze. Ending it takes time for every page.
@@ -126,10 +139,12 @@ impl Source {
             _held: std::mem::replace(&mut self.writes, Writes::Unwatched),
         }
     }
+}
 
-    fn tracker(&mut self) -> Result<&mut DirtyTracker, CaptureError> {
-        match &mut self.writes {
-            Writes::Watched(tracker) => Ok(tracker),
+impl Writes {
+    fn tracked(&mut self) -> Result<(&mut DirtyTracker, &mut Twins), CaptureError> {
+        match self {
+            Writes::Watched(tracker, twins) => Ok((tracker, twins)),
             Writes::Watchable(_) | Writes::Unwatched => Err(CaptureError::Kernel {
                 what: "asking for its writes",
                 source: io::Error::other("nobody watched").into(),

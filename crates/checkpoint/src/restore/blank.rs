@@ -5,7 +5,7 @@ use crate::restore::rehearsal::Rehearsal;
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::image::{Pages, ProcessImage, ThreadImage};
 use dunlin_process::machine::xsave::{self, Misfit};
-use dunlin_process::memory::edits::PageStore;
+use dunlin_process::memory::edits::{PageEdit, PageStore, twins};
 use dunlin_process::memory::forked::Inherited;
 use dunlin_process::memory::runs::Run;
 use dunlin_process::obstacle::{obstacle, passing};
@@ -109,6 +109,16 @@ impl Blank {
     /// The memory, for writing pages before the process runs.
     pub fn memory(&self) -> std::io::Result<File> {
         self.memory.try_clone()
+    }
+
+    /// Applies edits to pages that were sent ahead, and takes those out of the stale ones.
+    pub fn edit_all<'a>(all: impl Iterator<Item = (&'a Blank, &'a [PageEdit], &'a mut Vec<(u64, u64)>)>) {
+        let all = all.filter(|(_, edits, _)| !edits.is_empty());
+        dunlin_process::parallel::map(
+            all.map(|(blank, edits, stale)| (&blank.memory, blank.regions(), edits, stale)),
+            |(memory, regions, edits, stale)| twins::edit_in_place(memory, &regions, edits, stale),
+        );
+        dunlin_process::steps::mark("editing pages");
     }
 
     /// The registers (27 words) and the extended state of one thread. `None` if there is no such thread.

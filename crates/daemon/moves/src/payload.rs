@@ -106,6 +106,9 @@ pub struct PreCopied {
     pub stale: Vec<(u64, u64)>,
     /// Whether all pages must have come before it may run.
     pub all_first: bool,
+    /// What has changed in some of the stale pages.
+    #[serde(default)]
+    pub edits: Vec<dunlin_process::memory::edits::PageEdit>,
 }
 
 /// What the destination needs for its first checks.

@@ -98,7 +98,9 @@ impl Paging {
         let is_long = self.0.iter().flat_map(|family| &family.members).nth(7).is_some();
         if is_long && let Some((standby, ahead)) = self.standby(image).zip(of.ahead.as_ref()) {
             let mappings = &of.essence.space.as_ref().unwrap_or(blank.space()).mappings;
-            standby.ask_for_stale(image, &Vec::from_iter(mappings.iter().map(|it| it.end)), &ahead.stale);
+            if ahead.edits.is_empty() {
+                standby.ask_for_stale(image, &Vec::from_iter(mappings.iter().map(|it| it.end)), &ahead.stale);
+            }
             for place in of.shared.iter().filter(|place| place.is_served) {
                 let hot = destination.tasks.pager.stocks().hot(image.holder, place.memory);
                 standby.ask_for_hot(image, place.at, &hot);

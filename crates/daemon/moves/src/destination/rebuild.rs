@@ -77,6 +77,12 @@ impl RebuiltArrival {
         }
         let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;
         steps::mark("reading the essence");
+        let sent_ahead = site
+            .blanks
+            .iter()
+            .zip(&mut all)
+            .filter_map(|(blank, it)| Some((blank, it.1.ahead.as_mut()?)));
+        Blank::edit_all(sent_ahead.map(|(blank, ahead)| (blank, &ahead.edits[..], &mut ahead.stale)));
         site.load(&mut all, sockets)?;
         site.parts.iter_mut().try_for_each(|part| part.loaded(&site.blanks))?;
         let copies_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());

@@ -199,6 +199,7 @@ impl FrozenMove {
         }
         let ahead = stale.map(|stale| PreCopied {
             stale,
+            edits: frozen.source.take_edits(),
             all_first: context.request.mode == MoveMode::Precopy,
         });
         if let Some(image) = self.held.images.get(&pid).copied() {
