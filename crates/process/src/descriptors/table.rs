@@ -7,6 +7,7 @@ use crate::descriptors::DescriptionKind;
 use crate::descriptors::fifo::Fifo;
 use crate::descriptors::inotify::FileWatch;
 use crate::descriptors::nameless::{Nameless, NamelessFile, Origin};
+use crate::descriptors::socket::Socket;
 use crate::descriptors::unix::SocketFile;
 use crate::descriptors::unix::make::{Open, Sockets};
 use crate::files::FileId;
@@ -107,6 +108,14 @@ impl Files {
     pub fn is_sound(&self) -> bool {
         let listed = |d: &Descriptor| d.number >= 0 && (d.description as usize) < self.descriptions.len();
         self.table.iter().all(listed) && self.table.is_sorted_by(|a, b| a.number < b.number)
+    }
+
+    /// The TCP and UDP sockets, with their keys.
+    pub fn sockets(&self) -> impl Iterator<Item = (u64, &Socket)> {
+        self.descriptions.iter().filter_map(|it| match &it.kind {
+            DescriptionKind::Socket(socket) => Some((it.key, &**socket)),
+            _ => None,
+        })
     }
 
     /// The descriptions of named pipes.

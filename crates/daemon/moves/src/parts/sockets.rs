@@ -13,24 +13,23 @@ use dunlin_nest::Nest;
 use dunlin_network::datapath::Datapath;
 use dunlin_network::sockets::arriving::Arriving;
 use dunlin_network::sockets::error::LeaveError;
-use dunlin_network::sockets::leaving::{EarlyLook, EarlyLooks, Leaving, Owner, Sealed};
+use dunlin_network::sockets::leaving::{EarlyLook, EarlyLooks, Leaving, Owner, PlannedSocket, Sealed, planned};
 use dunlin_network::sockets::recovery::{self, SocketRecord};
 use dunlin_peers::failure::log;
-use dunlin_process::descriptors::socket::{FrozenSocket, Socket};
-use dunlin_process::descriptors::{Common, DescriptionKind};
+use dunlin_process::descriptors::Common;
+use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::steps;
-use dunlin_proto::ids::{MoveId, Pid};
+use dunlin_proto::ids::MoveId;
 use dunlin_sys::links;
 use dunlin_sys::socket::FAMILY_V6;
 use dunlin_tasks::Tasks;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::mem::take;
-use std::os::fd::AsFd;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 pub(super) struct SocketsPart {
     nest: Nest,
@@ -76,8 +75,7 @@ struct AtSource {
     nest: Nest,
     datapath: Datapath,
     plan: Plan,
-    /// The sockets in the plans, each once: key, PID, PID on the machine, descriptor number and description.
-    planned: Vec<(u64, Pid, i32, i32, Socket)>,
+    planned: Vec<PlannedSocket>,
     sealed: Sealed,
     early: EarlyLooks,
     leaving: Leaving,
@@ -85,22 +83,10 @@ struct AtSource {
 
 impl SourcePart for AtSource {
     fn prepare(&mut self, outlook: &Outlook<'_>) -> Result<usize, CaptureError> {
-        let (mut keys, mut hosts) = (BTreeSet::new(), BTreeSet::new());
-        self.planned.clear();
-        for source in &outlook.examined {
-            for (key, number, _, socket) in owner(source).sockets() {
-                hosts.insert(source.host);
-                if keys.insert(key) {
-                    self.planned
-                        .push((key, source.pid, source.host, number, socket.clone()));
-                }
-            }
-        }
-        if outlook
-            .examined
-            .iter()
-            .any(|it| it.plan.image.traits.own_network().is_some())
-        {
+        let hosts;
+        let sources = || outlook.examined.iter().copied();
+        (self.planned, hosts) = planned(sources().map(owner));
+        if sources().any(|it| it.plan.image.traits.own_network().is_some()) {
             self.datapath = Datapath::NONE;
         }
         if self.planned.iter().any(|(.., socket)| socket.listening) {
@@ -126,17 +112,8 @@ impl SourcePart for AtSource {
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
         // The seals end here, because they would slow down the calls that follow.
         let sealed = take(&mut self.sealed);
-        let early = EarlyLook::at(&self.datapath, &self.planned, &sealed);
-        let captured = std::thread::scope(|scope| {
-            let other = (!self.planned.is_empty()).then(|| scope.spawn(|| early.help()));
-            let captured = rest(stopped);
-            early.help();
-            if let Some(Err(panic)) = other.map(std::thread::ScopedJoinHandle::join) {
-                std::panic::resume_unwind(panic);
-            }
-            captured
-        });
-        self.early = early.end();
+        let (early, captured) = EarlyLook::at(&self.datapath, &self.planned, &sealed).beside(|| rest(stopped));
+        self.early = early;
         captured
     }
 
@@ -207,16 +184,11 @@ impl DestinationPart for AtDestination {
         if let Some(own) = plan.image.traits.own_network().and_then(|id| common.namespace(id)) {
             (self.own_network, self.datapath) = (Some(own.try_clone()?), Datapath::NONE);
         }
-        let sockets = plan.image.files.descriptions.iter();
-        let sockets = sockets.filter_map(|description| match &description.kind {
-            DescriptionKind::Socket(socket) => Some((description.key, &**socket)),
-            _ => None,
-        });
-        let sockets: Vec<_> = sockets.collect();
-        if sockets.is_empty() {
+        let sockets = || plan.image.files.sockets();
+        if sockets().next().is_none() {
             return Ok(());
         }
-        if sockets.iter().any(|(_, socket)| socket.family == FAMILY_V6) && !links::has_ipv6("lo") {
+        if sockets().any(|(_, socket)| socket.family == FAMILY_V6) && !links::has_ipv6("lo") {
             let why = "the kernel of the destination has no IPv6";
             let hint = "choose another node, or have the program use IPv4 alone";
             return Err(Box::new(obstacle(plan.image.lineage.pid, "network", "an IPv6 socket", why, hint)).into());
@@ -224,7 +196,7 @@ impl DestinationPart for AtDestination {
         let network = self.network()?;
         let made = self
             .arriving
-            .prepare(&self.datapath, network.as_fd(), sockets.into_iter(), common);
+            .prepare(&self.datapath, network.as_fd(), sockets(), common);
         made.map_err(other)
     }
 
@@ -281,9 +253,7 @@ impl DestinationPart for AtDestination {
 }
 
 fn have_sockets(stopped: &[Frozen]) -> bool {
-    stopped
-        .iter()
-        .any(|frozen| owner(&frozen.source).sockets().next().is_some())
+    stopped.iter().any(|it| owner(&it.source).sockets().next().is_some())
 }
 
 /// A process as the owner of sockets.

@@ -62,6 +62,23 @@ impl<'a> Owner<'a> {
     }
 }
 
+/// A socket of a plan: key, PID, PID on the machine, descriptor number and description.
+pub type PlannedSocket = (u64, Pid, i32, i32, Socket);
+
+/// The sockets of these processes, each once, and the PIDs on the machine of those that have any.
+pub fn planned<'a>(owners: impl Iterator<Item = Owner<'a>>) -> (Vec<PlannedSocket>, BTreeSet<i32>) {
+    let (mut all, mut keys, mut hosts) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    for owner in owners {
+        for (key, number, _, socket) in owner.sockets() {
+            hosts.insert(owner.host);
+            if keys.insert(key) {
+                all.push((key, owner.pid, owner.host, number, socket.clone()));
+            }
+        }
+    }
+    (all, hosts)
+}
+
 /// The sockets of one move.
 #[derive(Debug, Default)]
 pub struct Leaving {
@@ -98,12 +115,7 @@ impl Leaving {
     /// It then waits up to 100 ms until handshakes that are under way are done, because those cannot be read. If this
     /// kernel cannot put connections into a queue again, it also waits until the program has accepted all. If the time
     /// is not enough, [`Leaving::capture`] reports that.
-    pub fn hold_ports(
-        &mut self,
-        datapath: &Datapath,
-        by: MoveId,
-        planned: &[(u64, Pid, i32, i32, Socket)],
-    ) -> Result<(), LeaveError> {
+    pub fn hold_ports(&mut self, datapath: &Datapath, by: MoveId, planned: &[PlannedSocket]) -> Result<(), LeaveError> {
         let listening: Vec<_> = planned.iter().filter(|(.., socket)| socket.listening).collect();
         let Some((_, pid, host, number, _)) = listening.first() else {
             return Ok(());

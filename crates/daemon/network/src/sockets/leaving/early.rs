@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 #[derive(Default)]
 pub struct EarlyLooks(pub(super) BTreeMap<u64, (i32, i32, OwnedFd, Looked)>);
 
-/// Checks planned sockets of stopped processes. Several threads can share the work ([`EarlyLook::help`]). Sockets that
+/// Checks planned sockets of stopped processes. Two threads share the work. Sockets that
 /// cannot be checked are left to [`Leaving::capture`](super::Leaving::capture).
 pub struct EarlyLook<'a> {
     pub(super) datapath: &'a Datapath,
@@ -45,7 +45,7 @@ impl<'a> EarlyLook<'a> {
     }
 
     /// Checks sockets until none is left. Several threads may call this at the same time.
-    pub fn help(&self) {
+    fn help(&self) {
         const AT_ONCE: usize = 16;
         let mut found = Vec::new();
         let mut table: Option<(i32, Table)> = None;
@@ -78,8 +78,16 @@ impl<'a> EarlyLook<'a> {
         all.0.extend(found);
     }
 
-    /// The results.
-    pub fn end(self) -> EarlyLooks {
-        self.found.into_inner().ignore_poison()
+    /// Has another thread check the sockets during `work`, and helps it afterwards.
+    pub fn beside<T>(self, work: impl FnOnce() -> T) -> (EarlyLooks, T) {
+        let done = std::thread::scope(|scope| {
+            if !self.planned.is_empty() {
+                scope.spawn(|| self.help());
+            }
+            let done = work();
+            self.help();
+            done
+        });
+        (self.found.into_inner().ignore_poison(), done)
     }
 }
