@@ -7,6 +7,8 @@ import time
 from dataclasses import dataclass
 
 FILES, BYTES = 3, 200
+# Nothing else in the agent gets these numbers.
+HIGH = range(200, 300)
 
 
 @dataclass
@@ -32,7 +34,7 @@ def prepare() -> None:
 
 def change() -> None:
     fd, other = random.sample(list(table), 2)
-    description, what = table[fd], random.randrange(6)
+    description, what = table[fd], random.randrange(7)
     if what == 0:
         os.dup2(other, fd, fd in inheritable)
         table[fd] = table[other]
@@ -47,6 +49,13 @@ def change() -> None:
     elif what == 3:
         description.blocks = not description.blocks
         os.set_blocking(fd, description.blocks)
+    elif what == 4:
+        number = random.choice([it for it in HIGH if it not in table])
+        table[number] = Description(table.pop(fd).file)
+        new = os.open(str(table[number].file), os.O_RDWR)
+        os.dup2(new, number, number in inheritable)
+        os.close(new)
+        os.close(fd)
     else:
         description.offset = os.lseek(fd, random.randrange(BYTES), os.SEEK_SET)
 
@@ -75,4 +84,5 @@ def wrong() -> list[int]:
 
     assert changer.is_alive()
     with turn:
-        return [fd for fd, it in table.items() if state(fd) != (it.file, it.offset, it.blocks, fd in inheritable)]
+        strays = [fd for fd in HIGH if fd not in table and os.path.lexists(f"/proc/self/fd/{fd}")]
+        return strays + [fd for fd, it in table.items() if state(fd) != (it.file, it.offset, it.blocks, fd in inheritable)]

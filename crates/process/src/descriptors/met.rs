@@ -272,6 +272,22 @@ mod tests {
     }
 
     #[test]
+    fn many_opens_of_one_file_keep_their_keys_and_a_duplicate_shares_one() {
+        let (host, mut met) = (std::process::id() as i32, Met::default());
+        let mut files = Vec::from_iter((0..50).map(|_| File::open("/dev/null").unwrap()));
+        files.push(files[6].try_clone().unwrap());
+        // A process may be listed in one round and not in another.
+        for is_listed in [false, true, true, false] {
+            met.begin();
+            if is_listed {
+                met.list(host);
+            }
+            let keys = Vec::from_iter(files.iter().map(|it| met.key(host, &glimpse(it)).unwrap()));
+            assert_eq!(keys, Vec::from_iter((1..=50).chain([7])));
+        }
+    }
+
+    #[test]
     fn a_socket_keeps_its_key_when_it_gets_another_number() {
         let host = std::process::id() as i32;
         let mut met = Met::default();
