@@ -12,7 +12,7 @@ use dunlin_process::semaphores::Adjuster;
 use dunlin_process::space::MappingKind;
 use dunlin_process::tracee::{SCRIPT_MASK, add_take, death_signal};
 use dunlin_proto::ids::Pid;
-use dunlin_sys::batch::Batch;
+use dunlin_sys::batch::{Batch, StartedBatch, finish_all};
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Stopped;
@@ -87,9 +87,20 @@ impl Frozen {
     }
 
     /// Closes the TCP and UDP sockets, after the commit. They must be silent when their packets go to the other node.
-    pub fn close_sockets(&self) -> Result<(), CaptureError> {
+    /// Those packets wait meanwhile, so the processes do it side by side. An error stops none of the others.
+    pub fn close_sockets(all: &[Frozen]) -> Result<(), CaptureError> {
+        let (mut started, mut result) = (Vec::new(), Ok(()));
+        for process in all {
+            result = result.and(process.begin_closing().map(|it| started.push(it)));
+        }
+        finish_all(started).into_iter().try_for_each(|it| it.map(drop))?;
+        result
+    }
+
+    fn begin_closing(&self) -> Result<StartedBatch<'_>, CaptureError> {
         let (files, arena) = (&self.source.plan.image.files, &self.source.foothold.arena);
-        let mut script = Script::new(arena);
+        let (mut batch, tid) = (Batch::new(arena), self.leader()?.tid());
+        batch.lane(tid);
         let is_socket = |index| matches!(files.descriptions[index as usize].kind, DescriptionKind::Socket(_));
         let numbers = Vec::from_iter(
             files
@@ -99,12 +110,16 @@ impl Frozen {
                 .map(|it| it.number as u64),
         );
         for run in numbers.chunk_by(|one, next| one + 1 == *next) {
-            if !script.has_room() {
-                self.run_if_any(std::mem::replace(&mut script, Script::new(arena)))?;
+            if !batch.has_room() {
+                batch.run()?;
+                batch = Batch::new(arena);
+                batch.lane(tid);
             }
-            script.attempt("close_range", nr::CLOSE_RANGE, &[run[0], run[run.len() - 1], 0]);
+            batch
+                .script()
+                .attempt("close_range", nr::CLOSE_RANGE, &[run[0], run[run.len() - 1], 0]);
         }
-        self.run_if_any(script)
+        Ok(batch.start())
     }
 
     /// Unmaps System V memory and segments, after the commit. The process could not return while its keeper had one.

@@ -91,11 +91,15 @@ impl DepartedMove {
                 .for_each(|process| log(what, step(process).map_err(io::Error::other)));
         };
         each("silencing old descriptors", Frozen::hush);
-        each("closing old sockets", Frozen::close_sockets);
+        let closed = Frozen::close_sockets(&stopped);
+        log("closing old sockets", closed.map_err(io::Error::other));
         let mut parked: Vec<Left> = stopped.iter().map(|process| frozen.parked_as(process)).collect();
-        let mut removed = BTreeSet::new();
+        let (mut removed, mut tried) = (BTreeSet::new(), BTreeMap::new());
         for left in &mut parked {
             left.segments.retain(|id| removed.insert(*id));
+            let rights = Some(left.rights.clone());
+            left.names
+                .retain(|it| tried.insert(it.clone(), left.rights.clone()) != rights);
             mover.remove_carried(left);
         }
         // Held packets must not wait for the cleanup.
