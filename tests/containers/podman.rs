@@ -168,7 +168,9 @@ fn each_start_has_the_seccomp_filter() {
 #[test]
 fn each_process_of_a_container_keeps_the_limits_of_its_run() {
     let it = Dock::new("box-limited", "python");
-    let program = "import os, time; data = os.urandom(24 << 20); os.fork() and os.fork() and print('ready', flush=True); time.sleep(1000)";
+    let program = "import mmap, os, time; file = open('/zeros', 'w+b'); file.truncate(20 << 20); \
+                   mapped = mmap.mmap(file.fileno(), 0, mmap.MAP_PRIVATE); mapped[:] = data = os.urandom(20 << 20); \
+                   os.fork() and os.fork() and print('ready', flush=True); time.sleep(1000)";
     until_it_says(
         &it.lab,
         it.start(&["--memory", "256M", "--cpus", "1.5", "--", "python3", "-c", program]),

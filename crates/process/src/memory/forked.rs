@@ -78,12 +78,11 @@ impl ForkedFiles {
         };
         let parts = || space.mappings.iter().filter(move |it| it.kind.file() == Some(file));
         let file = space.files.get(file as usize)?;
-        let is_within = offset.saturating_add(mapping.end - mapping.start) < file.size.saturating_add(dunlin_sys::PAGE);
         let is_plain =
             file.carried.is_none() && !mapping.flags.contains(b"nr") && parts().all(|it| it.kind.is_copied());
         // The kernel will not join it with its neighbours, as mremap(2) would need. Nobody remaps a library.
         let stays_apart = parts().count() == 1 || parts().any(|it| it.protection & ProtFlags::EXEC.bits() != 0);
-        (is_within && is_plain && stays_apart).then_some((file, offset))
+        (is_plain && stays_apart).then_some((file, offset))
     }
 
     /// Whether a mapping of another process is one of them.

@@ -18,7 +18,7 @@ use dunlin_sys::foothold::syscall_instruction;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::ptrace::{Options, Stopped};
-use dunlin_sys::{nr, vmcopy};
+use dunlin_sys::{PAGE, nr, vmcopy};
 use rustix::fs::OFlags;
 use rustix::mm::MapFlags;
 use std::collections::BTreeSet;
@@ -179,12 +179,16 @@ impl Surrogates {
         self.with_calls(host, |thread, at| {
             let mut made = Vec::new();
             for (parts, file) in wanted {
+                // A plan does not tell the size of a volume's file.
+                let end = rustix::fs::fstat(&file).map_or(0, |it| (it.st_size as u64).next_multiple_of(PAGE));
                 let fd = self
                     .installer
                     .install_anywhere(thread, at, pid, file, options)
                     .map_err(other)? as u64;
                 for &it in parts {
-                    if let MappingKind::PrivateFile { offset, .. } = it.kind {
+                    if let MappingKind::PrivateFile { offset, .. } = it.kind
+                        && offset.saturating_add(it.end - it.start) <= end
+                    {
                         let arguments = [it.start, it.end - it.start, u64::from(it.protection), flags, fd, offset];
                         made.extend((thread.inject(at, nr::MMAP, arguments)? >= 0).then(|| it.clone()));
                     }
