@@ -68,6 +68,8 @@ use std::os::unix::fs::FileExt;
 
 /// The descriptor that has the program's file, by which the kernel names the process. No other descriptor is open then.
 const EXE: i32 = 3;
+/// glibc would map a larger block apart from its heap.
+const SPARE_BYTES: usize = 120 << 10;
 
 /// What the freeze brings for one blank.
 pub struct Load<'a> {
@@ -190,6 +192,7 @@ impl Blank {
             installed: BTreeMap::new(),
             is_limited_last: tasks::is_tight(&plan.image.traits, plan.image.threads.len()),
             translation: Translation::default(),
+            spare: Cell::new(vec![1; SPARE_BYTES]),
         };
         blank.refuge = Refuge::find(host, blank.tracee.foothold.syscall_at).during(pid, "looking for a refuge")?;
         steps::mark("mappings");

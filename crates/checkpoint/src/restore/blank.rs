@@ -17,6 +17,7 @@ use dunlin_sys::ptrace::{Registers, Stopped};
 use dunlin_sys::refuge::Refuge;
 use dunlin_sys::uffd::Uffd;
 use dunlin_sys::{PAGE, PAGE_BYTES};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -55,6 +56,8 @@ pub struct Blank {
     /// Whether it gets its RLIMIT_NPROC only when all its tasks are made.
     pub(crate) is_limited_last: bool,
     pub(crate) translation: Translation,
+    /// Is freed for the pages of its essence. A heap that grows costs a system call and a fault for each page.
+    pub(crate) spare: Cell<Vec<u8>>,
 }
 
 /// The registers (27 words) and the extended state of a thread.

@@ -37,6 +37,7 @@ impl Blank {
 
     /// Makes whole pages of those in an essence that have come as differences. Call this before anything reads them.
     pub fn expand_pages(&self, plan: &Plan, essence: &mut Essence) -> Result<(), RestoreError> {
+        drop(self.spare.take());
         let planned = |address| self.file_pages.get(&address).map(|it| &it[..]);
         let of_files = edits::expand(&mut essence.file_pages, &essence.file_edits, planned);
         let hot = edits::expand(&mut essence.hot_pages, &essence.hot_edits, |address| {
