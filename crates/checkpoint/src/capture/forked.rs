@@ -18,6 +18,8 @@ use std::time::Instant;
 
 /// The pages of so many bytes are compared at once. Each has a bit in a `u64`.
 const WINDOW: u64 = 64 * PAGE;
+/// If so many processes of a group save enough, the page tables of the others are not walked for that question.
+const SAMPLE: usize = 12;
 
 /// The groups of processes that were forked from the first one of each, and share much memory. `sources` has parents first.
 pub fn groups<'a>(sources: impl Iterator<Item = &'a Source>) -> Vec<Vec<Pid>> {
@@ -32,7 +34,9 @@ pub fn groups<'a>(sources: impl Iterator<Item = &'a Source>) -> Vec<Vec<Pid>> {
             None => groups.push(vec![source]),
         }
     }
-    groups.retain(|group| saved_bytes(&Vec::from_iter(group.iter().map(|it| ProcDir::process(it.host)))).is_some());
+    let saves =
+        |some: &[&Source]| saved_bytes(&Vec::from_iter(some.iter().map(|it| ProcDir::process(it.host)))).is_some();
+    groups.retain(|group| group.len() > SAMPLE && saves(&group[..SAMPLE]) || saves(group));
     groups
         .iter()
         .map(|group| group.iter().map(|it| it.pid).collect())

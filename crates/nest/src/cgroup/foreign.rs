@@ -32,7 +32,7 @@ impl ForeignGroups {
         }
         let mut all = Vec::new();
         for ((controllers, path), (_, usual)) in own.lines().filter_map(fields).zip(inits.lines().filter_map(fields)) {
-            let mount = match controllers.split(',').next() {
+            let mount = || match controllers.split(',').next() {
                 Some("") | None => mount_point(mountinfo).map(PathBuf::from),
                 Some(controller) => Hierarchy::of(mountinfo, controller).map(|it| it.mount().into()),
             };
@@ -41,7 +41,7 @@ impl ForeignGroups {
                 Path::new(path)
                     .ancestors()
                     .take_while(is_foreign)
-                    .filter_map(|it| Some(mount.as_ref()?.join(it))),
+                    .filter_map(|it| Some(mount()?.join(it))),
             );
         }
         ForeignGroups(all)
