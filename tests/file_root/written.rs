@@ -18,17 +18,12 @@ fn a_drain_names_written_files_and_both_of_its_hints_work() {
         &format!("mkdir /srv/job; echo \"{job}\" >/srv/job.py; echo old >/opt/input"),
     );
     let counter = start(&lab, "n1", &["--cwd", "/"], "exec /usr/bin/python3 /srv/job.py");
-    let in_cwd = start(
-        &lab,
-        "n1",
-        &["--cwd", "/mnt"],
-        "sleep .1; mkdir d; date >d/$$; exec sleep 1000",
-    );
+    let in_cwd = start(&lab, "n1", &["--cwd", "/mnt"], "mkdir d; date >d/$$; exec sleep 1000");
     let reader = start(
         &lab,
         "n1",
         &["--cwd", "/opt"],
-        "sleep .1; cat input; echo $$ >my.pid; exec sleep 1000",
+        "cat input; echo $$ >my.pid; exec sleep 1000",
     );
     lab.until("both sleep", |rows| {
         rows.iter().filter(|it| it.command == "sleep 1000").count() == 2
