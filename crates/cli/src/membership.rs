@@ -7,6 +7,7 @@ use crate::Target;
 use crate::exit::{self, FAILED, Failed, Outcome, REFUSED, UNREACHABLE, USAGE};
 use crate::roles::{self, error_text};
 use crate::service::{self, CONFIG};
+use crate::text::plain_problem;
 use clap::{Args, Subcommand};
 use dunlin_lab::control::Connection;
 use dunlin_node::daemon::review;
@@ -122,9 +123,16 @@ pub fn cluster(command: ClusterCommand, target: &Target) -> Outcome {
             Reply::Token { address, token } => exit::print(&format!("dunlin join {address} {token}\n")),
             other => Err(exit::unexpected(other)),
         },
-        ClusterCommand::Remove { names } => done(target.ask(&Request::RemoveNodes { nodes: names })?),
+        ClusterCommand::Remove { names } => done(target.follow(&Request::RemoveNodes { nodes: names }, show_warning)?),
         ClusterCommand::Renew => done(target.ask(&Request::RenewKey)?),
     }
+}
+
+fn show_warning(reply: Reply) -> Result<(), Failed> {
+    if let Reply::Warning(warning) = reply {
+        exit::say(&format!("warning: {}", plain_problem(&warning)));
+    }
+    Ok(())
 }
 
 fn done(reply: Reply) -> Outcome {

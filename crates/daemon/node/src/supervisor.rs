@@ -19,6 +19,7 @@ use dunlin_proto::form;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Members;
 use dunlin_proto::peer::Caller;
+use dunlin_proto::problem::Problem;
 use dunlin_proto::register::{Instance, Restart, Service};
 use dunlin_runs::RunsSubsystem;
 use dunlin_runs::catalog::Catalog;
@@ -27,6 +28,7 @@ use dunlin_runs::signals::Signals;
 use dunlin_storage::roots::FileRoots;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
+use dunlin_tasks::processes::user_name;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -175,6 +177,22 @@ impl Supervisor {
         lost.find(|(path, _)| needed.contains(path)).map(|(_, it)| it.owner)
     }
 
+    /// A warning for each service that the register forgets along with these nodes.
+    pub fn lost_with(&self, nodes: &[Slot]) -> Vec<Problem> {
+        let table = self.tasks.peers.members.table();
+        let all = table.register.services.iter();
+        let lost = all.filter(|(_, it)| !it.is_portable && nodes.contains(&it.files));
+        let each = lost.map(|(name, service)| {
+            let (node, user) = (self.tasks.peers.name(service.files), user_name(service.uid));
+            let command = command_of(name, service).unwrap_or_else(|_| "its `dunlin run`".into());
+            Problem::new(
+                format!("the service {name} is removed too, because it had the files of {node}"),
+                format!("start it again as {user}, and add its environment and other options: {command}"),
+            )
+        });
+        each.collect()
+    }
+
     fn announce(&self, instance: Instance) -> Starting<'_> {
         lock(&self.starting).push(instance);
         Starting(self, instance)
@@ -220,6 +238,32 @@ impl Supervisor {
         let mut names = std::iter::once(stem.clone()).chain((2u32..).map(|number| format!("{stem}-{number}")));
         names.find(|name| !taken.contains(name)).unwrap_or(stem.clone())
     }
+}
+
+/// The command that makes a service, for a shell. The environment is left out, because it may have secrets.
+fn command_of(name: &str, service: &Service) -> io::Result<String> {
+    let spec = decode(&service.launch)?.spec;
+    let restart = match service.restart {
+        Restart::OnFailure => "on-failure",
+        Restart::Always => "always",
+    };
+    let quote = |word: &[u8]| {
+        let text = String::from_utf8_lossy(word);
+        match !word.is_empty() && word.iter().all(|it| it.is_ascii_alphanumeric() || b"/-_.".contains(it)) {
+            true => text.into_owned(),
+            false => format!("'{}'", text.replace('\'', r"'\''")),
+        }
+    };
+    let (name, cwd) = (quote(name.as_bytes()), quote(&spec.cwd));
+    let mut words = vec![format!("dunlin run -d --name {name} --restart {restart} --cwd {cwd}")];
+    words.extend(
+        spec.volumes
+            .iter()
+            .map(|it| format!("--volume {}", quote(it.as_bytes()))),
+    );
+    words.push("--".into());
+    words.extend(spec.argv.iter().map(|it| quote(it)));
+    Ok(words.join(" "))
 }
 
 fn encode(launch: &Launch) -> Result<String, Failure> {

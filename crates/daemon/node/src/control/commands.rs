@@ -108,7 +108,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         | Request::Drain { .. }
         | Request::DrainWithin { .. } => balancing::local(node, caller, request, tell),
         Request::Token | Request::RenewKey | Request::RemoveNodes { .. } | Request::Leave => {
-            membership::local(node, caller, request)
+            membership::local(node, caller, request, tell)
         }
         Request::Run(_) | Request::Volumes(_) | Request::Containers(_) => {
             Err(failure(FailureKind::Invalid, "this command is not served here", None))

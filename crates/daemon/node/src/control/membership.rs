@@ -1,13 +1,14 @@
 //! Carries out the commands by which root changes who is a member of the cluster.
 
 use crate::control::balancing::only_root;
+use crate::forwarding::Tell;
 use crate::node::Node;
 use dunlin_peers::failure::{failure, invalid, named_node, nest_failure};
 use dunlin_proto::control::{Failure, FailureKind, Reply, Request};
 use dunlin_proto::peer::Caller;
 
 /// Carries out a command about this node's membership.
-pub fn local(node: &Node, caller: Caller, request: &Request) -> Result<Reply, Failure> {
+pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
     only_root(caller, "members run programs of all users")?;
     match request {
         Request::Token => {
@@ -24,8 +25,15 @@ pub fn local(node: &Node, caller: Caller, request: &Request) -> Result<Reply, Fa
                 Some(witness) => Ok(witness.slot),
                 None => named_node(&node.tasks.peers, name),
             };
-            let slots: Result<Vec<_>, _> = nodes.iter().map(named).collect();
-            node.tasks.consensus.remove(&slots?).map(|()| Reply::Done)
+            let slots = nodes.iter().map(named).collect::<Result<Vec<_>, _>>()?;
+            let lost = node.policy.supervisor.lost_with(&slots);
+            node.tasks.consensus.remove(&slots)?;
+            for warning in lost {
+                tracing::warn!("{}", warning.what);
+                // The caller may be gone.
+                let _ = tell(Reply::Warning(warning));
+            }
+            Ok(Reply::Done)
         }
         Request::Leave => {
             let (table, name) = (node.tasks.peers.members.table(), &node.tasks.config.name);
