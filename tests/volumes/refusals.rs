@@ -53,6 +53,11 @@ fn no_room_other_content_and_an_overlap_are_refused() {
 
     stays(&lab, pid, "n2", "the volume takes 21 MiB, and the disk has room for");
     stays(&lab, pid, "n3", "other content, such as stranger");
+    let status = String::from_utf8(lab.dunlin(&["status"]).stdout).unwrap();
+    assert!(
+        status.contains("ok    volumes   /disk/data is on n1, and cannot go to n3"),
+        "{status}"
+    );
     assert_eq!(lab.dunlin(&["drain", "n1"]).status.code(), Some(4));
     must(&lab, &["drain", "n1", "--undo"]);
     assert_eq!(

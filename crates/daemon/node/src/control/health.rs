@@ -167,9 +167,15 @@ fn disks(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
 }
 
 fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
-    node.storage.volumes.list(caller.uid).0.into_iter().map(|volume| {
+    let (all, _) = node.storage.volumes.assess(caller.uid);
+    all.into_iter().map(|(volume, works)| {
         let (path, owner, hint) = (&volume.path, &volume.node, Some("`dunlin volumes` tells more"));
         match volume.faults.first() {
+            Some((at, why)) if works => row(
+                "volumes",
+                format!("{path} is on {owner}, and cannot go to {at}: {why}"),
+                None,
+            ),
             Some((at, why)) => row("volumes", format!("{path} on {at}: {why}"), hint),
             None if volume.is_served => row("volumes", format!("{path} is on {owner}"), None),
             None => row(

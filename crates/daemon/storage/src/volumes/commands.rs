@@ -244,6 +244,12 @@ impl Volumes {
 
     /// The volumes of a user, or all for root, and the names of the nodes that do not answer.
     pub fn list(&self, uid: u32) -> (Vec<VolumeRow>, Vec<String>) {
+        let (all, silent) = self.assess(uid);
+        (all.into_iter().map(|it| it.0).collect(), silent)
+    }
+
+    /// Like [`Volumes::list`], and tells of each whether it works. Its faults then only keep it from nodes that do not need it.
+    pub fn assess(&self, uid: u32) -> (Vec<(VolumeRow, bool)>, Vec<String>) {
         if self.tasks.peers.members.table().register.volumes.is_empty() {
             return Default::default();
         }
@@ -253,11 +259,14 @@ impl Volumes {
             .volumes
             .iter()
             .filter(|(_, it)| uid == 0 || it.uid == uid);
-        (
-            own.map(|(path, it)| self.row(path, it, &reports.remove(&it.id).unwrap_or_default()))
-                .collect(),
-            silent,
-        )
+        let is_bystander = |it: &VolumeReport| it.fault.is_some() && it.status.is_none() && it.programs.is_empty();
+        let each = own.map(|(path, volume)| {
+            let reports = reports.remove(&volume.id).unwrap_or_default();
+            let row = self.row(path, volume, &reports);
+            let works = row.is_served && row.faults.len() == reports.iter().filter(|it| is_bystander(&it.1)).count();
+            (row, works)
+        });
+        (each.collect(), silent)
     }
 
     fn row(&self, path: &str, volume: &Volume, reports: &Reports) -> VolumeRow {
