@@ -30,7 +30,7 @@ fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
     let drained = lab.dunlin(&["drain", "n2", "--mode", "demand"]);
     let said = String::from_utf8_lossy(&drained.stderr);
     assert_eq!(drained.status.code(), Some(4), "{said}");
-    let names = |pid| said.contains(&format!("process {pid}: descriptor the caller or terminal of n2"));
+    let names = |pid| said.contains(&format!("process {pid}: descriptor for the caller or terminal of n2"));
     assert!(names(attached.pid) && !names(pid), "{said}");
     must(&lab, &["lab", "off", "n2"]);
     logged.ask("os.write(1, b'between ')");
@@ -259,7 +259,7 @@ fn memory_that_two_other_nodes_share_gets_another_manager() {
     lab.move_process(child.pid, "n3");
     lab.move_process(parent.pid, "n2");
     let drained = lab.dunlin(&["drain", "n1"]);
-    let named = format!("process {}: memory the shared memory of n1", child.pid);
+    let named = format!("process {}: memory in the shared memory of n1", child.pid);
     assert!(String::from_utf8_lossy(&drained.stderr).contains(&named), "{drained:?}");
     must(&lab, &["drain", "n1", "--undo"]);
     must(&lab, &["--node", "n1", "run", "rm", "/dev/shm/stays"]);

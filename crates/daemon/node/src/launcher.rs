@@ -16,6 +16,7 @@ use dunlin_runs::outbox::Drain;
 use dunlin_runs::{Owner, Run, Runs, Wiring};
 use dunlin_storage::volumes::Volumes;
 use dunlin_sys::critical::Section;
+use dunlin_sys::spawn::Step;
 use dunlin_tasks::Tasks;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
@@ -153,7 +154,7 @@ impl Launcher {
             let spec = |control_groups| SpawnSpec {
                 argv: spec.argv.clone(),
                 env,
-                cwd: spec.cwd,
+                cwd: spec.cwd.clone(),
                 umask: spec.umask,
                 uid,
                 gid,
@@ -169,7 +170,7 @@ impl Launcher {
                 None => self.tasks.nest.spawn(spec(groups)),
             })?
         });
-        let run = run.map_err(|error| not_started(&error, container.is_some()))?;
+        let run = run.map_err(|error| not_started(&error, &spec.cwd, container.is_some()))?;
         if let Some(pid) = run.pid() {
             let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
             self.catalog.add(
@@ -214,7 +215,7 @@ fn mark_start() -> u64 {
     mark
 }
 
-fn not_started(error: &SpawnError, is_of_image: bool) -> Failure {
+fn not_started(error: &SpawnError, cwd: &[u8], is_of_image: bool) -> Failure {
     match error {
         SpawnError::Exec { program, source } if source.kind() == io::ErrorKind::NotFound => failure(
             FailureKind::NotFound,
@@ -227,6 +228,13 @@ fn not_started(error: &SpawnError, is_of_image: bool) -> Failure {
         ),
         SpawnError::Exec { program, source } => {
             failure(FailureKind::NotExecutable, format!("{program}: {source}"), None)
+        }
+        // Init names the step only in words.
+        SpawnError::Other(error) if !is_of_image && error.to_string().contains(Step::Directory.name()) => {
+            let step = Step::Directory.name();
+            let named = format!("{step} {}", String::from_utf8_lossy(cwd));
+            let hint = "the user must be able to enter it on that node; --cwd names another directory";
+            start_failure(&Problem::new(error.to_string().replacen(step, &named, 1), hint).into())
         }
         SpawnError::Other(error) => start_failure(error),
     }

@@ -39,10 +39,14 @@ pub fn named_node(peers: &Peers, name: &str) -> Result<Slot, Failure> {
 
 /// A request to a peer failed. If the peer itself reported a failure, that is passed on unchanged.
 pub fn unreachable(error: &PeerError) -> Failure {
-    match error {
-        PeerError::Failed(failure) => failure.clone(),
-        other => failure(FailureKind::Unreachable, other.to_string(), None),
-    }
+    let hint = match error {
+        PeerError::Failed(failure) => return failure.clone(),
+        PeerError::Away(_) => Some("start its `dunlin node`, or remove it by `dunlin cluster remove`"),
+        PeerError::Unreachable { .. } => Some("is its `dunlin node` running?"),
+        PeerError::NotUnderstood { .. } => Some("install this version of dunlin there, too"),
+        PeerError::Unknown(_) | PeerError::Refused { .. } | PeerError::Lost { .. } => None,
+    };
+    failure(FailureKind::Unreachable, error.to_string(), hint)
 }
 
 /// An operation on the nest failed.

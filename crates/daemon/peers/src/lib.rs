@@ -78,10 +78,10 @@ pub enum PeerError {
     #[error("{0} is no node of this cluster")]
     Unknown(Slot),
     /// The node has not started yet, or was voted dead. Nothing was sent.
-    #[error("node {0} is away; hint: start its `dunlin node`, or remove it by `dunlin cluster remove`")]
+    #[error("node {0} is away")]
     Away(String),
     /// No connection could be made, or the greeting failed. The request was not sent.
-    #[error("node {name} at {address} does not answer: {source}; is its `dunlin node` running?")]
+    #[error("node {name} at {address} does not answer: {source}")]
     Unreachable {
         /// The node's name.
         name: String,
@@ -112,7 +112,7 @@ pub enum PeerError {
     #[error("{}", .0.message)]
     Failed(Failure),
     /// The peer runs a version that does not know the request, or not in this form. It did nothing.
-    #[error("node {name} does not know the request {request:?}; hint: install this version of dunlin there, too")]
+    #[error("node {name} does not know the request {request:?}")]
     NotUnderstood {
         /// The node's name.
         name: String,

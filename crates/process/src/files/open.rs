@@ -68,7 +68,8 @@ impl FileError {
                 "try again; if it stays so, the nodes have different directories mounted there"
             }
             FileError::NotShared => {
-                "keep the file on NFS, or on another shared file system whose mount point `shared` of both nodes names"
+                "keep the file in a volume (`dunlin volumes add`), on NFS, or on another shared file system whose mount \
+                 point `shared` of both nodes names"
             }
             FileError::NotRemade(_) => "let the program close it, or change to another directory",
             FileError::Apart(apart) => apart.hint(),
@@ -154,7 +155,12 @@ impl NestFiles<'_> {
     }
 
     fn open_by_path(&self, file: &FileRef, flags: OFlags, wanted: Use, rights: &Rights) -> Result<OwnedFd, FileError> {
-        let found = self.find(file, OFlags::NOFOLLOW, rights)?;
+        let needs_sharing = wanted == Use::Identity && file.handle.is_none() && !flags.contains(OFlags::PATH);
+        let found = self.find(file, OFlags::NOFOLLOW, rights).map_err(|error| match error {
+            // A copy at that path would not help.
+            FileError::Open(why) if needs_sharing && why.kind() == io::ErrorKind::NotFound => FileError::NotShared,
+            other => other,
+        })?;
         let stat = found.check_kind(file)?;
         if !matches!(file.kind(), S_IFREG | S_IFDIR | S_IFCHR) {
             return Err(FileError::Differs("its type"));

@@ -118,33 +118,33 @@ impl Drain {
         let return_it =
             format!("let it end; or `dunlin drain {here} --undo`, `dunlin move {pid} {here} --tree`, and drain again");
         let (kind, object, hint) = match what {
-            Some(Dependency::Files) => ("file", "the files", return_it),
-            Some(Dependency::Volumes) => ("volume", "the volumes", "drain it again".into()),
-            Some(Dependency::Pipes) => ("descriptor", "the pipes", return_it),
-            Some(Dependency::Sockets) => ("descriptor", "the unix sockets", return_it),
+            Some(Dependency::Files) => ("file", "root", return_it),
+            Some(Dependency::Volumes) => ("volume", "on the disk", "drain it again".into()),
+            Some(Dependency::Pipes) => ("descriptor", "for the pipes", return_it),
+            Some(Dependency::Sockets) => ("descriptor", "for the unix sockets", return_it),
             Some(Dependency::Streams) => (
                 "descriptor",
-                "the caller or terminal",
+                "for the caller or terminal",
                 "let it end; `dunlin run -d` needs no caller".into(),
             ),
             Some(Dependency::Connections) => (
                 "connection",
-                "the address",
+                "at the address",
                 "let its clients connect to the outside address".into(),
             ),
             Some(Dependency::Segments) => (
                 "memory",
-                "the shared memory",
+                "in the shared memory",
                 "move all processes that share it to one node, and drain again".into(),
             ),
             Some(Dependency::Gateway) => (
                 "connection",
-                "the gateway",
+                "through the gateway",
                 "`dunlin gateway set ADDRESS` lets any node take the outside address".into(),
             ),
-            None => ("node", "an object", "let it end".into()),
+            None => ("node", "object", "let it end".into()),
             Some(Dependency::Queues | Dependency::SystemV) => {
-                ("ipc", "the System V objects or message queues", "let it end".into())
+                ("ipc", "by the System V objects or message queues", "let it end".into())
             }
         };
         let why = format!("it runs on {there}, and would lose that if {here} were switched off");
