@@ -36,7 +36,7 @@ const MOST_ANCESTORS: usize = 100;
 /// The size limit of a script or configuration that is searched for paths, and the number of those.
 const TEXT_BYTES: u64 = 256 << 10;
 const MOST_TEXTS: usize = 8;
-/// The kernel rounds the start of a process down to this. A script that was written just before must not count.
+/// The kernel rounds the start of a process down to this. The times of files lag by less than two of it.
 const TICK: Duration = Duration::from_millis(10);
 /// What a program does not expect to find after a reboot, or makes again.
 const TRANSIENT: [&str; 2] = ["/run", "/var/cache"];
@@ -79,11 +79,16 @@ impl WrittenFiles {
             status.rights(Ids::FileSystem, is_in_namespace),
             self.tasks.peers.members.table(),
         );
-        let born = SystemTime::now() - self.tasks.proc.life(pid).ok()??.age + TICK;
-        let started = self
-            .catalog
-            .bound(pid)
-            .map(|row| UNIX_EPOCH + Duration::from_millis(row.started_ms));
+        let born = SystemTime::now() - self.tasks.proc.life(pid).ok()??.age;
+        let parent = |it: &Pid| Some(self.tasks.proc.life(*it).ok()??.parent);
+        let mut lineage = std::iter::successors(Some(pid), parent).take(MOST_ANCESTORS);
+        let bound = lineage.find_map(|it| Some((it, Duration::from_millis(self.catalog.bound(it)?.started_ms))));
+        // The start of a run is exact, so a script that was written just before does not count.
+        let (first, since) = match bound {
+            Some((first, at)) if first == pid => (pid, (UNIX_EPOCH + at).min(born + TICK)),
+            Some((first, at)) => (first, (UNIX_EPOCH + at).clamp(born - 2 * TICK, born + TICK)),
+            None => (pid, born - 2 * TICK),
+        };
         let elsewhere = self
             .files
             .shared_paths()
@@ -98,7 +103,7 @@ impl WrittenFiles {
                 .chain([self.tasks.config.state_dir.clone(), self.tasks.config.disk_dir.clone()])
                 .collect(),
             user: rights.user,
-            since: started.map_or(born, |at| at.min(born)),
+            since,
             has_used_disk: has("write_bytes"),
         };
         let run = move || {
@@ -111,15 +116,12 @@ impl WrittenFiles {
             Err(error) => {
                 let why = format!("they cannot be searched: {error}");
                 let hint = format!("check its file servers; `dunlin drain {name} --leave-files` does not search");
-                return Some(obstacle(pid, "file", "the files that it has written", why, hint));
+                return Some(obstacle(pid, "file", "changes", why, hint));
             }
         };
         // Root may paste the hint into a shell, and a user has chosen the name.
         let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
         let directory = found.first()?.parent()?.to_str().filter(is_plain).unwrap_or("DIR");
-        let mut lineage =
-            std::iter::successors(Some(pid), |it| Some(self.tasks.proc.life(*it).ok()??.parent)).take(MOST_ANCESTORS);
-        let first = lineage.find(|it| self.catalog.bound(*it).is_some()).unwrap_or(pid);
         let names = Vec::from_iter(found.iter().map(|path| path.to_string_lossy())).join(", ");
         Some(obstacle(
             pid,
@@ -154,15 +156,8 @@ impl WrittenFiles {
                 .text("io")
                 .is_ok_and(|text| text.lines().any(|line| line == "write_bytes: 0"));
         let why = "it has written to a disk, and does not work in a shared directory";
-        (!is_safe).then(|| {
-            obstacle(
-                pid,
-                "file",
-                "the files of this node",
-                why,
-                "keep its data in a volume or a shared directory",
-            )
-        })
+        let hint = "keep its data in a volume or a shared directory";
+        (!is_safe).then(|| obstacle(pid, "file", "root of this node", why, hint))
     }
 }
 

@@ -79,7 +79,7 @@ impl Destination {
         obstacle(
             plan.image.lineage.pid,
             "file",
-            format_args!("the files of {node}"),
+            format_args!("root of {node}"),
             format!("the destination cannot show them: {error}"),
             "see `dunlin doctor` there; `dunlin move --leave-files` gives the program the files of its destination",
         )
