@@ -1,4 +1,4 @@
-//! The owner of a volume caches while it is alone, and sees each change at once.
+//! The owner of a volume caches while other nodes only look, and sees each change at once.
 
 use super::{DATA, agent, shell};
 use crate::file_root::does;
@@ -39,6 +39,13 @@ fn the_owner_caches_until_a_change() {
     }
     does(&mut owner, &IS_CACHED);
     does(&mut owner, &["patch(b'old')"]);
+    does(
+        &mut other,
+        &[
+            "def peek(): os.stat(DATA + 'mode'); os.close(os.open(DATA + 'mode', os.O_RDONLY)); time.sleep(0.05)",
+            "import threading; peek(); threading.Thread(target=lambda: list(iter(peek, 0)), daemon=True).start()",
+        ],
+    );
     let read = "os.pread(program.fileno(), 9, 4)";
     for (look, is_own, change, after) in [
         (

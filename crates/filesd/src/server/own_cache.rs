@@ -1,4 +1,4 @@
-//! Lets the kernel of a volume's owner cache, while no other node opens or changes its files.
+//! Lets the kernel of a volume's owner cache, while no other node reads or changes its files.
 //!
 //! That kernel knows of its own changes, so no file is watched. It caches for one *period* at a time. Such a call
 //! ends the period, and waits until the caches are dropped.
@@ -50,8 +50,9 @@ pub(crate) struct Period<'a> {
 pub(crate) struct Visit<'a>(&'a OwnCache);
 
 /// Whether a call leaves all names, attributes and content as they are. The destination of a move prepares with these.
+/// `Open` never truncates.
 pub(super) fn is_harmless(call: &FileCall) -> bool {
-    use FileCall::{Adopt, Attributes, Close, Forget, GetExtended, Hold, Locate, Lookup, Space};
+    use FileCall::{Adopt, Attributes, Close, Forget, GetExtended, Hold, Locate, Lookup, Open, Space};
     matches!(
         call,
         Lookup(_)
@@ -61,6 +62,7 @@ pub(super) fn is_harmless(call: &FileCall) -> bool {
             | Attributes(_)
             | GetExtended { .. }
             | Space(_)
+            | Open { .. }
             | Adopt(_)
             | Close(_)
     )
