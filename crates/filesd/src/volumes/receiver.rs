@@ -67,7 +67,7 @@ impl<'a> Receiver<'a> {
             protections: Protections::new(),
             staged: HashMap::new(),
             unpacker: Unpacker::default(),
-            writeback: Writeback::default(),
+            writeback: Writeback::new(disk.tree().top),
         })
     }
 
