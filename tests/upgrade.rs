@@ -177,6 +177,35 @@ fn shared_pages_travel_while_the_nodes_are_upgraded_from_the_last_release() {
     are_exact(&lab, &workshop, first);
 }
 
+/// A node gets a new file service when it is started anew. That puts many entries in place before the vote.
+#[test]
+fn a_wide_volume_goes_between_old_and_new_file_services() {
+    const DATA: &str = "/srv/wide";
+    let options = Options {
+        program: other_build("DUNLIN_RELEASED_BIN"),
+        ..Options::default()
+    };
+    let lab = Lab::up("upgrade-wide", &options);
+    for node in ["n2", "n3"] {
+        must(&lab, &["lab", "off", node]);
+        let mut new = Command::new(binary_under_test());
+        let started = new.args(["--lab", lab.name(), "lab", "on", node]).output().unwrap();
+        assert!(started.status.success(), "{started:?}");
+    }
+    let on_old = |script: &str| must(&lab, &["--node", "n1", "run", "--cwd", "/", "--", "sh", "-ec", script]);
+    let original = on_old(&format!("mkdir -p {DATA}; cd {DATA}; seq 300 | split -l 1; seq 300"));
+    let pid = start(&lab, "n1", &["--volume", DATA, "--cwd", "/"], "exec sleep 1000").to_string();
+    for to in ["n2", "n3", "n1"] {
+        must(&lab, &["move", &pid, to]);
+        lab.until("the volume follows", |_| {
+            rows(&lab, &["volumes"])
+                .iter()
+                .any(|row| row["node"] == to && row["state"] == "ready")
+        });
+        assert_eq!(on_old(&format!("export LC_ALL=C; cat {DATA}/x*")), original);
+    }
+}
+
 /// The init, the deputy, the file service and the shm service stay those of the release.
 #[test]
 fn a_volume_a_segment_a_relay_and_a_container_outlast_the_upgrade_of_each_node() {

@@ -2,10 +2,12 @@
 
 use super::content::on_disk;
 use super::{DATA, listed, move_with_volume, shell, sleeper, until_on};
-use crate::support::commands::{events, must, start};
+use crate::support::commands::{events, must, rows, start};
 use crate::support::disks::Disks;
+use crate::support::outside::{Outside, PYTHON};
 use crate::support::until;
 use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::{Reply, Request};
 use std::process::Command;
 
 const SIGCONT: i32 = 18;
@@ -59,6 +61,47 @@ fn a_copy_goes_ahead_follows_all_changes_and_is_discarded_with_its_move() {
     });
     until("the copy is gone", || !copy("n3", "").exists());
     until_on(&lab, "n2");
+}
+
+/// The root of a node is an overlay, where the kernel counts no writer for such a mapping.
+#[test]
+fn a_mapping_that_an_outsider_makes_during_the_copy_keeps_the_volume() {
+    const MAPPER: &str = "
+import ctypes, os, sys
+directory = os.open(sys.argv[1], os.O_PATH)
+print(flush=True)
+input()
+fd = os.open('z', os.O_RDWR, dir_fd=directory)
+assert ctypes.CDLL(None).mmap(None, ctypes.c_long(4096), 3, 1, fd, ctypes.c_long(0)) != -1
+os.close(fd)
+print(flush=True)
+input()";
+    let (lab, path) = (slow_lab("volume-mapper"), "/srv/mapped");
+    shell(
+        &lab,
+        "n1",
+        &format!("mkdir -p {path}; head -c {BALLAST} /dev/urandom >{path}/z"),
+    );
+    let Reply::Status(status) = lab.node("n1").ask(&Request::Status) else {
+        panic!("n1 has no status")
+    };
+    let plain = format!("/proc/{}/root{path}", status.init_pid);
+    let mut mapper = Outside::on(&lab, "n1", &[PYTHON, "-c", MAPPER, &plain]);
+    mapper.line();
+    let pid = start(&lab, "n1", &["--volume", path, "--cwd", "/"], "exec sleep 1000").to_string();
+    std::thread::scope(|scope| {
+        scope.spawn(|| must(&lab, &["move", &pid, "n2"]));
+        lab.until_received("n2", BALLAST / 8);
+        lab.signal_daemon("n1", SIGSTOP);
+        mapper.say("");
+        mapper.line();
+        lab.signal_daemon("n1", SIGCONT);
+    });
+    until("the mapper is named", || {
+        rows(&lab, &["volumes"])[0]["faults"]
+            .to_string()
+            .contains("/z directly")
+    });
 }
 
 #[test]
