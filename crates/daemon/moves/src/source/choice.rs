@@ -70,7 +70,7 @@ impl Mover {
             return Some(Choice {
                 mode: MoveMode::Hybrid,
                 reason: format!(
-                    "its processes save {} MiB by pages that they share since a fork",
+                    "its processes save {} MiB by pages that they share since a fork, unless they return to a program that may signal them",
                     saved >> 20
                 ),
                 is_for_forks: true,
