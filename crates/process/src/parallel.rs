@@ -1,6 +1,8 @@
 //! Spreads work on many processes or threads over the CPUs. ptrace(2) binds a tracee to one thread, so the work must not trace.
+//! It must not start lasting threads either, because they would be bound to some of the CPUs.
 
 use dunlin_sys::mutex::lock;
+use rustix::thread::{CpuSet, Pid, gettid, sched_getaffinity, sched_getcpu, sched_setaffinity};
 use std::sync::{Mutex, mpsc};
 use std::thread::Builder;
 
@@ -41,10 +43,11 @@ pub fn map_fed<T: Send, R: Send, O>(
     work: impl Fn(T) -> R + Sync,
     feed: impl FnOnce(&mut dyn FnMut(T)) -> O,
 ) -> (Vec<R>, O) {
-    let threads = match most {
-        0 | 1 => 1,
-        count => rustix::thread::sched_getaffinity(None).map_or(1, |cpus| count.min(cpus.count() as usize)),
-    };
+    let cpus = (most > 1)
+        .then(|| sched_getaffinity(None).ok())
+        .flatten()
+        .unwrap_or_default();
+    let threads = most.min(cpus.count() as usize).min(MAX_THREADS);
     let done = Mutex::new(Vec::from_iter((0..most).map(|_| None)));
     let (sender, items) = mpsc::channel::<T>();
     let queue = Mutex::new(items.into_iter().enumerate());
@@ -57,17 +60,55 @@ pub fn map_fed<T: Send, R: Send, O>(
     };
     let drain: &(dyn Fn() + Sync) = &drain;
     let own = std::thread::scope(|scope| {
-        for _ in 1..threads.min(MAX_THREADS) {
+        let (started, tids) = mpsc::channel();
+        let spawn = |_: &usize| {
+            let started = started.clone();
+            let help = move || {
+                let _ = started.send(gettid());
+                drain();
+            };
             // Without this thread, the others take its share.
-            let _ = Builder::new().spawn_scoped(scope, drain);
-        }
-        let own = feed(&mut |item| drop(sender.send(item)));
+            Builder::new().spawn_scoped(scope, help).is_ok()
+        };
+        let count = (1..threads).filter(spawn).count();
+        let mut helpers = Helpers {
+            tids: tids.iter().take(count).collect(),
+            cpus,
+            avoided: None,
+        };
+        let own = feed(&mut |item| {
+            helpers.keep_apart();
+            let _ = sender.send(item);
+        });
         drop(sender);
         drain();
         own
     });
     let results = lock(&done).drain(..).flatten().collect();
     (results, own)
+}
+
+/// The threads that work beside the calling one. They live until the last item has been added.
+struct Helpers {
+    tids: Vec<Pid>,
+    cpus: CpuSet,
+    avoided: Option<usize>,
+}
+
+impl Helpers {
+    /// The scheduler can leave a new thread on its maker's CPU for a whole freeze, while another CPU is idle. The caller
+    /// itself is not bound, because the tasks that it makes would inherit that.
+    fn keep_apart(&mut self) {
+        let own = sched_getcpu();
+        if !self.tids.is_empty() && self.avoided.replace(own) != Some(own) {
+            let mut others = self.cpus;
+            others.unset(own);
+            for tid in &self.tids {
+                // After a failure, the work only takes longer.
+                let _ = sched_setaffinity(Some(*tid), &others);
+            }
+        }
+    }
 }
 
 #[cfg(test)]
