@@ -245,12 +245,7 @@ pub fn in_two<T: Send, R: Send, E: Send>(
         return Ok(vec![work(all)?]);
     }
     let (one, other) = all.split_at_mut(all.len() / 2);
-    std::thread::scope(|scope| {
-        let there = scope.spawn(|| work(other));
-        let here = work(one);
-        let there = there.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        Ok(vec![here?, there?])
-    })
+    crate::parallel::map([one, other], work).into_iter().collect()
 }
 
 #[cfg(test)]
