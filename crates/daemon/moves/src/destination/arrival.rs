@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// How long a program runs before post-copy and the cleanup begin. Its first page faults must not wait behind them.
 pub(super) const QUIET: Duration = Duration::from_millis(3);
+/// The same for the few pages that a pre-copy has left of one process. A server first answers the requests that were held.
+const QUIET_AFTER_PRE_COPY: Duration = Duration::from_millis(20);
 
 impl RebuiltArrival {
     /// Lets the processes run. From now on they belong to this node.
@@ -58,8 +60,9 @@ impl RebuiltArrival {
             std::thread::sleep(QUIET.saturating_sub(resumed.elapsed()));
         }
         site.resumed = blanks;
-        for process in &self.processes {
-            process.space.post_copy_from(resumed + QUIET);
+        match &self.processes[..] {
+            [only] if only.frozen.ahead.is_some() => only.space.post_copy_from(resumed + QUIET_AFTER_PRE_COPY),
+            all => all.iter().for_each(|it| it.space.post_copy_from(resumed + QUIET)),
         }
         site.parts.iter_mut().for_each(|part| part.settled());
         for process in &self.processes {
