@@ -255,7 +255,7 @@ impl Volume {
                     .sync_entries()
                     .and_then(|()| self.store(&mut state, CopyKind::Live, epoch))
             };
-            server.table.settle_change_times(store)?;
+            server.table.settle_change_times(|| self.disk.stamp(), store)?;
         } else {
             self.store(&mut state, CopyKind::Live, epoch)?;
         }

@@ -6,7 +6,8 @@
 use super::steps::Spot;
 use super::tree::protections::{self, Protections};
 use super::tree::{Tree, names_in, properties_of, reopen, set_properties};
-use dunlin_files::local::{VOLUME_DIRECTORY, file_system, is_reserved, link_of};
+use dunlin_files::local::{VOLUME_DIRECTORY, file_system, is_reserved, link_of, stat_at};
+use dunlin_files::wire::FileTime;
 use dunlin_proto::form;
 use dunlin_proto::volumes::{CopyKind, VolumeId};
 use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags};
@@ -282,6 +283,13 @@ impl Disk {
             tracing::error!(%error, "files of a volume have lost the flags of chattr +i or +a");
         }
         Ok(())
+    }
+
+    /// The ctime that a change gets now.
+    pub fn stamp(&self) -> Option<FileTime> {
+        fs::fchmod(&self.private, Mode::RWXU).ok()?;
+        let time = stat_at(&self.private, b"").ok()?.stx_ctime;
+        Some((time.tv_sec, time.tv_nsec))
     }
 
     pub fn set_aside(&self) -> io::Result<()> {

@@ -31,11 +31,14 @@ impl Table {
     }
 
     /// Returns when each change gives a later ctime than the copy has. `meanwhile` must change no file of it.
-    pub fn settle_change_times<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
+    ///
+    /// `stamp` changes another file of that disk, and returns its ctime. No later change gets an earlier one. Since Linux 6.13,
+    /// a second change within a tick gets the exact time if the first one was read.
+    pub fn settle_change_times<T>(&self, stamp: impl Fn() -> Option<FileTime>, meanwhile: impl FnOnce() -> T) -> T {
         let settled = now(ClockId::Realtime);
         lock(&self.inner).change_times.settled = Some(settled);
-        let result = meanwhile();
-        for _ in (0..MAX_WAIT_MS).take_while(|_| now(ClockId::RealtimeCoarse) <= settled) {
+        let (is_past, result) = ((0..2).any(|_| stamp() > Some(settled)), meanwhile());
+        for _ in (0..MAX_WAIT_MS).take_while(|_| !is_past && now(ClockId::RealtimeCoarse) <= settled) {
             std::thread::sleep(Duration::from_millis(1));
         }
         result
