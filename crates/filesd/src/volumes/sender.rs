@@ -70,11 +70,7 @@ impl Original<'_> {
         } = self.movable;
         let copied = |bytes| {
             tracking.copied(bytes);
-            self.left.store(
-                self.left.load(Ordering::Relaxed).saturating_sub(bytes),
-                Ordering::Relaxed,
-            );
-            self.check_wanted()
+            self.advance(bytes)
         };
         let mut sender = Sender {
             original: self,
@@ -95,6 +91,13 @@ impl Original<'_> {
         let unused = (sender.census, sender.staging);
         crate::reactor::after(REST, "copied", move || drop(unused));
         result
+    }
+
+    /// Counts work of the present round as done. Fails if the copy is not wanted any more.
+    fn advance(&self, work: u64) -> io::Result<()> {
+        let left = self.left.load(Ordering::Relaxed).saturating_sub(work);
+        self.left.store(left, Ordering::Relaxed);
+        self.check_wanted()
     }
 
     fn check_wanted(&self) -> io::Result<()> {
@@ -350,12 +353,15 @@ impl Sender<'_> {
 
     /// A file that has lost its name since the scan keeps its dirt.
     fn send_round(&mut self, steps: &[CopyStep]) -> io::Result<()> {
-        steps.iter().try_for_each(|step| self.feed.send(step))?;
+        for step in steps {
+            self.original.advance(PER_FILE)?;
+            self.feed.send(step)?;
+        }
         let spot_of = |file: &Inode| Some((self.census.spots_of(*file).next()?.clone(), *file));
         let mut files = Vec::from_iter(self.dirt.keys().filter_map(spot_of));
         files.sort_unstable();
         for (spot, file) in files {
-            self.original.check_wanted()?;
+            self.original.advance(PER_FILE)?;
             let Some((found, look)) = self.find(file, &spot).map_err(|error| spot.blame(error))? else {
                 continue;
             };
