@@ -102,6 +102,11 @@ impl Source {
         Ok(self.writes.tracked()?.1.stale(&self.memory, regions, &clean))
     }
 
+    /// Whether the pages that [`Source::written`] has returned may get twins at its next call.
+    pub fn expects_twins(&self) -> bool {
+        matches!(&self.writes, Writes::Watched(_, twins) if twins.expects_more())
+    }
+
     /// The edits that bring some of the [stale](Source::stale) pages up to date at the destination.
     pub fn take_edits(&mut self) -> Vec<PageEdit> {
         self.writes

@@ -143,7 +143,15 @@ impl Rounds<'_> {
             pending.clear();
             let mut pages = 0;
             for index in 0..sources.len() {
-                let (pid, written) = (sources[index].pid, sources[index].written()?);
+                let (pid, mut written) = (sources[index].pid, sources[index].written()?);
+                // A page gets a twin if it rests between two looks. A whole round of a tree is too long for that.
+                if sources.len() > 1 && !self.is_once && sources[index].expects_twins() && Instant::now() < until {
+                    self.recall(pid, std::mem::take(&mut written))?;
+                    match self.settled(sources, &[pid], until) {
+                        true => written = sources[index].written()?,
+                        false => pending.push(pid),
+                    }
+                }
                 pages += written.iter().map(|(_, pages)| pages).sum::<u64>();
                 for (part, ranges) in written.chunks(MAX_RANGES).enumerate() {
                     if part > 0 {

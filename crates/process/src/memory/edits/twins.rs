@@ -79,6 +79,11 @@ impl Twins {
         without(&without(regions, &without(clean, &doubtful)), &joined(same))
     }
 
+    /// Whether the last round had pages, and there is room for their twins.
+    pub fn expects_more(&self) -> bool {
+        !self.sent.is_empty()
+    }
+
     /// The edits for some of the pages that [`Twins::stale`] has returned.
     pub fn take_edits(&mut self) -> Vec<PageEdit> {
         std::mem::take(&mut self.edits)
