@@ -116,6 +116,9 @@ fn calls_on_foreign_pids_are_the_daemons() {
     }
     assert_eq!(read_all(running.output), "none\nNone\n38\nours\nown\n");
     assert_eq!(f.ended(running.pid), 0);
+    // In an inner PID namespace, the number means no process of another node. Nobody answers here.
+    let inner = format!("unshare -p -f sh -c 'kill -0 {FOREIGN} 2>/dev/null; echo $?'");
+    assert_eq!(f.sh(&inner), "1\n");
     f.assert_quiet();
 }
 
