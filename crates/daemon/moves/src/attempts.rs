@@ -1,13 +1,13 @@
 //! Decides whether a move or an examination is attempted again.
 //!
 //! - The same outcome is final after [`SAME`] attempts. If it passes by its nature, the attempts go on for
-//!   [`LONGEST_PASSING`], or until an obstacle [lasts](super::lasting).
+//!   [`LONGEST_PASSING`], or until an obstacle [lasts](dunlin_tasks::processes::lasting).
 //! - If a node does not answer a question either, there is no further attempt.
 //! - A tree that changes faster than it can be examined is stopped first, after [`RUNNING`] attempts.
 
-use crate::lasting::{Found, Moment};
 use crate::outcome::MoveOutcome;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
+use dunlin_tasks::processes::lasting::{Found, Moment};
 use std::time::{Duration, Instant};
 
 /// After this many attempts with the same outcome, the outcome is final.

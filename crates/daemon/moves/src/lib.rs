@@ -17,7 +17,6 @@ mod error;
 mod failover;
 mod files;
 mod kept_images;
-mod lasting;
 mod leftovers;
 mod lifecycle;
 mod links;

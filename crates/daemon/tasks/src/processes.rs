@@ -8,6 +8,7 @@ pub mod census;
 pub mod exits;
 pub mod fence;
 pub mod forecast;
+pub mod lasting;
 pub mod load;
 pub mod newcomers;
 pub mod quotas;

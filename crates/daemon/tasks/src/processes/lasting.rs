@@ -1,7 +1,7 @@
 //! Tells obstacles that last from those that pass.
 //!
 //! Many obstacles usually pass at once, such as a connection that waits to be accepted. One that every attempt has found
-//! for [`LASTING`] does not. But a program needs a CPU to end it. So for such an obstacle, the time in which tasks of this
+//! for `LASTING` does not. But a program needs a CPU to end it. So for such an obstacle, the time in which tasks of this
 //! machine have waited for a CPU or a disk does not count.
 
 use dunlin_proto::control::Obstacle;
@@ -15,14 +15,15 @@ const _: () = assert!(dunlin_process::surroundings::CLOSES_WITHIN.as_millis() < 
 
 /// A moment, and the machine's load until then.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Moment {
+pub struct Moment {
     at: Instant,
     /// For how long some task has waited for a CPU or a disk since boot. `None` if the kernel does not tell.
     stalled: Option<Duration>,
 }
 
 impl Moment {
-    pub(super) fn now() -> Moment {
+    /// The present one.
+    pub fn now() -> Moment {
         Moment {
             at: Instant::now(),
             stalled: stalled("cpu").zip(stalled("io")).map(|(cpu, io)| cpu + io),
@@ -49,16 +50,16 @@ fn stalled(resource: &str) -> Option<Duration> {
 
 /// The obstacles of the last attempt: since when each was found without a break, and by how many attempts.
 #[derive(Debug, Default)]
-pub(super) struct Found(BTreeMap<(Pid, String, String), (Moment, u32)>);
+pub struct Found(BTreeMap<(Pid, String, String), (Moment, u32)>);
 
 impl Found {
     /// How many attempts in a row have found the oldest of the obstacles.
-    pub(super) fn longest_run(&self) -> u32 {
+    pub fn longest_run(&self) -> u32 {
         self.0.values().map(|(_, times)| *times).max().unwrap_or(0)
     }
 
     /// Records the obstacles of an attempt. Returns whether one of them lasts. That takes at least `attempts`.
-    pub(super) fn lasts(&mut self, obstacles: &[Obstacle], now: Moment, attempts: u32) -> bool {
+    pub fn lasts(&mut self, obstacles: &[Obstacle], now: Moment, attempts: u32) -> bool {
         let before = std::mem::take(&mut self.0);
         let mut lasts = false;
         // Nodes that get to know each other follow their own timers, whatever the load.
