@@ -8,8 +8,10 @@ use super::link_of;
 use super::table::Table;
 use super::turns::ClientInode;
 use crate::daemon::Daemon;
-use dunlin_sys::holders::{self, Access, Answer, FileId, Inquiry};
+use dunlin_sys::holders::{self, Access, Answer, FileId, Inquiry, Others};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::{self, ProcDir};
+use dunlin_sys::stall::{Subject, Task};
 use rustix::io::{Errno, Result};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -17,6 +19,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+/// It needs the lock of an address space, whose holder may wait for a page.
+const READ_MAPS: Task = Task::per_call("mappings", Duration::from_secs(2));
 
 pub(super) struct Lockouts {
     daemon: Arc<Daemon>,
@@ -140,6 +146,14 @@ impl Lockouts {
             .descriptors(|it| it == identity)
             .remove(&identity)
             .unwrap_or_default();
+        // On overlayfs, the counts rule out descriptors but not mappings. A mapping is made before its descriptor is closed,
+        // so the mappings come second.
+        if holders::is_mapped(opened.as_fd()).is_none()
+            && holders::count(opened.as_fd(), Access::ReadWrite, &own) == Some(Others::NONE)
+            && procfs::pids().is_ok_and(|mut all| !all.any(|process| may_share(process, identity)))
+        {
+            return false;
+        }
         let waiting = || self.blocker().map_or(0, |it| it.waiting(identity));
         let answer =
             Inquiry::new([identity], Access::ReadWrite, &[self.daemon.pid()]).ask(opened.as_fd(), own, &waiting);
@@ -158,6 +172,28 @@ impl Lockouts {
 
 fn directory_of(file: &OwnedFd) -> Option<PathBuf> {
     Some(std::fs::read_link(link_of(file)).ok()?.parent()?.to_owned())
+}
+
+/// Whether a process may write a file through a mapping. Only a shared one can, and few are. So the others are not looked up.
+fn may_share(process: i32, file: FileId) -> bool {
+    let has_none = move || {
+        let dir = ProcDir::process(process);
+        let maps = dir.bytes("maps").unwrap_or_default();
+        let is_harmless = |line: &[u8]| {
+            let mut words = line.split(|byte| *byte == b' ');
+            let range = String::from_utf8_lossy(words.next().unwrap_or_default());
+            words.next().is_none_or(|rights| rights.ends_with(b"p"))
+                || holders::identify(dir.path(&format!("map_files/{range}"))).is_some_and(|it| it != file)
+        };
+        !maps.is_empty() && maps.split(|byte| *byte == b'\n').all(is_harmless)
+    };
+    // A thread of the kernel has no program, and is not worth a worker.
+    let has_program = ProcDir::process(process).link("exe").is_ok();
+    match has_program.then(|| READ_MAPS.run(Subject::Process(process), has_none)) {
+        Some(Ok(true)) => false,
+        Some(Err(_)) => true,
+        Some(Ok(false)) | None => holders::mapping(process, Access::ReadWrite, move |it| it == file) != Answer::None,
+    }
 }
 
 fn can_map(process: i32, file: FileId) -> bool {
