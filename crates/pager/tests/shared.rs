@@ -261,3 +261,29 @@ fn only_pages_that_differ_from_the_stock_are_sent() {
     let served = holder.store.status().into_iter().find(|it| it.id == again).unwrap();
     assert_eq!(served.pages_sent, changed.len() as u64);
 }
+
+#[test]
+fn consecutive_holes_are_filled_in_runs_that_end_at_missing_pages() {
+    let holder = Holder::new(1);
+    let (_original, image) = source(&holder);
+    let ((copy, uffd, _child), mut map) = (family(), PageMap::new());
+    map.add_region(SHARED, PAGES).unwrap();
+    map.back_with(SHARED, PAGES, image, SHARED).unwrap();
+    map.settle(SHARED, 300);
+    map.add_window(BASE, PAGES, SHARED).unwrap();
+    let standby = Pager::new()
+        .stand_by(ClientId(1), vec![image], connector(&[&holder]))
+        .unwrap();
+    let _space = adopt_undrained(standby, &copy, uffd, map, &holder);
+    let link = format!("/proc/{}/map_files/{BASE:x}-{:x}", copy.pid(), BASE + PAGES * PAGE);
+    for page in 0..290 {
+        assert_eq!(copy.hand(0).peek(BASE + page * PAGE).unwrap(), 0);
+    }
+    assert_eq!(std::fs::metadata(link).unwrap().blocks() * 512, 300 * PAGE);
+    assert_eq!(
+        copy.hand(0)
+            .verify(BASE + 300 * PAGE, 64 * PAGE, SEED, 300 * PAGE / 8)
+            .unwrap(),
+        None
+    );
+}

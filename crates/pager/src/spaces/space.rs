@@ -18,6 +18,7 @@ use dunlin_sys::vmcopy;
 pub(super) use runs::{Run, runs};
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -35,6 +36,8 @@ pub(super) struct Space {
     /// Whether some waiting threads may be answered without fetching anything.
     pub(super) recheck: bool,
     streams: [Stream; STREAMS],
+    /// The holes of shared memory that were last filled one after the other.
+    filled: Range<u64>,
     unregistered: bool,
     /// Whether an access to a missing page fails instead of waiting. The program is about to be killed.
     pub(super) is_given_up: bool,
@@ -90,6 +93,7 @@ impl Space {
             waiting: BTreeMap::new(),
             recheck: false,
             streams: [Stream::default(); STREAMS],
+            filled: 0..0,
             unregistered: false,
             is_given_up: false,
             ahead: None,
@@ -194,11 +198,12 @@ impl Space {
     }
 
     /// Answers a fault with zeros or an error, or returns the page that it needs. `place` is where the page is.
-    pub(super) fn resolve(&mut self, page: u64, place: Place) -> Result<Need, UffdError> {
+    /// From it on, `not_away` pages are not elsewhere.
+    pub(super) fn resolve(&mut self, page: u64, place: Place, not_away: u64) -> Result<Need, UffdError> {
         match place {
             Place::Away { .. } if self.is_given_up => self.poison(page),
             Place::Away { image, source, asked } => Ok(Need::Page { image, source, asked }),
-            Place::NotAway | Place::Shared(_) => Ok(match self.zero(page)? {
+            Place::NotAway | Place::Shared(_) => Ok(match self.zero(page, not_away)? {
                 Outcome::Done => Need::Nothing,
                 Outcome::Changing | Outcome::Short => {
                     self.recheck = true;
@@ -229,16 +234,27 @@ impl Space {
     }
 
     /// Answers a fault on a page that is not elsewhere. The kernel knows whether the page exists; if not, it is zeros.
-    fn zero(&mut self, page: u64) -> Result<Outcome, UffdError> {
-        let mut pages = match self.map.lookup(page) {
-            // The pages around it may be elsewhere, and zeros take memory here.
-            Place::Shared(_) => 1,
-            _ => self.map.not_away_run(page, ZERO_CLUSTER).max(1),
+    fn zero(&mut self, page: u64, not_away: u64) -> Result<Outcome, UffdError> {
+        let is_shared = matches!(self.map.lookup(page), Place::Shared(_));
+        let first = if page == self.filled.end {
+            self.filled.start
+        } else {
+            page
         };
+        // Zeros take memory in shared memory. So only a program that goes through holes in order gets more than one page.
+        let wanted = if is_shared {
+            (page - first) / PAGE / 2
+        } else {
+            ZERO_CLUSTER
+        };
+        let mut pages = self.map.not_away_run(page, wanted.min(not_away)).max(1);
         loop {
             let Installed { bytes, stopped } = self.uffd.zero(page, pages * PAGE)?;
             if bytes >= PAGE {
-                self.waiting.remove(&page);
+                if let Some(since) = self.waiting.remove(&page).filter(|_| is_shared) {
+                    self.shared.waits.record(since.elapsed());
+                    self.filled = first..page + bytes;
+                }
                 self.shared.zeroed.fetch_add(bytes / PAGE, Ordering::Relaxed);
                 return Ok(Outcome::Done);
             }
