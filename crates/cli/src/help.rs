@@ -1,9 +1,11 @@
 //! The groups in which `dunlin --help` lists the commands, and the examples of each command.
+//!
+//! Scripts find commands and options below `Commands:` and `Options:`. So the groups are indented subheadings of those.
 
 use clap::Command;
 
 /// The heading of the options that every command takes.
-pub const GLOBAL_OPTIONS: &str = "Global options";
+pub const GLOBAL_OPTIONS: &str = " Global options";
 
 /// Each heading with its commands, in the order of the help.
 const GROUPS: &[(&str, &[&str])] = &[
@@ -54,8 +56,8 @@ dunlin volumes add db /srv/db
 dunlin volumes prune /srv/db
 dunlin volumes release /srv/db
 dunlin images
-dunlin images pull docker.io/library/nginx:stable
-dunlin images rm docker.io/library/nginx:stable
+dunlin images pull registry.example/nginx:stable
+dunlin images rm registry.example/nginx:stable
 dunlin images prune
 dunlin exec -it web sh
 dunlin lab up --nodes 3 --own-files
@@ -97,15 +99,16 @@ fn template(root: &Command) -> String {
         .max()
         .unwrap_or(0);
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    text += &format!("\n{header}Commands:{header:#}");
     for (heading, names) in GROUPS {
-        text += &format!("\n{header}{heading}:{header:#}\n");
+        text += &format!("\n {header}{heading}:{header:#}\n");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().cloned().unwrap_or_default();
             text += &format!("  {literal}{:width$}{literal:#}  {about}\n", command.get_name());
         }
     }
     text += "\n`dunlin help COMMAND` shows the options and examples of a command.\n";
-    format!("{text}\n{header}{GLOBAL_OPTIONS}:{header:#}\n{{options}}{{after-help}}")
+    format!("{text}\n{header}Options:\n{GLOBAL_OPTIONS}:{header:#}\n{{options}}{{after-help}}")
 }
 
 /// Ends the help of a command, and of those below it, with examples. `parent` has the words before its name.
@@ -161,7 +164,8 @@ mod tests {
                 let asked = Cli::described().try_get_matches_from(path.split(' ').chain(["--help"]));
                 let help = asked.unwrap_err().to_string();
                 assert!(help.contains(&format!("Examples:\n  {path}")), "{help}");
-                assert!(help.contains("Global options:\n      --lab"), "{help}");
+                let options = help.split_once("\nOptions:\n").unwrap().1;
+                assert!(options.contains("\n Global options:\n      --lab"), "{help}");
                 check(command, &path);
             }
         }
