@@ -1,5 +1,6 @@
 //! Moves that send memory ahead of the freeze. Whatever the program writes meanwhile, it never sees an old page.
 
+use crate::support::agent::Agent;
 use crate::support::{Workshop, lives, spec_in};
 use dunlin_lab::harness::{NotMoved, Run, request};
 use dunlin_lab::{Lab, Options};
@@ -92,4 +93,37 @@ fn a_destination_lost_while_memory_is_sent_ahead_leaves_the_program_at_the_sourc
         moves(&lab, &run, "n1", mode, false);
     }
     ends_well(&workshop, run);
+}
+
+/// `maps` does not show advice for a whole mapping. This one is the first in `smaps`, so the program's looks are quick.
+#[test]
+fn advice_of_the_last_moment_moves_along() {
+    let (lab, workshop) = (
+        Lab::up("late-advice", &Options::default()),
+        Workshop::new("late-advice"),
+    );
+    let mut agent = Agent::start_detached(&lab, &workshop, "agent");
+    for line in [
+        "import itertools, threading; libc = ctypes.CDLL(None); at = 1 << 20; lost = []",
+        "libc.mmap(at, 4096, 3, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x100000, -1, 0)",
+        "smaps = os.open('/proc/self/smaps', 0); advice = {b'dd': (17, 16), b'dc': (11, 10), b'rr': (0, 1)}",
+        "flags = lambda: set(os.pread(smaps, 1000, 0).split(b'VmFlags:')[1].split(b'\\n')[0].split()) & set(advice)",
+        "advise = lambda names: [libc.madvise(at, 4096, how[name in names]) for name, how in advice.items()]",
+        "turn = lambda names: (advise(names), time.sleep(.001), flags() == names or lost.append(names))",
+        "turns = lambda: any(not turn(set(random.sample(list(advice), n % 4))) for n in itertools.count())",
+        "(thread := threading.Thread(target=turns)).start()",
+    ] {
+        assert!(!agent.ask(line).contains("Error"), "{line}");
+    }
+    for megabytes in [1, 260] {
+        agent.ask(&format!("memory = b'x' * ({megabytes} << 20)"));
+        for (node, mode) in [("n2", MoveMode::Precopy), ("n1", MoveMode::Demand)] {
+            let asked = MoveRequest {
+                mode,
+                ..request(agent.pid, node)
+            };
+            lab.move_as(asked).unwrap();
+            assert_eq!(agent.ask("lost, thread.is_alive()"), "([], True)", "{megabytes} MiB");
+        }
+    }
 }

@@ -55,14 +55,15 @@ impl Source {
 
     /// Lists the mappings of the stopped process, whose `maps` has this text.
     pub(super) fn list_stopped(&mut self, text: &[u8]) -> io::Result<()> {
-        if self.relisted.as_ref().is_none_or(|it| it.text.as_deref() != Some(text)) {
+        let has_new_flags = self.lister.has_new_flags(self.host);
+        if has_new_flags || self.relisted.as_ref().is_none_or(|it| it.text.as_deref() != Some(text)) {
             let now = maps::parse(text)?;
-            if !are_listed(&now, self.latest_listing()) {
-                // `smaps` is too slow for a large process. A new mapping then gets the flags of the old one at its place.
+            if has_new_flags || !are_listed(&now, self.latest_listing()) {
+                // `smaps` is too slow for each freeze of a large process. A new mapping then gets the flags of the old one at its place.
                 let listing = if self.plan.resident_bytes <= MAX_LISTED_BYTES {
                     self.lister.list(self.host, &now)?
                 } else {
-                    let known = self.lister.list_known(self.host, &now);
+                    let known = self.lister.list_by_numbers(self.host, &now)?;
                     known.unwrap_or_else(|| space::relisting(now, self.latest_listing()))
                 };
                 self.relisted = Some(Relisted {

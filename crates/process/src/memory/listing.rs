@@ -20,12 +20,17 @@ static HAS_ONE_NODE: LazyLock<bool> =
 
 /// Knows the names of flags. Its clones share them.
 #[derive(Clone, Default)]
-pub struct Lister(Arc<Mutex<BTreeMap<u64, VmFlags>>>);
+pub struct Lister {
+    names: Arc<Mutex<BTreeMap<u64, VmFlags>>>,
+    /// The numbers that each process had at the start of its last list.
+    listed: Arc<Mutex<BTreeMap<i32, Vec<u64>>>>,
+}
 
 impl Lister {
     /// Like [`space::listing`]. `now` is the content of the process's `maps`.
     pub fn list(&self, host: i32, now: &[Mapping]) -> io::Result<Listing> {
         let before = raw_mappings(host).ok();
+        lock(&self.listed).extend(before.as_ref().map(|raw| (host, numbers(raw))));
         if let Some(all) = before.as_ref().and_then(|raw| self.name(now, raw)) {
             return Ok(all);
         }
@@ -36,24 +41,33 @@ impl Lister {
         Ok(all)
     }
 
-    /// The same, unless that needs `smaps`.
-    pub fn list_known(&self, host: i32, now: &[Mapping]) -> Option<Listing> {
-        self.name(now, &raw_mappings(host).ok()?)
+    /// The same, but `None` if each list of this process needs `smaps`. Otherwise only a new combination of flags does.
+    pub fn list_by_numbers(&self, host: i32, now: &[Mapping]) -> io::Result<Option<Listing>> {
+        let Ok(raw) = raw_mappings(host) else { return Ok(None) };
+        match self.name(now, &raw) {
+            Some(all) => Ok(Some(all)),
+            None if raw.iter().any(|it| it.has_policy) || now.iter().any(may_have_policy) => Ok(None),
+            None => self.list(host, now).map(Some),
+        }
+    }
+
+    /// Whether a process is known to have other flags than in its last list. `maps` does not show advice for a whole mapping.
+    pub fn has_new_flags(&self, host: i32) -> bool {
+        let now = raw_mappings(host).map(|raw| numbers(&raw));
+        now.is_ok_and(|now| lock(&self.listed).get(&host).is_some_and(|then| *then != now))
     }
 
     fn name(&self, now: &[Mapping], raw: &[RawMapping]) -> Option<Listing> {
-        let (names, mut raw) = (lock(&self.0).clone(), raw.iter());
+        let (names, mut raw) = (lock(&self.names).clone(), raw.iter());
         let flags = |mapping: &Mapping| {
             // That page is no part of the address space.
             if mapping.name == b"[vsyscall]" {
                 return Some((mapping.clone(), VmFlags::new()));
             }
             let raw = raw.next().filter(|it| is_of(it, mapping))?;
-            // Only `numa_maps` shows a policy that another process has given to shared memory.
-            let may_have_policy = !*HAS_ONE_NODE && mapping.shared && super::shared::Memory::of(mapping).is_some();
             Some((
                 mapping.clone(),
-                names.get(&raw.flags).filter(|_| !may_have_policy)?.clone(),
+                names.get(&raw.flags).filter(|_| !may_have_policy(mapping))?.clone(),
             ))
         };
         let is_ordered = now.windows(2).all(|pair| pair[0].end <= pair[1].start);
@@ -75,8 +89,17 @@ impl Lister {
                 return;
             }
         }
-        lock(&self.0).extend(found.into_iter().map(|(number, flags)| (number, flags.clone())));
+        lock(&self.names).extend(found.into_iter().map(|(number, flags)| (number, flags.clone())));
     }
+}
+
+fn numbers(raw: &[RawMapping]) -> Vec<u64> {
+    raw.iter().map(|it| it.flags).collect()
+}
+
+/// Only `numa_maps` shows a policy that another process has given to shared memory.
+fn may_have_policy(mapping: &Mapping) -> bool {
+    !*HAS_ONE_NODE && mapping.shared && super::shared::Memory::of(mapping).is_some()
 }
 
 /// Whether both show one mapping, which has no memory policy. The lowest bits of the flags are its protection.
@@ -108,13 +131,14 @@ mod tests {
         for is_advised in [false, true] {
             child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
             let now = maps::parse(&ProcDir::process(host).bytes("maps").unwrap()).unwrap();
-            assert_eq!(lister.list_known(host, &now), None);
+            let known = || lister.name(&now, &raw_mappings(host).unwrap());
+            assert_eq!((known(), lister.has_new_flags(host)), (None, is_advised));
             let all = real(lister.list(host, &now).unwrap());
             assert_eq!(
                 all.iter().any(|it| it.0.name.is_empty() && it.1.contains(b"dc")),
                 is_advised
             );
-            assert_eq!(lister.list_known(host, &now).map(real), Some(all));
+            assert_eq!((known().map(real), lister.has_new_flags(host)), (Some(all), false));
             child.stdin.as_mut().unwrap().write_all(b".").unwrap();
         }
         child.wait().unwrap();
