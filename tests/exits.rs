@@ -101,3 +101,21 @@ fn a_parent_without_a_daemon_gets_the_status_later() {
     lab.start_daemon("n2");
     assert_eq!(parent.answer(), "7");
 }
+
+/// The filter does not see these signals, because the parent has its home on the child's node.
+#[test]
+fn the_last_signals_of_a_moved_child_arrive_before_its_end() {
+    let (lab, _workshop, mut parent) = with_pipe("exit-signal", &Options::default());
+    parent.ask("os.close(r); os.close(w); signal.pthread_sigmask(signal.SIG_BLOCK, [40])");
+    parent.ask("[os.dup2(os.open(os.devnull, os.O_RDWR), fd) for fd in (0, 1, 2)]");
+    lab.move_process(parent.pid, "n2");
+    for round in 0..3 {
+        let mut child = parent.fork(&format!("child{round}"));
+        lab.move_process(child.pid, "n1");
+        parent.send(&format!(
+            "{WAIT}, len(list(iter(lambda: signal.sigtimedwait([40], 0), None)))"
+        ));
+        child.send("[os.kill(os.getppid(), 40) for _ in range(50)]; os._exit(7)");
+        assert_eq!(parent.answer(), "(7, 50)");
+    }
+}

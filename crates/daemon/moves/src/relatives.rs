@@ -13,12 +13,13 @@
 use crate::memory::Arrivals;
 use dunlin_nest::tasks::task;
 use dunlin_peers::failure::log;
-use dunlin_peers::timers::{Condition, Timer, Watched};
+use dunlin_peers::timers::{self, Condition, Timer, Watched};
 use dunlin_process::surroundings::nest_pid;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::{Modulus, Pid, Slot};
 use dunlin_proto::peer::Located;
 use dunlin_runs::locator::Locate;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
 use dunlin_tasks::Tasks;
@@ -26,7 +27,7 @@ use dunlin_tasks::processes::census;
 use dunlin_tasks::surrogates::registry::HiddenKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How long an ended task stays hidden. By then, all reports of its end have come.
@@ -46,6 +47,18 @@ struct Followed {
     gone: BTreeMap<Pid, u32>,
 }
 
+fn is_quiet(status: &Status) -> bool {
+    status.state == 'S' && status.pending | status.process_pending == 0
+}
+
+/// One look at all surrogates of this node.
+#[derive(Default)]
+struct Survey {
+    began: Option<Instant>,
+    /// Each with its real user, and whether it was [quiet](Relatives::is_quiet).
+    surrogates: Vec<(Pid, u32, bool)>,
+}
+
 /// Looks after the surrogates that this node has of relatives.
 pub struct Relatives {
     tasks: Arc<Tasks>,
@@ -54,6 +67,8 @@ pub struct Relatives {
     arrivals: Arc<Arrivals>,
     /// Set if a surrogate may not be needed any more, or must continue. The next tick looks.
     is_to_sweep: Watched<bool>,
+    /// Processes that end together share it.
+    survey: Mutex<Survey>,
 }
 
 impl Relatives {
@@ -65,6 +80,7 @@ impl Relatives {
             modulus: Modulus(tasks.config.modulus),
             arrivals,
             is_to_sweep: Watched::default(),
+            survey: Mutex::default(),
         })
     }
 
@@ -188,8 +204,7 @@ impl Relatives {
 
     /// Whether a surrogate has reported all signals that it was sent, or is gone.
     fn is_quiet(&self, pid: Pid) -> bool {
-        let status = self.status(pid);
-        status.is_none_or(|s| s.state == 'S' && s.pending | s.process_pending == 0)
+        self.status(pid).is_none_or(|it| is_quiet(&it))
     }
 
     fn status(&self, pid: Pid) -> Option<Status> {
@@ -221,23 +236,60 @@ impl Relatives {
     }
 
     /// Like [`Relatives::pass_on`], but also for the signals that the surrogates have not reported yet.
-    pub fn pass_on_pending(&self, mut surrogates: Vec<Pid>, patience: Duration) -> io::Result<()> {
-        const LOOK: Duration = Duration::from_micros(50);
+    pub(crate) fn pass_on_pending(&self, mut surrogates: Vec<Pid>, patience: Duration) -> io::Result<()> {
         surrogates.retain(|pid| self.stands(*pid));
-        if surrogates.is_empty() {
+        self.pass_on_after(surrogates.clone(), &surrogates, patience)
+    }
+
+    /// The same for a process of this user that has ended before `ended_at`. The filter shows neither a signal by a pidfd, nor one to
+    /// a process whose home is this node. So all surrogates of the user count, beside those that it has `signalled`.
+    pub fn pass_on_last(
+        &self,
+        (user, ended_at): (Option<u32>, Instant),
+        mut signalled: Vec<Pid>,
+        patience: Duration,
+    ) -> io::Result<()> {
+        signalled.retain(|pid| self.stands(*pid));
+        let (mut survey, mut all) = (lock(&self.survey), signalled.clone());
+        if user.is_some() && survey.began.is_none_or(|began| began <= ended_at) {
+            survey.began = Some(Instant::now());
+            let look = |pid| self.status(pid).map(|it| (pid, it.uids[0], is_quiet(&it)));
+            survey.surrogates = self.standing().into_iter().filter_map(look).collect();
+        }
+        for (pid, _, was_quiet) in survey.surrogates.iter().filter(|it| Some(it.1) == user) {
+            all.push(*pid);
+            signalled.extend((!was_quiet).then_some(*pid));
+        }
+        drop(survey);
+        self.pass_on_after(signalled, &all, patience)
+    }
+
+    /// Waits until each of the `busy` surrogates has been quiet once, and then for the reports of `all`.
+    fn pass_on_after(&self, mut busy: Vec<Pid>, all: &[Pid], patience: Duration) -> io::Result<()> {
+        const LOOK: Duration = Duration::from_micros(50);
+        if all.is_empty() {
             return Ok(());
         }
         let until = Instant::now() + patience;
         // A stopped surrogate reports nothing before it continues.
         let is_stopped = |pid| self.status(pid).is_some_and(|status| status.state == 'T');
-        let is_busy = |pid: &Pid| !self.is_quiet(*pid) && !is_stopped(*pid);
-        while surrogates.iter().any(is_busy) {
-            if Instant::now() > until {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "a surrogate does not report"));
-            }
-            std::thread::sleep(LOOK);
+        let have_reported = timers::wait_until(patience, LOOK, || {
+            busy.retain(|pid| self.stands(*pid) && !self.is_quiet(*pid) && !is_stopped(*pid));
+            busy.is_empty()
+        });
+        match have_reported {
+            true => self.pass_on(all, until),
+            false => Err(io::Error::new(io::ErrorKind::TimedOut, "a surrogate does not report")),
         }
-        self.pass_on(&surrogates, until)
+    }
+
+    /// The surrogates that pass signals on.
+    pub fn standing(&self) -> Vec<Pid> {
+        let hidden = &self.tasks.hidden;
+        let kinds = [HiddenKind::Departed, HiddenKind::Relative];
+        let all = kinds.into_iter().flat_map(|kind| hidden.all(kind, Duration::ZERO));
+        all.filter(|pid| hidden.acts_as(*pid) != Some(HiddenKind::Blank))
+            .collect()
     }
 
     fn stands(&self, pid: Pid) -> bool {

@@ -194,9 +194,11 @@ fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &PutOff) {
 /// A wait for what must reach other nodes before this event. On one machine, a parent has its child's last signal,
 /// output and orphans before wait(2) returns. `None` if the event is no such end, or nothing is on its way.
 fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce(&Node) + Send + use<>> {
-    let (ended, status) = match event {
-        ProcessEvent::Ended(status) => (pid, *status),
-        ProcessEvent::Event(NestEvent::SurrogateChild { siginfo, .. }) => reports::ended_child(siginfo)?,
+    let ((ended, status), user) = match event {
+        ProcessEvent::Ended(status) => ((pid, *status), node.tasks.exits.ended(pid).map(|it| it.uid)),
+        ProcessEvent::Event(NestEvent::SurrogateChild { siginfo, .. }) => {
+            (reports::ended_child(siginfo)?, Some(dunlin_sys::siginfo::uid(siginfo)))
+        }
         ProcessEvent::Event(_) => return None,
     };
     let is_news = node.tasks.residents.get(ended).is_some() || node.tasks.child_ends.has(ended);
@@ -205,21 +207,27 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
         node.relays.relays.flush_output()
     });
     let (output, mut surrogates) = (output.flatten(), node.runs.signals.senders.signalled_by(ended));
-    // The filter does not show signals to a parent that has left this node, its home.
+    // The filter does not show signals to a parent that has left this node, its home. That may be another user's.
     let has_absent_parent = is_news && pid != ended && node.tasks.hidden.acts_as(pid) == Some(HiddenKind::Departed);
     surrogates.extend(has_absent_parent.then_some(pid));
+    let user = user.filter(|_| is_news && !node.moves.relatives.standing().is_empty());
+    let (has_signals, ended_at) = (user.is_some() || !surrogates.is_empty(), Instant::now());
     let lacks_status = is_news && status == ExitStatus::Unknown;
     let reapers = if is_news {
         orphans::absent_reapers(&node.runs.signals)
     } else {
         Vec::new()
     };
-    (output.is_some() || !surrogates.is_empty() || lacks_status || !reapers.is_empty()).then_some(move |node: &Node| {
+    (output.is_some() || has_signals || lacks_status || !reapers.is_empty()).then_some(move |node: &Node| {
         // If it has ended while there was no daemon, init has the report of its reaper.
         if lacks_status && let Err(error) = node.moves.relatives.pass_on(&[], Instant::now() + SIGNALS_WITHIN) {
             tracing::warn!(%ended, %error, "the exit status of a process may be lost");
         }
-        if let Err(error) = node.moves.relatives.pass_on_pending(surrogates, SIGNALS_WITHIN) {
+        if let Err(error) = node
+            .moves
+            .relatives
+            .pass_on_last((user, ended_at), surrogates, SIGNALS_WITHIN)
+        {
             tracing::debug!(%ended, %error, "the end of a process may overtake its signals");
         }
         node.runs.signals.senders.forget(ended);
