@@ -355,3 +355,21 @@ fn a_user_who_moves_the_pipes_of_another_does_not_use_up_the_relays_of_that() {
     own.ask("os.write(pipes[0][1], b'own')");
     assert_eq!(parent.ask("os.read(pipes[0][0], 9)"), "b'own'");
 }
+
+#[test]
+fn a_full_pipe_that_a_move_has_enlarged_gets_its_capacity_back() {
+    let (lab, _workshop, mut parent, mut child) = pair("relay-capacity", "import fcntl, itertools; r, w = os.pipe()");
+    let capacity = "fcntl.fcntl(r, fcntl.F_GETPIPE_SZ)";
+    // A capacity of the program's own is not widened for speed.
+    parent.ask("fcntl.fcntl(r, fcntl.F_SETPIPE_SZ, 32768); os.close(w); got = itertools.count()");
+    child.ask("os.close(r)");
+    child.send("for n in itertools.count(): os.write(w, b'%4095d\\n' % n)");
+    let read = "all(int(os.read(r, 4096)) == next(got) for _ in range(300))";
+    lab.move_process(child.pid, "n2");
+    for node in ["n3", "n2", "n3"] {
+        assert_eq!(parent.ask(read), "True");
+        assert_eq!(parent.ask(capacity), "32768", "before the move to {node}");
+        lab.move_process(child.pid, node);
+        assert_ne!(parent.ask(capacity), "32768", "the move had no output to flush");
+    }
+}

@@ -287,3 +287,25 @@ fn a_move_waits_for_the_datagram_of_a_local_sender() {
     it.lab.move_process(client.pid, "n3");
     assert_eq!(client.ask("c.recv(9)"), "b'far'");
 }
+
+/// The origin does not poll a peer that it watches.
+#[test]
+fn the_close_of_a_server_reaches_a_moved_client_without_a_poll() {
+    let it = Apart::new("door-gone");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &[NEW, "s = new(); s.bind(door)"]);
+    it.lab.move_process(client.pid, "n2");
+    does(&mut client, &[NEW, "c = new(); c.connect(door)"]);
+    let watch = server.ask("f' ino:{os.fstat(s.fileno()).st_ino:x} '").replace('\'', "");
+    let daemon = dunlin_sys::procfs::ProcDir::process(it.lab.daemon("n1").unwrap().pid);
+    until("the server is watched", || {
+        let numbers = daemon.numbers("fd").unwrap().into_iter();
+        let mut infos = numbers.flat_map(|number| daemon.text(&format!("fdinfo/{number}")));
+        infos.any(|info| info.contains(&watch))
+    });
+    let relays = "sum('own/door' in it for it in open('/proc/net/unix'))";
+    assert_eq!(client.ask(relays), "1");
+    does(&mut server, &["s.close()"]);
+    until("the relay has ended", || client.ask(relays) == "0");
+    assert!(client.ask("c.send(b'x')").starts_with("ConnectionRefusedError"));
+}

@@ -201,3 +201,65 @@ fn a_pipe_in_a_volume_serves_one_node_at_a_time() {
         both.reverse();
     }
 }
+
+#[test]
+fn the_next_reader_gets_what_a_moved_one_has_fetched_and_left() {
+    let (it, [mut home, mut away]) = pair("fifo-unread", ["n1", "n2"]);
+    does(&mut home, &["both = os.open('a', os.O_RDWR)"]);
+    // The portions of a poller grow after 64 bytes.
+    let lines = "''.join(f'{n:064}\\n' for n in range(6))";
+    does(&mut home, &[&format!("os.write(both, {lines}.encode())")]);
+    let read_line = "int(sh('bash -c \\'read -t 50 line <a; echo $line\\''))";
+    assert_eq!(away.ask(&format!("[{read_line} for _ in range(3)]")), "[0, 1, 2]");
+
+    // A reader that does not block gets all bytes. The news of its exit waits for their return.
+    let mut child = home.fork("child");
+    does(&mut child, &["os.close(both)"]);
+    it.lab.move_process(child.pid, "n3");
+    home.send("os.wait() and [int(it) for it in os.read(both, 999).split()]");
+    child.send("r = os.open('a', os.O_NONBLOCK); select.select([r], [], []); os.read(r, 65); os._exit(0)");
+    assert_eq!(home.answer(), "[4, 5]");
+}
+
+#[test]
+fn a_moved_client_of_a_jobserver_returns_its_tokens() {
+    let (_it, [mut make, mut job]) = pair("fifo-tokens", ["n1", "n2"]);
+    does(&mut make, &["both = os.open('a', os.O_RDWR); os.write(both, b'++++')"]);
+    does(
+        &mut job,
+        &[
+            "r = os.open('a', os.O_NONBLOCK); w = os.open('a', os.O_WRONLY); select.select([r], [], [])",
+            "os.write(w, os.read(r, 1)); os.close(w); os.close(r)",
+        ],
+    );
+    assert_eq!(make.ask("os.read(both, 9)"), "b'++++'");
+}
+
+#[test]
+fn a_writer_that_comes_before_the_news_of_a_close_loses_no_byte() {
+    let (it, [mut home, mut away]) = pair("fifo-late", ["n1", "n2"]);
+    let has_no_reader = "os.close(os.open('a', os.O_WRONLY | os.O_NONBLOCK))";
+    for reader in ["n1", "n2"] {
+        does(&mut away, &["r = os.open('a', os.O_NONBLOCK)"]);
+        it.lab.signal_daemon("n2", 19);
+        does(&mut away, &["os.close(r)"]);
+        assert_eq!(home.ask("sh('echo late >a')"), "''");
+        it.lab.signal_daemon("n2", 18);
+        until("the close has arrived", || home.ask(has_no_reader).contains("No such"));
+        let next = if reader == "n1" { &mut home } else { &mut away };
+        assert_eq!(next.ask("sh('cat a')"), "'late'", "on {reader}");
+    }
+}
+
+#[test]
+fn the_close_of_a_reader_arrives_before_its_exit() {
+    let (it, [mut parent, _]) = pair("fifo-exit", ["n1", "n1"]);
+    for round in 0..3 {
+        let mut child = parent.fork(&format!("child{round}"));
+        it.lab.move_process(child.pid, "n2");
+        child.send("os.read(os.open('a', os.O_RDONLY), 1); os._exit(0)");
+        let said = parent.ask("w = os.open('a', os.O_WRONLY); os.write(w, b'x'); os.wait(); os.write(w, b'y')");
+        assert!(said.starts_with("BrokenPipeError"), "{said}");
+        does(&mut parent, &["os.close(w)"]);
+    }
+}

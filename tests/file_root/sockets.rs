@@ -427,3 +427,27 @@ fn no_caller_takes_another_user_for_the_server_of_an_abstract_name() {
     );
     assert_ne!(client.ask("call().recv(9)"), "b'forged'");
 }
+
+#[test]
+fn a_client_that_hears_of_a_closed_listener_is_refused() {
+    let it = Apart::new("door-closed");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    let tellings = ["a.send(b'x')", "a.close()", "a.shutdown(socket.SHUT_WR)"];
+    for (round, tell) in tellings.into_iter().enumerate() {
+        // The first listener moves, and the others begin on n2.
+        does(&mut server, &[LISTEN]);
+        match round {
+            0 => drop(it.lab.move_process(server.pid, "n2")),
+            1 => {}
+            _ => {
+                it.lab.signal_daemon("n2", 9);
+                it.lab.start_daemon("n2");
+            }
+        }
+        connect(&mut client, &mut server);
+        client.send(&format!("[c.recv(9), {TRY}][1]"));
+        does(&mut server, &[&format!("s.close(); {tell}")]);
+        assert_eq!(client.answer(), "'ECONNREFUSED'", "{tell}");
+        does(&mut server, &["os.unlink(door)"]);
+    }
+}

@@ -11,6 +11,8 @@
 //! the daemon holds, so programs only wait while there is no daemon.
 
 mod census;
+mod closes;
+mod enlarged;
 mod kinds;
 mod lifecycle;
 pub mod messages;
@@ -78,6 +80,7 @@ pub struct Relays {
     openings: opening::Openings,
     passed_fds: passed_fds::PassedFdsTable,
     forwarders: named::forwarders::Forwarders,
+    closes: closes::Closes,
     volume_openers: fifo::volumes::VolumeOpeners,
     nest: Nest,
     peers: Arc<Peers>,
@@ -110,6 +113,7 @@ impl Relays {
             openings,
             passed_fds,
             forwarders: Default::default(),
+            closes: Default::default(),
             volume_openers: Default::default(),
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
@@ -139,6 +143,7 @@ impl Relays {
         named::forwarders::serve(self, handlers);
         inotify::origin::serve(self, handlers);
         fifo::origin::serve(self, handlers);
+        fifo::unread::serve(self, handlers);
         fifo::volumes::serve(self, handlers);
         passing::serve(self, handlers);
         handlers.add(self, move |relays, from, OpenRelay { id, original, courier }| {
@@ -298,6 +303,11 @@ impl Relays {
         self.start(proxy.clone()).inspect_err(|_| proxy.close(self))
     }
 
+    /// Waits until the other node of a relay knows of the listeners that programs here have closed.
+    fn pass_closes_on(&self, relay: &Proxy) {
+        acceptor::pass_closes_on(self, relay);
+    }
+
     fn start(&self, proxy: Arc<Proxy>) -> io::Result<()> {
         proxy.kind.clone().start(self, proxy)
     }
@@ -310,6 +320,10 @@ impl Relays {
     fn proxies(&self, which: impl Fn(&Proxy) -> bool) -> Vec<Arc<Proxy>> {
         let all = lock(&self.proxies);
         all.values().filter(|proxy| which(proxy)).cloned().collect()
+    }
+
+    fn proxy(&self, id: u64) -> Option<Arc<Proxy>> {
+        lock(&self.proxies).get(&id).cloned()
     }
 
     fn export(&self, id: u64, node: Slot) -> Option<Arc<RelayExport>> {

@@ -4,9 +4,11 @@ use super::Relays;
 use super::read_size::ReadSize;
 use super::transfer::WINDOW_BYTES;
 use dunlin_nest::tasks::descendants_of;
+use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::Inode;
 use dunlin_process::waiting::{self, Wait};
 use dunlin_proto::ids::Pid;
+use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::{self, Access, Descriptor, Others, identify};
 use dunlin_sys::inspect::thread_time;
 use dunlin_sys::procfs::ProcDir;
@@ -14,7 +16,8 @@ use dunlin_sys::procfs::fdinfo::FdInfo;
 use rustix::fs::{Mode, OFlags};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::PathBuf;
 use std::time::Instant;
 
 /// The pause after a search of the nest is so many times as long as the search.
@@ -96,6 +99,14 @@ impl Readers {
             self.search(relays, 1);
             is_known(self)
         }
+    }
+
+    /// A copy of a descriptor of the socket, if a process of the nest has one.
+    pub fn take(&mut self, relays: &Relays) -> Option<OwnedFd> {
+        self.search(relays, 1);
+        let mut copies = self.known.iter().flat_map(|(_, host, fd)| take_descriptor(*host, *fd));
+        let link = PathBuf::from(format!("socket:[{}]", self.inode()));
+        copies.find(|it| std::fs::read_link(proc_fd(it)).is_ok_and(|it| it == link))
     }
 
     /// Like [`Readers::are_gone`], but a search is always due.

@@ -225,10 +225,11 @@ fn bind(
     // The program's first caller must find the acceptor.
     let _turn = relays.openings.turn((call.root, number));
     waiting.answer(SocketVerdict::Relayed);
-    let file = after(call, nr::BIND, move || {
+    let file = after(call, nr::BIND, || {
         file_of(socket.as_fd()).inspect_err(|_| std::thread::sleep(PAUSE))
     })?;
     let proxy = opening.proxy(near, file)?;
     acceptor::open(&proxy);
+    acceptor::watch(relays, &proxy, socket.as_fd());
     relays.add(proxy).map(|()| SocketVerdict::Relayed)
 }

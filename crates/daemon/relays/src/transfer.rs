@@ -1,5 +1,6 @@
 //! Reads, writes and watches the pipes and sockets of programs. Programs share the descriptions, so their flags stay.
 
+use crate::enlarged;
 use dunlin_cluster::relay::Chunk;
 use dunlin_peers::watcher::readiness;
 use dunlin_sys::pipe_size::{MAX_PIPE_BYTES, resize};
@@ -151,15 +152,14 @@ pub(super) fn check_socket_counts() -> io::Result<()> {
     }
 }
 
-/// Moves the content of a pipe to another one. If that `is_urgent`, a full pipe gets a larger capacity and keeps it.
+/// Moves the content of a pipe to another one. If that `is_urgent`, a full pipe is [`enlarged`].
 pub(super) fn to_pipe(from: BorrowedFd<'_>, to: BorrowedFd<'_>, is_urgent: bool) -> io::Result<()> {
     loop {
         or_nothing(splice(from, None, to, None, ALL_BYTES, SpliceFlags::NONBLOCK))?;
         if !is_urgent || ioctl_fionread(from)? == 0 {
             return Ok(());
         }
-        let larger = 2 * fcntl_getpipe_size(to)?;
-        if larger as u64 > MAX_PIPE_BYTES || resize(&to.try_clone_to_owned()?, larger).is_err() {
+        if !enlarged::double(to)? {
             return Ok(());
         }
     }

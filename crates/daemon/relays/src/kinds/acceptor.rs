@@ -4,6 +4,7 @@
 //! Its thread fetches one caller at a time from the origin, and calls the program in that user's name. The relay begins when
 //! the program has accepted. All other callers wait at the origin, so they are no obstacle to a move.
 
+use crate::closes::{CloseWatch, Closes};
 use crate::messages::{CloseRelay, OpenRelay};
 use crate::named::forwarders;
 use crate::named::origin::{FetchCaller, FetchedCaller};
@@ -26,8 +27,8 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{SocketAddrUnix, SocketType, connect};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The pauses between looks whether the program has accepted.
@@ -35,6 +36,8 @@ const MIN_PAUSE: Duration = Duration::from_micros(50);
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 /// How long a move waits for that before its freeze.
 const ACCEPTED_WITHIN: Duration = Duration::from_millis(200);
+/// How long other relays wait for the end of a closed acceptor.
+const CLOSED_WITHIN: Duration = Duration::from_secs(1);
 /// The origin has checked the caller's permission.
 const CAP_DAC_OVERRIDE: u64 = 1 << 1;
 
@@ -53,6 +56,9 @@ enum Intake {
 #[derive(Default)]
 pub(crate) struct Acceptor {
     intake: Mutex<Intake>,
+    listener: OnceLock<Option<CloseWatch>>,
+    /// Whether that watch has reported the close.
+    is_closed: AtomicBool,
 }
 
 impl Kind for Acceptor {
@@ -78,14 +84,12 @@ impl Kind for Acceptor {
         is_held.then_some(()).ok_or("it has just got its name")
     }
 
-    /// The news of the server's exit waits for this, so its forwarders end first.
+    /// The news of the server's exit waits for this, and so do its later bytes. So the listener and its forwarders end first.
     fn close_export(&self, relays: &Relays, export: Arc<RelayExport>, _: &CloseRelay) {
         let listener = export.inode().number;
-        if !relays.forwarders.lead_to(listener) {
-            return export.close(relays);
-        }
+        let is_forwarded = relays.forwarders.lead_to(listener);
         export.close_now(relays);
-        if matches!(relays.openings.relations(listener), Ok(None)) {
+        if is_forwarded && matches!(relays.openings.relations(listener), Ok(None)) {
             forwarders::tell(relays);
         }
     }
@@ -100,6 +104,36 @@ fn set_intake(proxy: &Proxy, intake: Intake) {
     if let Some(acceptor) = proxy.kind_as::<Acceptor>() {
         *lock(&acceptor.intake) = intake;
         proxy.watcher.wake();
+    }
+}
+
+/// Lets an acceptor end as soon as its program closes this listener.
+pub(crate) fn watch(relays: &Relays, proxy: &Proxy, listener: BorrowedFd<'_>) {
+    if let Some(acceptor) = proxy.kind_as::<Acceptor>() {
+        let watch = || Closes::watch(relays, listener, proxy.id, hear_close);
+        acceptor.listener.get_or_init(watch);
+    }
+}
+
+fn hear_close(relays: &Relays, id: u64) {
+    if let Some(proxy) = relays.proxy(id)
+        && let Some(acceptor) = proxy.kind_as::<Acceptor>()
+    {
+        acceptor.is_closed.store(true, SeqCst);
+        proxy.watcher.wake();
+    }
+}
+
+/// A server often closes its listener, and then tells a client. So the origin must hear of the close before this relay goes on.
+pub(crate) fn pass_closes_on(relays: &Relays, relay: &Proxy) {
+    if !Closes::catch_up(relays) {
+        return;
+    }
+    let is_closed = |it: &Acceptor| it.is_closed.load(SeqCst);
+    let is_due = |it: &Proxy| it.kind_as().is_some_and(is_closed) && it.far_node() == relay.far_node();
+    let deadline = Instant::now() + CLOSED_WITHIN;
+    for (acceptor, ticket) in relays.flush(is_due) {
+        let _ = acceptor.await_flush(ticket, deadline);
     }
 }
 
@@ -129,7 +163,9 @@ pub(crate) fn make(
     };
     relays.peers.ask(original.origin, &request).map_err(io::Error::other)?;
     opening.original = Some(*original);
-    relays.add(opening.proxy(inode, far)?)
+    let proxy = opening.proxy(inode, far)?;
+    watch(relays, &proxy, near);
+    relays.add(proxy)
 }
 
 /// Whether a process here can call the program itself. `host` is its PID on this machine.
@@ -203,6 +239,11 @@ fn start(kind: Arc<Acceptor>, relays: &Relays, proxy: Arc<Proxy>) -> io::Result<
     proxy.wake();
     timers::spawn("acceptor", move || {
         let mut readers = Readers::of(proxy.near);
+        if let Some(relays) = relays.upgrade().filter(|_| proxy.is_restored)
+            && let Some(listener) = Readers::of(proxy.near).take(&relays)
+        {
+            watch(&relays, &proxy, listener.as_fd());
+        }
         while let Some(relays) = relays.upgrade() {
             let fetcher = Fetcher {
                 kind: &kind,
@@ -252,6 +293,7 @@ impl Fetcher<'_> {
     /// `None` if it will never take a caller.
     fn is_listening(&self) -> io::Result<Option<bool>> {
         let is_over = *lock(&self.kind.intake) == Intake::Left || self.relays.peers.is_dead(self.proxy.original.origin);
+        let is_over = is_over || self.kind.is_closed.load(SeqCst);
         let found = self.relays.openings.relations(self.proxy.near.number)?;
         Ok(found
             .filter(|it| !is_over && it.peer.is_none() && it.shutdown & 1 == 0)

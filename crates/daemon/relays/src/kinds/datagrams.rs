@@ -2,6 +2,7 @@
 
 mod addresses;
 pub(super) mod messages;
+mod peer;
 pub(crate) mod stand_ins;
 
 use super::terminal;
@@ -32,6 +33,8 @@ pub(crate) struct Datagrams {
     near: NearSocket,
     /// Only a proxy that had no peer at first has them.
     stand_ins: OnceLock<StandIns>,
+    /// Only an export has it.
+    peer: peer::Peer,
 }
 
 /// Whether a datagram or a packet of the relay is unread. The count is 1 while the kernel frees one.
@@ -110,8 +113,6 @@ impl Kind for Datagrams {
     }
 
     fn poll_original(&self, relays: &Relays, export: &RelayExport) {
-        if relays.openings.has_lost_peer(export.inode().number) {
-            export.announce();
-        }
+        self.peer.poll(relays, export);
     }
 }

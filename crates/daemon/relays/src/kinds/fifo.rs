@@ -5,6 +5,7 @@
 
 pub(crate) mod origin;
 mod rendezvous;
+pub(crate) mod unread;
 pub(crate) mod volumes;
 
 pub(super) use rendezvous::FifoRendezvous;
@@ -22,6 +23,7 @@ use crate::transfer::is_at_end;
 use crate::{FLUSH_WITHIN, Relays};
 use dunlin_cluster::relay::{End, Pump};
 use dunlin_files::control::{SocketCall, SocketVerdict};
+use dunlin_peers::failure;
 use dunlin_peers::watcher::{readiness, reopen};
 use dunlin_process::descriptors::{DescriptionKind, Files};
 use dunlin_process::files::{identify, proc_fd};
@@ -78,8 +80,12 @@ impl Kind for Fifo {
         let rendezvous = file_of(proxy).and_then(|file| rendezvous_at(relays, file));
         if let Some(state) = rendezvous.as_deref().and_then(Proxy::kind_as::<FifoRendezvous>) {
             state.is_abandoned.store(pump.leaves_input(), SeqCst);
+            if end != End::Lost && proxy.original.role.reads() && proxy.is_closed() {
+                let returned = unread::give_back(relays, proxy, state);
+                failure::log("returning the unread bytes of a named pipe", returned);
+            }
         }
-        pump::finish(relays, proxy, end);
+        pump::finish(relays, proxy, if end == End::Unread { End::Done } else { end });
         rendezvous.iter().for_each(|it| it.wake());
     }
 

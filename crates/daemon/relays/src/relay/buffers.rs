@@ -1,5 +1,6 @@
 //! The pipes and files that are the [`Side`] of a relay. Init has copies of them.
 
+use crate::enlarged;
 use crate::transfer::{self, ALL_BYTES, Inspector, WIDE_BYTES, WINDOW_BYTES, or_nothing};
 use dunlin_cluster::relay::{Buffer, Chunk, Side, Sizes};
 use dunlin_peers::watcher::{readiness, reopen};
@@ -73,6 +74,11 @@ impl Buffers {
     /// A file that outlives the daemon. Its first word is taken.
     pub fn notes(&self) -> &File {
         &self.receive.position
+    }
+
+    /// Whether bytes of the other node wait for room.
+    pub fn has_undelivered(&self) -> bool {
+        readiness(&self.receive.reader).is_ok_and(|it| it.contains(PollFlags::IN))
     }
 
     fn pipe(&self, buffer: Buffer) -> &Pipe {
@@ -152,6 +158,7 @@ impl<'a> Turn<'a> {
         fuse::step();
         let moved = match self.inode.is_socket {
             true => transfer::to_socket(self.outlet().as_fd(), self.end, most, is_urgent),
+            false if !is_urgent && enlarged::must_drain(self.end)? => Ok(()),
             false => transfer::to_pipe(self.outlet().as_fd(), self.end, is_urgent),
         };
         match moved {

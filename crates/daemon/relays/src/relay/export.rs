@@ -3,6 +3,7 @@
 use super::Kind;
 use super::buffers::Buffers;
 use super::carrier::{Carried, Carrier, Step};
+use crate::enlarged;
 use crate::messages::{OpenStream, WakeRelay};
 use crate::readers::Readers;
 use crate::transfer::Inspector;
@@ -69,6 +70,8 @@ pub(crate) struct RelayExport {
     watcher: Watcher,
     /// Whether the next check wakes the proxy, whatever the original shows.
     must_wake: AtomicBool,
+    /// Whether its thread polls, because output waits for the reader of an [`enlarged`] pipe.
+    is_draining: AtomicBool,
 }
 
 struct State {
@@ -180,6 +183,7 @@ impl RelayExport {
             kind,
             answering: Mutex::default(),
             must_wake: AtomicBool::new(true),
+            is_draining: AtomicBool::new(false),
         }))
     }
 
@@ -252,6 +256,9 @@ impl RelayExport {
         state.origin.check_order(request)?;
         host.side.hear(request.enclosures.as_ref(), request.input.delivered)?;
         let reply = state.origin.exchange(&mut host, request)?;
+        if !reply.output.has_room() && !self.is_draining.load(SeqCst) && enlarged::is(self.fd.as_fd()) {
+            self.look_soon();
+        }
         Ok(Exchanged {
             enclosures: host.side.tell()?,
             ..reply
@@ -390,9 +397,14 @@ impl Export for RelayExport {
     const NAME: &'static str = "export";
 
     /// The check also tells the proxy of a change, so it is due at once after one. An idle export leaves it to
-    /// [`crate::census`].
+    /// [`crate::census`]. The kernel announces room only in a pipe that was full, and an enlarged one is not kept full.
     fn wait(&self) {
-        self.watcher.wait(self.must_wake.load(SeqCst).then_some(CHECK_EVERY));
+        // In this order, because an exchange may add output meanwhile.
+        self.is_draining.store(false, SeqCst);
+        let is_draining = enlarged::is(self.fd.as_fd()) && self.buffers.has_undelivered();
+        self.is_draining.store(is_draining, SeqCst);
+        let check = self.must_wake.load(SeqCst).then_some(CHECK_EVERY);
+        self.watcher.wait(is_draining.then_some(enlarged::LOOK_EVERY).or(check));
     }
 
     fn is_needed(&self, exports: &Exports) -> bool {

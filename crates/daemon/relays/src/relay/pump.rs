@@ -148,6 +148,7 @@ pub(crate) fn finish(relays: &Relays, proxy: &Proxy, end: End) {
             "a relayed pipe or socket has ended with its node; what it held is lost"
         ),
     }
+    relays.pass_closes_on(proxy);
     proxy.close(relays);
 }
 
@@ -232,6 +233,9 @@ impl Host<'_> {
 
     fn exchange(&mut self, request: &Exchange) -> io::Result<Option<Exchanged>> {
         self.before_bytes(&request.output);
+        if !request.output.chunks.is_empty() || request.shutdown.1 {
+            self.relays.pass_closes_on(self.proxy);
+        }
         let enclosing = self.side.tell()?.map(|it| Exchange {
             enclosures: Some(it),
             ..request.clone()

@@ -10,8 +10,9 @@ use dunlin_process::relaying::{Original, Role};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
 use dunlin_sys::critical::Section;
-use rustix::fs::{FileType, OFlags, fstat};
-use rustix::io::Errno;
+use rustix::event::PollFlags;
+use rustix::fs::{FileType, OFlags, fcntl_getfl, fstat};
+use rustix::io::{Errno, ioctl_fionread};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -30,6 +31,18 @@ pub(super) struct MeetAtFifo {
     pub forgets: bool,
     /// The id of the relay that is to be opened if there is a partner.
     pub relay: Option<u64>,
+    /// Set if the view has no reader any more, and its last one has seen the end of the input.
+    #[serde(default)]
+    pub leaving: Option<Leaving>,
+}
+
+/// When the origin closes its reading end. A writer that has come after the last reader's close should have waited in open(2).
+/// So its bytes are *kept* for the next reader, by a writing end.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) enum Leaving {
+    /// When that writer has closed the pipe. It would get SIGPIPE otherwise.
+    AfterWriter,
+    Now,
 }
 
 impl Request for MeetAtFifo {
@@ -43,6 +56,8 @@ pub(super) enum FifoPartner {
     Nobody,
     Waiting,
     Joined(Original),
+    /// Bytes wait for the next reader. See [`Leaving`].
+    Kept,
 }
 
 pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
@@ -56,16 +71,20 @@ fn meet(relays: &Relays, from: Slot, request: &MeetAtFifo) -> io::Result<FifoPar
     // A user can hold the lock of the pipe for any time. That may stop one request, but no more.
     let _turn = relays.openings.turn((relays.peers.own(), request.file))?;
     let keep = |id, role, fd| RelayExport::keep_shared(relays, (id, from), (role, request.user), fd);
-    let reader = relays.export(request.door, from).filter(|it| it.role() == Role::Door);
-    let (role, fd) = if request.writes {
-        reader.into_iter().for_each(|it| it.close_now(relays));
+    let door = relays.export(request.door, from).filter(|it| it.role() == Role::Door);
+    let (role, fd) = if request.writes || request.leaving.is_some() {
+        let left = door.map(|door| leave(relays, door, request.leaving, |fd| keep(request.door, Role::Door, fd)));
+        let left = left.transpose()?.unwrap_or(FifoPartner::Nobody);
+        if !request.writes {
+            return Ok(left);
+        }
         match open(relays, request.file, OFlags::WRONLY) {
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => return Ok(FifoPartner::Nobody),
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => return Ok(left),
             opened => (Role::FifoWriter, opened?),
         }
     } else {
-        let reader = match reader {
-            Some(reader) if !request.forgets => reader,
+        let reader = match door {
+            Some(reader) if !request.forgets && !keeps_bytes(&reader)? => reader,
             old => {
                 let fd = open(relays, request.file, OFlags::RDONLY)?;
                 old.into_iter().for_each(|it| it.close_now(relays));
@@ -80,6 +99,34 @@ fn meet(relays: &Relays, from: Slot, request: &MeetAtFifo) -> io::Result<FifoPar
     request.relay.map_or(Ok(FifoPartner::Waiting), |id| {
         Ok(FifoPartner::Joined(keep(id, role, fd)?.original(relays)))
     })
+}
+
+/// Closes the end that stands for a view, or replaces it by one that keeps the bytes of a late writer.
+fn leave(
+    relays: &Relays,
+    door: Arc<RelayExport>,
+    leaving: Option<Leaving>,
+    keep: impl FnOnce(OwnedFd) -> io::Result<Arc<RelayExport>>,
+) -> io::Result<FifoPartner> {
+    let ready = readiness(&door.fd)?;
+    if keeps_bytes(&door)? {
+        // A reader must see the end of the input. A deleted pipe gets no reader.
+        if ready.contains(PollFlags::ERR) && ioctl_fionread(&door.fd)? > 0 && fstat(&door.fd)?.st_nlink > 0 {
+            return Ok(FifoPartner::Kept);
+        }
+    } else if leaving == Some(Leaving::AfterWriter) && !ready.contains(PollFlags::HUP) && !is_at_end(door.fd.as_fd())? {
+        return Ok(FifoPartner::Waiting);
+    } else if leaving.is_some() && ioctl_fionread(&door.fd)? > 0 {
+        let writer = reopen(&door.fd, OFlags::WRONLY | OFlags::NONBLOCK)?;
+        door.close_now(relays);
+        return keep(writer).map(|_| FifoPartner::Kept);
+    }
+    door.close_now(relays);
+    Ok(FifoPartner::Nobody)
+}
+
+fn keeps_bytes(door: &RelayExport) -> io::Result<bool> {
+    Ok(fcntl_getfl(&door.fd)?.contains(OFlags::WRONLY))
 }
 
 fn open(relays: &Relays, number: u64, access: OFlags) -> io::Result<OwnedFd> {

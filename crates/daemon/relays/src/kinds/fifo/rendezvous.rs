@@ -2,8 +2,9 @@
 //!
 //! The pipe has at most one relay at a time. It brings bytes in if the view has a reader, and otherwise takes them out.
 
-use super::origin::{FifoPartner, MeetAtFifo};
+use super::origin::{FifoPartner, Leaving, MeetAtFifo};
 use super::{Fifo, file_of};
+use crate::closes::{CloseWatch, Closes};
 use crate::messages::CloseRelay;
 use crate::openers::Opener;
 use crate::opening::Opening;
@@ -15,11 +16,13 @@ use crate::relay::proxy::Proxy;
 use crate::relay::record::{ProxyRecord, Store};
 use crate::{FLUSH_WITHIN, Relays};
 use dunlin_peers::timers;
-use dunlin_peers::watcher::reopen;
+use dunlin_peers::watcher::{readiness, reopen};
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_sys::holders::{self, Access, Descriptor};
 use dunlin_sys::mutex::lock;
+use rustix::event::PollFlags;
 use rustix::fs::OFlags;
+use std::cell::OnceCell;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -29,7 +32,7 @@ use std::time::{Duration, Instant};
 /// The pauses between looks. The kernel announces no open(2) of a pipe that waits.
 const MIN_PAUSE: Duration = Duration::from_micros(200);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
-/// How long a writer that has come just after the last reader's close waits for the next reader.
+/// How long a writer that has come just after the last reader's close can go on without SIGPIPE.
 const GRACE: Duration = Duration::from_secs(10);
 const READERS: usize = 0;
 const WRITERS: usize = 1;
@@ -57,6 +60,8 @@ pub(crate) struct FifoRendezvous {
     pub(super) is_abandoned: AtomicBool,
     /// Whether the pipe may have a user that no search has seen.
     pub(super) has_newcomer: AtomicBool,
+    /// Whether a user may have closed the pipe since the last pause.
+    has_close: AtomicBool,
 }
 
 impl Kind for FifoRendezvous {
@@ -101,6 +106,9 @@ struct PartnerSearch {
     relay: Weak<Proxy>,
     /// Whether the origin may have the pipe open for reading.
     is_open: bool,
+    /// Whether it keeps the bytes of a late writer.
+    keeps_bytes: bool,
+    closes: OnceCell<Option<CloseWatch>>,
     /// See [`MeetAtFifo::forgets`].
     forgets: bool,
     used_at: Instant,
@@ -113,6 +121,7 @@ fn start(kind: Arc<FifoRendezvous>, relays: &Relays, proxy: Arc<Proxy>) -> io::R
         return Ok(());
     };
     let relay = relays.proxies(|it| it.is::<Fifo>() && file_of(it) == Some(fifo)).pop();
+    let is_restored = proxy.is_restored;
     let mut search = PartnerSearch {
         kind,
         proxy,
@@ -121,6 +130,9 @@ fn start(kind: Arc<FifoRendezvous>, relays: &Relays, proxy: Arc<Proxy>) -> io::R
         presence: [Presence::Gone; 2],
         relay: relay.as_ref().map(Arc::downgrade).unwrap_or_default(),
         is_open: false,
+        // An earlier daemon may have asked for that.
+        keeps_bytes: is_restored,
+        closes: OnceCell::new(),
         forgets: relay.is_some(),
         used_at: Instant::now(),
     };
@@ -130,12 +142,20 @@ fn start(kind: Arc<FifoRendezvous>, relays: &Relays, proxy: Arc<Proxy>) -> io::R
             let (ticket, before) = (search.proxy.open_ticket(), search.presence);
             match search.step(&relays) {
                 Ok(false) if search.close(&relays) => return,
+                // The flush includes the end of that relay, and what follows from it.
+                Ok(true) if search.has_lost_reader() => {}
                 Ok(_) => ticket
                     .into_iter()
                     .for_each(|ticket| search.proxy.end_flush(ticket, None)),
                 Err(error) => tracing::debug!(file, %error, "a named pipe waits"),
             }
-            pause = if search.presence == before {
+            if search.presence[READERS] != Presence::Gone {
+                let Proxy { far, id, .. } = &*search.proxy;
+                search
+                    .closes
+                    .get_or_init(|| Closes::watch(&relays, far.as_fd(), *id, hear_close));
+            }
+            pause = if !search.kind.has_close.swap(false, SeqCst) && search.presence == before {
                 MAX_PAUSE.min(pause * 2)
             } else {
                 MIN_PAUSE
@@ -145,7 +165,25 @@ fn start(kind: Arc<FifoRendezvous>, relays: &Relays, proxy: Arc<Proxy>) -> io::R
     })
 }
 
+/// A relay sees the close of its reader by itself.
+fn hear_close(relays: &Relays, id: u64) {
+    let Some(proxy) = relays.proxy(id) else { return };
+    let is_relay = |it: &Proxy| it.is::<Fifo>() && file_of(it) == file_of(&proxy);
+    if let Some(state) = proxy.kind_as::<FifoRendezvous>()
+        && relays.proxies(is_relay).is_empty()
+    {
+        state.has_close.store(true, SeqCst);
+        proxy.watcher.wake();
+    }
+}
+
 impl PartnerSearch {
+    /// Whether the relay brings bytes in, and is about to end for lack of readers.
+    fn has_lost_reader(&self) -> bool {
+        let is_unused = |it: Arc<Proxy>| readiness(&it.far).is_ok_and(|ready| ready.contains(PollFlags::ERR));
+        self.presence[READERS] == Presence::Gone && self.relay.upgrade().is_some_and(is_unused)
+    }
+
     /// Returns whether the rendezvous is still needed.
     fn step(&mut self, relays: &Relays) -> io::Result<bool> {
         // A program that opens the pipe would take the far end of a closed relay for a partner.
@@ -169,8 +207,14 @@ impl PartnerSearch {
             [Presence::Gone, Presence::Coming | Presence::Hasty | Presence::There] => self.join(relays, WRITERS)?,
             [Presence::Possible, _] | [_, Presence::Possible] => {}
             [Presence::Gone, Presence::Gone] => {
-                let may_wait = self.is_open && !self.kind.is_abandoned.load(SeqCst) && self.used_at.elapsed() < GRACE;
-                return Ok(may_wait && self.meet(relays, READERS, None)? != FifoPartner::Nobody);
+                let is_early = self.used_at.elapsed() < GRACE;
+                return Ok(self.leaving(READERS).is_some()
+                    && match self.meet(relays, READERS, None)? {
+                        FifoPartner::Kept => true,
+                        // An origin of 0.2.0 keeps nothing.
+                        FifoPartner::Waiting | FifoPartner::Joined(_) => is_early,
+                        FifoPartner::Nobody => false,
+                    });
             }
         }
         Ok(true)
@@ -227,6 +271,16 @@ impl PartnerSearch {
         others.is_none_or(|it| it.descriptions > 0)
     }
 
+    /// See [`MeetAtFifo::leaving`].
+    fn leaving(&self, way: usize) -> Option<Leaving> {
+        let has_left = self.presence[READERS] == Presence::Gone;
+        let may_have_bytes = self.keeps_bytes || self.is_open && !self.kind.is_abandoned.load(SeqCst);
+        (has_left && may_have_bytes).then(|| match way == READERS && self.used_at.elapsed() < GRACE {
+            true => Leaving::AfterWriter,
+            false => Leaving::Now,
+        })
+    }
+
     fn meet(&mut self, relays: &Relays, way: usize, relay: Option<u64>) -> io::Result<FifoPartner> {
         let request = MeetAtFifo {
             door: self.proxy.id,
@@ -235,12 +289,14 @@ impl PartnerSearch {
             writes: way == WRITERS,
             forgets: self.forgets,
             relay,
+            leaving: self.leaving(way),
         };
         let partner = relays
             .peers
             .ask(self.proxy.far_node(), &request)
             .map_err(io::Error::other)?;
         (self.is_open, self.forgets) = (way == READERS, false);
+        self.keeps_bytes = partner == FifoPartner::Kept;
         Ok(partner)
     }
 
