@@ -15,6 +15,10 @@ use std::sync::{Arc, LazyLock, Mutex};
 /// Mappings with their flags, in the order of their addresses.
 pub type Listing = Vec<(Mapping, VmFlags)>;
 
+/// VM_UFFD_WP, or `uw`. It is left out, because the move's own tracking of writes sets it after the plan. Each freeze would need
+/// `smaps` otherwise.
+const TRACKED: u64 = 0x1000;
+
 static HAS_ONE_NODE: LazyLock<bool> =
     LazyLock::new(|| std::fs::read("/sys/devices/system/node/online").is_ok_and(|it| it == b"0\n"));
 
@@ -67,7 +71,7 @@ impl Lister {
             let raw = raw.next().filter(|it| is_of(it, mapping))?;
             Some((
                 mapping.clone(),
-                names.get(&raw.flags).filter(|_| !may_have_policy(mapping))?.clone(),
+                names.get(&number(raw)).filter(|_| !may_have_policy(mapping))?.clone(),
             ))
         };
         let is_ordered = now.windows(2).all(|pair| pair[0].end <= pair[1].start);
@@ -80,21 +84,26 @@ impl Lister {
         for (mapping, flags) in all {
             let find = |raw: &[RawMapping]| {
                 let at = raw.binary_search_by_key(&mapping.start, |it| it.start).ok()?;
-                is_of(&raw[at], mapping).then_some(raw[at].flags)
+                is_of(&raw[at], mapping).then_some(number(&raw[at]))
             };
             let Some(number) = find(before).filter(|it| find(after) == Some(*it)) else {
                 continue;
             };
-            if flags.iter().any(|it| it[0] == maps::POLICY) || *found.entry(number).or_insert(flags) != flags {
+            let flags = VmFlags::from_iter(flags.iter().copied().filter(|it| it != b"uw"));
+            if flags.iter().any(|it| it[0] == maps::POLICY) || *found.entry(number).or_insert(flags.clone()) != flags {
                 return;
             }
         }
-        lock(&self.names).extend(found.into_iter().map(|(number, flags)| (number, flags.clone())));
+        lock(&self.names).extend(found);
     }
 }
 
 fn numbers(raw: &[RawMapping]) -> Vec<u64> {
-    raw.iter().map(|it| it.flags).collect()
+    raw.iter().map(number).collect()
+}
+
+fn number(raw: &RawMapping) -> u64 {
+    raw.flags & !TRACKED
 }
 
 /// Only `numa_maps` shows a policy that another process has given to shared memory.
