@@ -154,12 +154,14 @@ fn only_the_files_of_a_dead_node_are_lost() {
 }
 
 #[test]
-fn the_next_daemon_replaces_a_killed_service() {
+fn the_next_daemon_replaces_a_service_that_was_killed_with_its_guardian() {
     let it = crate::file_root::Apart::new("shm-killed");
     let [mut one, mut two, _] = agents(&it.lab, &it.workshop);
     run(&mut one, "m = shm_create('/m', 1); m[0] = 5");
-    let service = rustix::process::Pid::from_raw(it.named("dunlin-shm\n", "n1")).unwrap();
-    rustix::process::kill_process(service, rustix::process::Signal::KILL).unwrap();
+    for name in ["dunlin-guardian\n", "dunlin-shm\n"] {
+        let process = rustix::process::Pid::from_raw(it.named(name, "n1")).unwrap();
+        rustix::process::kill_process(process, rustix::process::Signal::KILL).unwrap();
+    }
     it.lab.until("its end", |_| {
         one.ask("os.stat('/dev/shm/m')").contains("not connected")
     });

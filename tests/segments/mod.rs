@@ -6,6 +6,7 @@ mod files;
 mod futexes;
 mod inheritance;
 mod named;
+mod service;
 pub mod sweeps;
 
 use crate::support::agent::Agent;

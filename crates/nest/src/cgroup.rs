@@ -9,8 +9,8 @@ mod foreign;
 mod limited;
 
 pub use foreign::ForeignGroups;
-pub use limited::LimitedGroup;
-pub(crate) use limited::{LIMITED, quota_of};
+pub(crate) use limited::LIMITED;
+pub use limited::{LimitedGroup, quota_of};
 
 use crate::wire::Limits;
 use dunlin_sys::cgroup::{Hierarchy, mount_point};

@@ -3,6 +3,7 @@
 //! Any other call fails with ENOSYS. So a C library that tries a newer call falls back, as it does on an older kernel.
 //! `strace -f -Z -p PID` shows such calls. The lists have the older and the newer variants of each call.
 
+use crate::fuse_connection::{BACKING_CLOSE, BACKING_OPEN};
 use libc::*;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use seccompiler::{
@@ -93,13 +94,11 @@ const FILE_SERVICE: &[i64] = &[
     SYS_kcmp, SYS_pidfd_open, SYS_pidfd_getfd,
 ];
 
-const SHM_SERVICE: &[i64] = &[SYS_connect, SYS_open_by_handle_at];
+const SHM_SERVICE: &[i64] = &[SYS_alarm, SYS_connect, SYS_open_by_handle_at];
 
 const PR_GET_AUXV: i32 = 0x4155_5856;
 const BPF_PROG_TEST_RUN: i32 = 10;
 const NS_GET_TGID_FROM_PIDNS: Ioctl = 0x8004_b707;
-const FUSE_DEV_IOC_BACKING_OPEN: Ioctl = 0x4010_e501;
-const FUSE_DEV_IOC_BACKING_CLOSE: Ioctl = 0x4004_e502;
 const NAMESPACES: i32 =
     CLONE_NEWCGROUP | CLONE_NEWIPC | CLONE_NEWNET | CLONE_NEWNS | CLONE_NEWPID | CLONE_NEWUSER | CLONE_NEWUTS;
 const ALL_BITS: i32 = -1;
@@ -147,7 +146,7 @@ fn filter(profile: Profile) -> Result<BpfProgram, BackendError> {
             FILE_SERVICE
         }
         Profile::ShmService => {
-            let requests = [FUSE_DEV_IOC_BACKING_OPEN, FUSE_DEV_IOC_BACKING_CLOSE];
+            let requests = [BACKING_OPEN, BACKING_CLOSE];
             allow_if(SYS_ioctl, 1, ALL_BITS, &requests.map(|it| it as i32))?;
             allow_if(SYS_socket, 0, ALL_BITS, &[AF_UNIX])?;
             SHM_SERVICE

@@ -26,6 +26,7 @@ pub mod fdpass;
 pub mod foothold;
 pub mod foreground;
 pub mod fuse;
+pub mod fuse_connection;
 pub mod handle;
 pub mod holders;
 pub mod inspect;

@@ -49,6 +49,15 @@ pub fn ignore() {
     unsafe { libc::signal(libc::SIGTERM, libc::SIG_IGN) };
 }
 
+/// Has SIGALRM end this process after so many seconds, also in a frozen control group. The next call replaces the time.
+pub fn end_after(seconds: u32) {
+    // SAFETY: no handler is installed, and both calls take only numbers.
+    unsafe {
+        libc::signal(libc::SIGALRM, libc::SIG_DFL);
+        libc::alarm(seconds);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

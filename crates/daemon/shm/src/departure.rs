@@ -43,6 +43,7 @@ impl Departure {
                 "another node has just opened its file in /dev/shm",
             ));
         }
+        self.sharing.close_monopoly();
         let labelled = shm.label(&file, &Label::Held);
         // A removal may have missed the label.
         match has_name(&file) {
@@ -63,6 +64,8 @@ impl Departure {
                 true => store::make_private(file),
                 false => store::set_label(file, &Label::Dropped),
             };
+            // A listing of all nodes may have missed the name on its way.
+            self.sharing.union.iter().for_each(|union| union.note_change(b""));
             lock(&self.sharing.shm.departing).remove(&id.1);
             false
         });

@@ -302,6 +302,11 @@ impl SharedMemory {
         }
     }
 
+    /// Has the shm service ask before it makes a name again. This does not wait.
+    fn close_monopoly(&self) {
+        self.union.iter().for_each(|union| union.close_monopoly());
+    }
+
     /// Whether the shm service has a descriptor of a segment.
     fn is_open(&self, segment: SegmentId) -> bool {
         self.file_of(segment)

@@ -6,6 +6,7 @@ use dunlin_peers::RequestHandlers;
 use dunlin_process::memory::shared::{self, Memory};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
+use dunlin_proto::members::Members;
 use dunlin_sys::ipc::ObjectKind;
 use dunlin_sys::ipc::listing::ListedObject;
 use dunlin_sys::namespace::in_ipc;
@@ -63,6 +64,15 @@ impl Subsystem for ShmSubsystem {
 
     fn start(&self) -> io::Result<()> {
         self.segments.follow()
+    }
+
+    fn members_changed(&self, _: &Members) -> io::Result<()> {
+        self.segments.close_monopoly();
+        Ok(())
+    }
+
+    fn node_lost(&self, _: Slot) {
+        self.segments.close_monopoly();
     }
 
     fn dependencies(&self, pid: Pid, inquiry: Inquiry) -> io::Result<Vec<(Slot, Dependency)>> {

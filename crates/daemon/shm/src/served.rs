@@ -37,6 +37,7 @@ struct Served<'a> {
     union: &'a Union,
     /// The caller's TID on this machine.
     thread: i32,
+    line: &'a UnixStream,
 }
 
 pub(super) fn serve_peers(sharing: &Arc<SharedMemory>, handlers: &mut RequestHandlers) {
@@ -75,6 +76,7 @@ fn take(sharing: Arc<SharedMemory>, worker_pool: &Arc<WorkerPool>, mut line: Uni
             sharing: &sharing,
             union,
             thread,
+            line: &line,
         })
         .answer(call, &mut claim)
         {
@@ -82,8 +84,8 @@ fn take(sharing: Arc<SharedMemory>, worker_pool: &Arc<WorkerPool>, mut line: Uni
             Err(Errno::AGAIN) => ShmAnswer::Again,
             Err(error) => ShmAnswer::Failed(error.raw_os_error()),
         };
-        if frame::write(&mut line, &answer).is_ok() && !claim.is_empty() {
-            let _ = line.read(&mut [0]);
+        if frame::write(&mut &line, &answer).is_ok() && !claim.is_empty() {
+            let _ = (&line).read(&mut [0]);
         }
     })
 }
@@ -98,6 +100,7 @@ impl<'a> Served<'a> {
                 return self.read(self.file(&file)?, offset, length).map(ShmAnswer::Bytes);
             }
             ShmCall::TestLock(file, wanted) => return self.test_lock(&self.file(&file)?, wanted),
+            ShmCall::Monopolize => return self.union.monopolize(self.line).map(ShmAnswer::Entries),
             ShmCall::Reserve(name) => self.reserve(&name).map(|reserved| *claim = reserved),
             ShmCall::Remove(name, is_directory) => self.remove(&name, is_directory),
             ShmCall::Rename(from, to, flags) => self.rename(&from, &to, flags),

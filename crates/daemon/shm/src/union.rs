@@ -6,6 +6,7 @@
 pub mod changes;
 pub mod copies;
 mod findings;
+mod monopoly;
 
 pub use findings::{Finding, ListShm, ProbeShm, Subject};
 
@@ -46,6 +47,9 @@ pub(super) struct Union {
     changed: Mutex<BTreeMap<Vec<u8>, Instant>>,
     /// The hidden path of each file that is about to get its own from a move.
     arriving: Mutex<BTreeMap<Vec<u8>, Vec<u8>>>,
+    /// Each claim of this node has a further reference.
+    claims: Arc<()>,
+    monopoly: Mutex<monopoly::Monopoly>,
 }
 
 /// How a survey treats a living node that does not answer.
@@ -73,7 +77,7 @@ pub(super) struct Survey {
 }
 
 /// Keeps all nodes from changing the subjects, until it is dropped.
-pub(super) type NameLock<'a> = Vec<Rounds<'a, Vec<u8>>>;
+pub(super) type NameLock<'a> = Vec<(Rounds<'a, Vec<u8>>, Arc<()>)>;
 
 impl Survey {
     /// The latest facts.
@@ -112,6 +116,8 @@ impl Union {
             silent: Watched::default(),
             changed: Mutex::default(),
             arriving: Mutex::default(),
+            claims: Arc::default(),
+            monopoly: Mutex::default(),
         }
     }
 
@@ -120,15 +126,18 @@ impl Union {
         self.serve_findings(handlers);
         self.serve_changes(handlers);
         self.serve_copies(handlers);
+        self.serve_monopoly(handlers);
     }
 
-    /// Starts the timer that notices when a silent node answers again.
+    /// Starts the timer that notices when a silent node answers again. Its probe ends that node's monopoly, which may have
+    /// missed names meanwhile. So does the first probe, for the names that the service has made without a daemon.
     pub fn follow(self: &Arc<Self>) -> std::io::Result<()> {
         let timer = Timer::new("shm silence").polls(ANSWER_WITHIN, self.silent.when_any());
-        timer.run(self, |union| {
+        let mut is_first = true;
+        timer.run(self, move |union| {
             let others = union.peers.others();
             union.silent.lock().retain(|node, _| others.contains(node));
-            if !union.silent.lock().is_empty() {
+            if std::mem::take(&mut is_first) || !union.silent.lock().is_empty() {
                 union.ask(
                     &ProbeShm {
                         subject: Subject::Path(Vec::new()),
@@ -235,15 +244,17 @@ impl Union {
     }
 
     pub fn claim(&self, subject: &Subject, silence: Silence) -> Result<(NameLock<'_>, Survey)> {
+        let counted = self.claims.clone();
+        self.end_monopoly();
         let mut rounds = self.names.searches.begin(Rules::CLAIM, Some(subject.key()));
         loop {
             let survey = self.survey(subject, silence)?;
             match rounds.decide(&survey.answers) {
                 None => {}
                 Some(Verdict::Create) if survey.is_in_doubt => {
-                    return Ok((vec![rounds], self.survey(subject, silence)?));
+                    return Ok((vec![(rounds, counted)], self.survey(subject, silence)?));
                 }
-                Some(Verdict::Create) => return Ok((vec![rounds], survey)),
+                Some(Verdict::Create) => return Ok((vec![(rounds, counted)], survey)),
                 Some(Verdict::Absent | Verdict::TimedOut) => return Err(Errno::BUSY),
             }
         }

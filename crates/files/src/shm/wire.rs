@@ -157,6 +157,9 @@ pub enum ShmCall {
     Change(StoreHandle, ContentChange),
     /// Asks the other nodes of a segment what is in the way of a lock.
     TestLock(StoreHandle, ShmLock),
+    /// Asks for the right to make names in the root without asking. The answer has the names that other nodes have there.
+    /// The right lasts until either side closes the connection.
+    Monopolize,
 }
 
 /// The daemon's answer.

@@ -4,8 +4,7 @@
 
 mod locks;
 
-use super::server::{CallContext, NewInode, Server};
-use crate::client::callers::Caller;
+use super::server::{Call, CallContext, NewInode, Server};
 use crate::client::replies::{attr, kind, new_time, sized};
 use crate::client::{buffers, kernel::at};
 use dunlin_files::shm::service::NEEDED;
@@ -34,10 +33,6 @@ const ROOT_LASTS: Duration = Duration::from_millis(100);
 
 pub(super) struct Kernel(pub Arc<Server>);
 
-fn new_handle() -> FileHandle {
-    FileHandle(dunlin_sys::random())
-}
-
 fn failed(error: Errno) -> fuser::Errno {
     fuser::Errno::from_i32(error.raw_os_error())
 }
@@ -57,21 +52,21 @@ impl<T, F: FnOnce(&mut CallContext<'_>) -> Result<T> + Send + 'static> Work<T> f
 
 impl Kernel {
     fn entry(&self, request: &Request, reply: ReplyEntry, work: impl Work<NodeAttributes>) {
-        self.0.run(Caller::of(request), |it| match work(it) {
+        self.0.run(Call::of(request), |it| match work(it) {
             Ok(found) => reply.entry(&Duration::ZERO, &attr(&found), Generation(0)),
             Err(error) => reply.error(failed(error)),
         });
     }
 
     fn empty<T>(&self, request: &Request, reply: ReplyEmpty, work: impl Work<T>) {
-        self.0.run(Caller::of(request), |it| match work(it) {
+        self.0.run(Call::of(request), |it| match work(it) {
             Ok(_) => reply.ok(),
             Err(error) => reply.error(failed(error)),
         });
     }
 
     fn extended(&self, request: &Request, size: u32, reply: ReplyXattr, work: impl Work<Vec<u8>>) {
-        self.0.run(Caller::of(request), move |it| match work(it) {
+        self.0.run(Call::of(request), move |it| match work(it) {
             Ok(bytes) => sized(&bytes, size, reply),
             Err(error) => reply.error(failed(error)),
         });
@@ -90,21 +85,10 @@ impl Kernel {
                 ..NewInode::default()
             },
         );
-        self.0.run(Caller::of(request), move |it| {
+        self.0.run(Call::of(request), move |it| {
             let made = it.make(&at, &new);
-            match made
-                .and_then(|(found, _file)| Ok((found, it.open(found.node, flags, |file| reply.open_backing(file))?)))
-            {
-                Ok((found, backing)) => {
-                    reply.created_passthrough(
-                        &Duration::ZERO,
-                        &attr(&found),
-                        Generation(0),
-                        new_handle(),
-                        OPENED,
-                        &backing,
-                    );
-                }
+            match made.and_then(|(found, _file)| Ok((found, it.open(found.node, flags)?))) {
+                Ok((found, backing)) => backing.created(reply, &attr(&found), FileHandle(it.ticket()), OPENED),
                 // Another node has just made it. The kernel looks the name up again, and checks the rights to that file.
                 Err(Errno::EXIST) if flags & OFlags::EXCL.bits() == 0 => reply.error(failed(Errno::STALE)),
                 Err(error) => reply.error(failed(error)),
@@ -164,7 +148,7 @@ impl Filesystem for Kernel {
             },
             self.0.clone(),
         );
-        self.0.run(Caller::of(request), move |it| {
+        self.0.run(Call::of(request), move |it| {
             let mut done = size.map_or(Ok(()), |length| it.resize(node, length, handle.is_some()));
             if size.is_none() || change != AttributeChange::default() {
                 done = done.and_then(|()| it.edit(node, &EntryEdit::Basic(change)));
@@ -268,15 +252,14 @@ impl Filesystem for Kernel {
     }
 
     fn open(&self, request: &Request, node: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        self.0.run(Caller::of(request), move |it| {
-            match it.open(node.0, flags.0 as u32, |file| reply.open_backing(file)) {
+        self.0
+            .run(Call::of(request), move |it| match it.open(node.0, flags.0 as u32) {
                 Ok(backing) if dunlin_sys::shared::is_for_copy(flags.0 as u32) && it.is_daemon() => {
-                    reply.opened_passthrough(new_handle(), FopenFlags::FOPEN_NOFLUSH, &backing);
+                    backing.opened(reply, FileHandle(it.ticket()), FopenFlags::FOPEN_NOFLUSH);
                 }
-                Ok(backing) => reply.opened_passthrough(new_handle(), OPENED, &backing),
+                Ok(backing) => backing.opened(reply, FileHandle(it.ticket()), OPENED),
                 Err(error) => reply.error(failed(error)),
-            }
-        });
+            });
     }
 
     fn create(
@@ -319,16 +302,16 @@ impl Filesystem for Kernel {
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let caller = Caller::of(request);
-        self.0.run(caller, move |it| match it.read(node.0, offset, length) {
-            Ok(bytes) => {
-                if owner.is_some() && !bytes.is_empty() && !it.is_daemon() {
-                    buffers::fill(caller, offset, length, &bytes);
+        self.0
+            .run(Call::of(request), move |it| match it.read(node.0, offset, length) {
+                Ok(bytes) => {
+                    if owner.is_some() && !bytes.is_empty() && !it.is_daemon() {
+                        buffers::fill(it.caller, offset, length, &bytes);
+                    }
+                    reply.data(&bytes);
                 }
-                reply.data(&bytes);
-            }
-            Err(error) => reply.error(failed(error)),
-        });
+                Err(error) => reply.error(failed(error)),
+            });
     }
 
     fn write(
@@ -345,10 +328,10 @@ impl Filesystem for Kernel {
     ) {
         let change = match flags.0 as u32 & OFlags::APPEND.bits() {
             0 => ContentChange::Write(offset, bytes.to_vec()),
-            _ => ContentChange::Append(dunlin_sys::random(), bytes.to_vec()),
+            _ => ContentChange::Append(self.0.ticket(request.request_id().0), bytes.to_vec()),
         };
         let is_unprivileged = how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        self.0.run(Caller::of(request), move |it| {
+        self.0.run(Call::of(request), move |it| {
             let cleared = if is_unprivileged {
                 it.clear_set_id(node.0)
             } else {
@@ -377,7 +360,7 @@ impl Filesystem for Kernel {
 
     fn lseek(&self, request: &Request, node: INodeNo, _: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         const SEEK_HOLE: i32 = 4;
-        self.0.run(Caller::of(request), move |it| {
+        self.0.run(Call::of(request), move |it| {
             match it.seek(node.0, offset as u64, whence == SEEK_HOLE) {
                 Ok(found) => reply.offset(found as i64),
                 Err(error) => reply.error(failed(error)),
@@ -456,7 +439,7 @@ impl Filesystem for Kernel {
         reply: ReplyEmpty,
     ) {
         self.0.release_locks(node.0, handle.0);
-        self.0.release(node.0);
+        self.0.close(handle.0);
         reply.ok();
     }
 
@@ -478,11 +461,11 @@ impl Filesystem for Kernel {
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.opened(new_handle(), FopenFlags::empty());
+        reply.opened(FileHandle(self.0.open_directory()), FopenFlags::empty());
     }
 
     fn readdir(&self, request: &Request, node: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        self.0.run(Caller::of(request), move |it| {
+        self.0.run(Call::of(request), move |it| {
             match it.list(node.0, handle.0, offset == 0) {
                 Ok(entries) => {
                     for (entry, next) in entries.iter().skip(offset as usize).zip(offset + 1..) {

@@ -1,6 +1,8 @@
 //! The service's calls to the daemon, and what it does while there is none.
 
+use super::notes::{Note, Notes};
 use crate::client::callers::Caller;
+use dunlin_files::errno;
 use dunlin_files::local::link_of;
 use dunlin_files::shm::wire::{SOCKET_NAME, ShmAnswer, ShmCall, ShmRequest, VERSION};
 use dunlin_proto::frame;
@@ -12,7 +14,7 @@ use rustix::io::{Errno, Result};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// After this time without a daemon, new names concern this node alone. The other nodes wait as long for a silent one.
@@ -36,36 +38,58 @@ pub(super) enum Heard {
 
 pub(super) struct Line {
     state_dir: OwnedFd,
-    /// The daemon's PID and its `/proc/PID/task`.
-    daemon: Mutex<Option<(i32, OwnedFd)>>,
+    notes: Arc<Notes>,
+    daemon: Mutex<Option<Daemon>>,
     missed_since: Mutex<Option<Instant>>,
 }
 
+struct Daemon {
+    pid: i32,
+    /// Its `/proc/PID/task`.
+    threads: OwnedFd,
+    note: Note,
+}
+
+impl Daemon {
+    fn find(pid: i32) -> io::Result<Daemon> {
+        let dir = ProcDir::process(pid);
+        let threads = fs::open(dir.path("task"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        let note = Note::Daemon(pid, dir.stat()?.start_time);
+        Ok(Daemon { pid, threads, note })
+    }
+}
+
 impl Line {
-    pub fn new(state_dir: OwnedFd) -> Line {
+    /// Knows the daemon of an earlier service, unless that has ended.
+    pub fn new(state_dir: OwnedFd, notes: Arc<Notes>) -> Line {
+        let mut daemon = None;
+        for note in notes.all() {
+            let Note::Daemon(pid, _) = note else { continue };
+            match Daemon::find(pid) {
+                Ok(found) if found.note == note => daemon = Some(found),
+                _ => notes.remove(&note),
+            }
+        }
         Line {
             state_dir,
-            daemon: Mutex::default(),
+            notes,
+            daemon: Mutex::new(daemon),
             missed_since: Mutex::default(),
         }
     }
 
     /// Takes the caller's process for the daemon from now on.
     pub fn meet(&self, caller: Caller) -> Result<()> {
-        let pid = caller.process();
-        let threads = fs::open(
-            ProcDir::process(pid).path("task"),
-            OFlags::PATH | OFlags::CLOEXEC,
-            Mode::empty(),
-        )?;
-        *lock(&self.daemon) = Some((pid, threads));
+        let (new, mut daemon) = (Daemon::find(caller.process()).map_err(errno)?, lock(&self.daemon));
+        daemon.iter().for_each(|old| self.notes.remove(&old.note));
+        self.notes.add(&new.note);
+        *daemon = Some(new);
         *lock(&self.missed_since) = None;
         Ok(())
     }
 
     pub fn is_daemon(&self, caller: Caller) -> bool {
-        let has_it =
-            |(_, threads): &(i32, OwnedFd)| fs::statat(threads, caller.thread.to_string(), AtFlags::empty()).is_ok();
+        let has_it = |it: &Daemon| fs::statat(&it.threads, caller.thread.to_string(), AtFlags::empty()).is_ok();
         lock(&self.daemon).as_ref().is_some_and(has_it)
     }
 
@@ -73,7 +97,7 @@ impl Line {
     fn is_ending(&self) -> bool {
         lock(&self.daemon)
             .as_ref()
-            .is_none_or(|(pid, _)| ProcDir::process(*pid).is_exiting())
+            .is_none_or(|it| ProcDir::process(it.pid).is_exiting())
     }
 
     /// Fails with EINTR if the caller is being killed.

@@ -1,8 +1,10 @@
 //! The file locks of this node's processes, by the rules of flock(2) and fcntl(2).
 
+use super::notes::{Note, Notes};
 use dunlin_files::shm::wire::ShmLock;
 use rustix::io::{Errno, Result};
 use std::collections::HashMap;
+use std::sync::Arc;
 
 /// How many locks a file can have. Further ones fail with ENOLCK.
 const MAX_LOCKS: usize = 1 << 14;
@@ -34,6 +36,10 @@ pub(super) fn conflict(one: &ShmLock, other: &ShmLock) -> bool {
 }
 
 impl Entry {
+    fn note(&self) -> Note {
+        Note::Lock(self.node, self.handle, self.owner.id, self.owner.process, self.lock)
+    }
+
     fn is_beside(&self, other: &Entry) -> bool {
         self.owner.id == other.owner.id && self.lock.is_whole == other.lock.is_whole
     }
@@ -58,12 +64,32 @@ impl Entry {
     }
 }
 
-#[derive(Default)]
-pub(super) struct LockTable(HashMap<u64, Vec<Entry>>);
+pub(super) struct LockTable {
+    all: HashMap<u64, Vec<Entry>>,
+    notes: Arc<Notes>,
+}
 
 impl LockTable {
+    /// Has the locks of an earlier service.
+    pub fn new(notes: Arc<Notes>) -> LockTable {
+        let mut all = HashMap::<_, Vec<_>>::new();
+        for note in notes.all() {
+            if let Note::Lock(node, handle, id, process, lock) = note {
+                let owner = Owner { id, process };
+                all.entry(node).or_default().push(Entry {
+                    node,
+                    handle,
+                    owner,
+                    lock,
+                });
+            }
+        }
+        all.values_mut().for_each(|it| it.sort_by_key(|it| it.lock.start));
+        LockTable { all, notes }
+    }
+
     pub fn of(&self, node: u64) -> &[Entry] {
-        self.0.get(&node).map_or(&[], Vec::as_slice)
+        self.all.get(&node).map_or(&[], Vec::as_slice)
     }
 
     /// The first lock of another owner that is in the way.
@@ -93,8 +119,7 @@ impl LockTable {
         if self.of(new.node).len() >= MAX_LOCKS {
             return Err(Errno::NOLCK);
         }
-        self.clear(&new)?;
-        let all = self.0.entry(new.node).or_default();
+        let mut all = self.without(&new)?;
         all.retain(|it| {
             let touches = it.lock.last + 1 == new.lock.start || new.lock.last + 1 == it.lock.start;
             let joins = touches && it.is_beside(&new) && it.lock.write == new.lock.write;
@@ -105,11 +130,16 @@ impl LockTable {
             !joins
         });
         all.insert(all.partition_point(|it| it.lock.start <= new.lock.start), new);
+        self.replace(new.node, all);
         Ok(())
     }
 
     /// Removes what the owner has in a range.
     pub fn clear(&mut self, range: &Entry) -> Result<()> {
+        self.without(range).map(|kept| self.replace(range.node, kept))
+    }
+
+    fn without(&self, range: &Entry) -> Result<Vec<Entry>> {
         let (ShmLock { start, last, .. }, mut kept) = (range.lock, Vec::new());
         for old in self.of(range.node) {
             let part = |start, last| Entry {
@@ -131,8 +161,7 @@ impl LockTable {
             return Err(Errno::NOLCK);
         }
         kept.sort_by_key(|it| it.lock.start);
-        self.replace(range.node, kept);
-        Ok(())
+        Ok(kept)
     }
 
     pub fn remove(&mut self, node: u64, is_it: impl Fn(&Entry) -> bool) {
@@ -140,10 +169,32 @@ impl LockTable {
         self.replace(node, kept);
     }
 
+    /// The new locks are noted first. So no byte is free after a kill, and the repeated call removes the rest.
     fn replace(&mut self, node: u64, all: Vec<Entry>) {
+        let (mut old, mut new) = (self.of(node), &all[..]);
+        while !old.is_empty() && old.first() == new.first() {
+            (old, new) = (&old[1..], &new[1..]);
+        }
+        while !old.is_empty() && old.last() == new.last() {
+            (old, new) = (&old[..old.len() - 1], &new[..new.len() - 1]);
+        }
+        // Both lists are sorted by the first byte.
+        let lacks = |list: &[Entry], one: &Entry| {
+            let later = &list[list.partition_point(|it| it.lock.start < one.lock.start)..];
+            !later
+                .iter()
+                .take_while(|it| it.lock.start == one.lock.start)
+                .any(|it| it == one)
+        };
+        for added in new.iter().filter(|it| lacks(old, it)) {
+            self.notes.add(&added.note());
+        }
+        for gone in old.iter().filter(|it| lacks(&all, it)) {
+            self.notes.remove(&gone.note());
+        }
         match all.is_empty() {
-            true => self.0.remove(&node),
-            false => self.0.insert(node, all),
+            true => self.all.remove(&node),
+            false => self.all.insert(node, all),
         };
     }
 }

@@ -5,17 +5,23 @@
 mod content;
 mod inodes;
 mod locks;
+mod monopoly;
 mod names;
 
 pub(super) use inodes::KEPT_FOR;
 pub(super) use names::NewInode;
 
 use super::line::{Heard, Line};
+use super::lock_table::LockTable;
+use super::notes::Notes;
+use super::payers::Payers;
 use crate::client::callers::Caller;
-use dunlin_files::shm::store::{Store, handle_of, label_of};
+use dunlin_files::shm::store::{Store, label_of};
 use dunlin_files::shm::wire::{Label, ShmAnswer, ShmCall};
+use dunlin_sys::fuse_connection::RESENT;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use rustix::io::{Errno, Result};
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -31,11 +37,20 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) struct Server {
     pub store: Store,
+    device: Arc<OwnedFd>,
     line: Line,
-    /// Held for reading from the look at a label until the store is changed. The daemon waits for it after it has set a label.
+    payers: Payers,
+    notes: Arc<Notes>,
+    /// A random number, which all services of this connection have.
+    salt: u64,
+    /// How many of them there were before this one.
+    life: u64,
+    /// Held for reading from the look at a label or the monopoly until the store is changed. The daemon waits for it after it
+    /// has set a label or ended the monopoly.
     unlabelled: RwLock<()>,
+    monopoly: monopoly::Monopoly,
     inodes: Mutex<inodes::Inodes>,
-    open: Mutex<HashMap<u64, content::OpenFile>>,
+    open: Mutex<content::OpenFiles>,
     listings: Mutex<HashMap<u64, names::Listing>>,
     locks: locks::Locks,
     busy_readers: AtomicUsize,
@@ -43,10 +58,22 @@ pub(super) struct Server {
     tickets: Mutex<BTreeMap<u32, Arc<()>>>,
 }
 
+/// Who asks, and the number of the request.
+#[derive(Clone, Copy)]
+pub(super) struct Call(Caller, u64);
+
+impl Call {
+    pub fn of(request: &fuser::Request) -> Call {
+        Call(Caller::of(request), request.request_id().0)
+    }
+}
+
 /// One call of the kernel.
 pub(super) struct CallContext<'a> {
     server: &'a Server,
-    caller: Caller,
+    pub caller: Caller,
+    request: u64,
+    is_daemon: OnceCell<bool>,
     /// Whether the daemon has been away for long.
     is_alone: bool,
     /// Whether a daemon has died that may have carried the call out.
@@ -61,47 +88,70 @@ enum Step<T> {
 }
 
 impl Server {
-    pub fn new(store: Store, line: Line) -> Result<Server> {
-        Ok(Server {
-            inodes: Mutex::new(inodes::Inodes::new(handle_of(&store.0)?)),
+    /// Goes on with what an earlier service has noted.
+    pub fn new(
+        store: Store,
+        device: Arc<OwnedFd>,
+        line: Line,
+        payers: Payers,
+        notes: Arc<Notes>,
+        (salt, life): (u64, u64),
+    ) -> Result<Server> {
+        let server = Server {
+            inodes: Mutex::new(inodes::Inodes::new(&store, life > 0)?),
+            locks: locks::Locks::new(LockTable::new(notes.clone())),
             store,
+            device,
             line,
+            payers,
+            notes,
+            salt,
+            life,
+            monopoly: monopoly::Monopoly::default(),
             unlabelled: RwLock::default(),
             open: Mutex::default(),
             listings: Mutex::default(),
-            locks: locks::Locks::default(),
             busy_readers: AtomicUsize::new(0),
             tickets: Mutex::default(),
-        })
+        };
+        server.take_up_files();
+        Ok(server)
+    }
+
+    /// A number of a request that is the same when the kernel sends the request again.
+    pub fn ticket(&self, request: u64) -> u64 {
+        self.salt ^ (request & !RESENT)
     }
 
     /// Runs work that may wait.
-    pub fn run(self: &Arc<Self>, caller: Caller, work: impl FnOnce(&mut CallContext<'_>) + Send + 'static) {
+    pub fn run(self: &Arc<Self>, call: Call, work: impl FnOnce(&mut CallContext<'_>) + Send + 'static) {
         if self.busy_readers.fetch_add(1, Ordering::SeqCst) + 1 < READERS {
-            work(&mut self.context(caller));
+            work(&mut self.context(call));
         } else {
-            self.run_apart(caller, work);
+            self.run_apart(call, work);
         }
         self.busy_readers.fetch_sub(1, Ordering::SeqCst);
     }
 
     /// Runs work on a thread of its own.
-    pub fn run_apart(self: &Arc<Self>, caller: Caller, work: impl FnOnce(&mut CallContext<'_>) + Send + 'static) {
+    pub fn run_apart(self: &Arc<Self>, call: Call, work: impl FnOnce(&mut CallContext<'_>) + Send + 'static) {
         let (server, mut tickets) = (self.clone(), lock(&self.tickets));
         tickets.retain(|_, ticket| Arc::strong_count(ticket) > 1);
-        let ticket = tickets.entry(caller.user).or_default().clone();
-        if Arc::strong_count(&ticket) <= MAX_WAITING || self.line.is_daemon(caller) {
+        let ticket = tickets.entry(call.0.user).or_default().clone();
+        if Arc::strong_count(&ticket) <= MAX_WAITING || self.line.is_daemon(call.0) {
             dunlin_files::spawn("shm call", move || {
-                work(&mut server.context(caller));
+                work(&mut server.context(call));
                 drop(ticket);
             });
         }
     }
 
-    fn context(&self, caller: Caller) -> CallContext<'_> {
+    fn context(&self, Call(caller, request): Call) -> CallContext<'_> {
         CallContext {
             server: self,
             caller,
+            request,
+            is_daemon: OnceCell::new(),
             is_alone: false,
             was_lost: false,
             reservation: None,
@@ -122,7 +172,22 @@ impl CallContext<'_> {
     }
 
     pub fn is_daemon(&self) -> bool {
-        self.server.line.is_daemon(self.caller)
+        *self.is_daemon.get_or_init(|| self.server.line.is_daemon(self.caller))
+    }
+
+    /// Whether a service that was killed may have carried the call out.
+    fn is_resent(&self) -> bool {
+        self.request & RESENT != 0
+    }
+
+    /// Whether a service or a daemon may have carried the call out before its end.
+    fn may_be_done(&self) -> bool {
+        self.was_lost || self.is_resent()
+    }
+
+    /// See [`Server::ticket`]. That of an open(2) is its handle.
+    pub fn ticket(&self) -> u64 {
+        self.server.ticket(self.request)
     }
 
     /// Whether other nodes must be asked about the names in a directory.
@@ -146,7 +211,13 @@ impl CallContext<'_> {
                 Step::Ask(call) => call,
             };
             let reserves = matches!(call, ShmCall::Reserve(_));
+            let monopolizes = matches!(call, ShmCall::Monopolize);
             match self.server.line.ask(self.caller, call)? {
+                Heard::Answer(ShmAnswer::Entries(foreign), line) if monopolizes => {
+                    self.server.monopoly.begin(line, foreign);
+                    continue;
+                }
+                _ if monopolizes => continue,
                 Heard::Answer(ShmAnswer::Done, line) if reserves => {
                     self.reservation = Some(line);
                     continue;

@@ -13,7 +13,7 @@ pub(crate) const LIMITED: &str = "limited-";
 const TAKEN: &str = "trusted.dunlin.kills";
 
 /// The quota of the group with this path.
-pub(crate) fn quota_of(group: &Path) -> Option<Quota> {
+pub fn quota_of(group: &Path) -> Option<Quota> {
     let mut parts = group.file_name()?.to_str()?.strip_prefix(LIMITED)?.split('-');
     let id = u64::from_str_radix(parts.next()?, 16).ok()?;
     let limits = Limits {

@@ -29,6 +29,11 @@ impl NestShm {
         if store::label_of(file)?.as_ref() != Some(label) {
             store::set_label(file, label)?;
         }
+        self.await_calls()
+    }
+
+    /// See [`ShmMount::await_calls`].
+    pub fn await_calls(&self) -> io::Result<()> {
         self.mount()?.await_calls()
     }
 

@@ -79,8 +79,12 @@ request!(ListShm, "list shm", std::result::Result<BTreeMap<Vec<u8>, u32>, i32>);
 
 impl Union {
     pub(super) fn serve_findings(self: &Arc<Self>, handlers: &mut RequestHandlers) {
-        handlers.add(self, |union, _, ProbeShm { subject }| Ok(union.probe(&subject, true)));
+        handlers.add(self, |union, _, ProbeShm { subject }| {
+            union.end_monopoly();
+            Ok(union.probe(&subject, true))
+        });
         handlers.add(self, |union, _, ListShm { path, after }| {
+            union.end_monopoly();
             let page = |all: BTreeMap<_, _>| {
                 all.into_iter()
                     .filter(|(name, _)| *name > after)
@@ -106,7 +110,12 @@ impl Union {
         }
     }
 
-    pub(super) fn note_change(&self, path: &[u8]) {
+    /// Whether any name has just changed on several nodes.
+    pub(super) fn has_changed(&self) -> bool {
+        lock(&self.changed).values().any(|at| at.elapsed() < DOUBT_LASTS)
+    }
+
+    pub fn note_change(&self, path: &[u8]) {
         let mut changed = lock(&self.changed);
         changed.retain(|_, at| at.elapsed() < DOUBT_LASTS);
         changed.insert(Subject::Path(path.to_vec()).key(), Instant::now());

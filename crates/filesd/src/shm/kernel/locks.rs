@@ -1,8 +1,8 @@
 //! Turns the kernel's requests about locks into calls of the server.
 
 use super::{Kernel, failed};
-use crate::client::callers::Caller;
 use crate::shm::lock_table::{Entry, Owner};
+use crate::shm::server::Call;
 use dunlin_files::shm::wire::ShmLock;
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock, Request};
 use rustix::io::Result;
@@ -50,20 +50,20 @@ fn answer(result: Result<()>, reply: ReplyEmpty) {
 
 impl Kernel {
     pub(super) fn set_lock(&self, request: &Request, asked: Asked, pid: u32, waits: bool, reply: ReplyEmpty) {
-        let (server, caller, number) = (self.0.clone(), Caller::of(request), request.request_id().0);
-        self.0.run(caller, move |it| match it.owned(asked.entry, pid) {
+        let (server, call) = (self.0.clone(), Call::of(request));
+        self.0.run(call, move |it| match it.owned(asked.entry, pid) {
             Err(error) => reply.error(failed(error)),
             Ok(range) if asked.unlocks => answer(server.unlock(&range), reply),
             Ok(wanted) if !waits => answer(it.try_lock(&wanted), reply),
             Ok(wanted) => match it.attempt_lock(&wanted) {
-                Ok(Some(_)) => server.run_apart(caller, move |it| answer(it.await_lock(&wanted, number), reply)),
+                Ok(Some(_)) => server.run_apart(call, move |it| answer(it.await_lock(&wanted), reply)),
                 result => answer(result.map(drop), reply),
             },
         });
     }
 
     pub(super) fn test_lock(&self, request: &Request, asked: Asked, reply: ReplyLock) {
-        self.0.run(Caller::of(request), move |it| {
+        self.0.run(Call::of(request), move |it| {
             match it.owned(asked.entry, 0).and_then(|wanted| it.test_lock(&wanted)) {
                 Ok(Some((found, pid))) => reply.locked(found.start, found.last, found.write.into(), pid.unwrap_or(0)),
                 Ok(None) => reply.locked(0, 0, F_UNLCK, 0),

@@ -5,7 +5,7 @@ use dunlin_files::errno;
 use dunlin_files::local::{attributes_of, stat_at};
 use dunlin_files::shm::service::DAEMON;
 use dunlin_files::shm::service::HANDLE_OF;
-use dunlin_files::shm::store::{self, OWN_ATTRIBUTES, handle_of, label_of};
+use dunlin_files::shm::store::{self, OWN_ATTRIBUTES, Store, handle_of, label_of};
 use dunlin_files::shm::wire::{EntryAccess, EntryEdit, EntryFacts, FileExtent, Label, ShmCall, StoreHandle};
 use dunlin_files::wire::{NodeAttributes, ROOT};
 use dunlin_proto::form;
@@ -41,24 +41,35 @@ struct Stub {
 pub(super) struct Inodes {
     /// Each with the kernel's count of lookups.
     handles: HashMap<u64, (StoreHandle, u64)>,
+    /// Those that the kernel may remember from an earlier service. Their counts are unknown.
+    inherited: HashMap<u64, StoreHandle>,
     stubs: BTreeMap<u64, Stub>,
     /// A handle does not keep its inode. But a call must find the one that it has looked up, also if that has been replaced.
     kept: HashMap<u64, Kept>,
 }
 
 impl Inodes {
-    pub fn new(root: StoreHandle) -> Inodes {
-        Inodes {
-            handles: HashMap::from([(ROOT, (root, 1))]),
+    pub fn new(store: &Store, is_successor: bool) -> Result<Inodes> {
+        let named = is_successor.then(|| store.walk()).into_iter().flatten().flatten();
+        let handle = |path: &[u8]| store.open(path).and_then(|it| handle_of(&it)).ok();
+        Ok(Inodes {
+            handles: HashMap::from([(ROOT, (handle_of(&store.0)?, 1))]),
+            inherited: named.filter_map(|it| Some((it.inode, handle(&it.name)?))).collect(),
             stubs: BTreeMap::new(),
             kept: HashMap::new(),
-        }
+        })
+    }
+
+    pub fn inherit(&mut self, node: u64, handle: StoreHandle) {
+        self.inherited.insert(node, handle);
     }
 }
 
 impl Server {
     pub(super) fn handle(&self, node: u64) -> Result<StoreHandle> {
-        Ok(lock(&self.inodes).handles.get(&node).ok_or(Errno::STALE)?.0.clone())
+        let inodes = lock(&self.inodes);
+        let known = inodes.handles.get(&node).map(|(handle, _)| handle);
+        known.or(inodes.inherited.get(&node)).cloned().ok_or(Errno::STALE)
     }
 
     pub fn file(&self, node: u64) -> Result<OwnedFd> {
@@ -232,7 +243,11 @@ impl CallContext<'_> {
             return form::encode(&self.server.handle(wanted.parse().unwrap_or(0))?).map_err(errno);
         }
         match text {
-            DAEMON => self.server.line.meet(self.caller).map(|()| Vec::new()),
+            DAEMON => {
+                // A child of the last daemon may still have the connection.
+                self.server.monopoly.end();
+                self.server.line.meet(self.caller).map(|()| Vec::new())
+            }
             _ if text.starts_with(OWN_ATTRIBUTES) => self.server.locks.attribute(node, text),
             _ => store::extended(&self.server.file(node)?, Some(name)),
         }

@@ -22,13 +22,11 @@ const MAX_INTERRUPTS: usize = 4096;
 /// How often a waiter for a lock of this node looks whether it is being killed.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
 pub(super) struct Locks {
     state: Mutex<State>,
     changed: Condvar,
 }
 
-#[derive(Default)]
 struct State {
     held: LockTable,
     /// By thread: what the other nodes are being asked for. Of two nodes that ask at once, at least one sees the other.
@@ -41,6 +39,20 @@ struct State {
 }
 
 impl Locks {
+    pub(super) fn new(held: LockTable) -> Locks {
+        let state = State {
+            held,
+            asked: HashMap::new(),
+            awaited: HashMap::new(),
+            closed_at: HashMap::new(),
+            interrupts: VecDeque::new(),
+        };
+        Locks {
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+        }
+    }
+
     fn change<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
         let result = work(&mut lock(&self.state));
         self.changed.notify_all();
@@ -174,9 +186,9 @@ impl CallContext<'_> {
         }
     }
 
-    /// Fails with EINTR if the request with this number is interrupted.
-    pub fn await_lock(&self, wanted: &Entry, request: u64) -> Result<()> {
-        let result = self.keep_asking(wanted, request);
+    /// Fails with EINTR if the request is interrupted.
+    pub fn await_lock(&self, wanted: &Entry) -> Result<()> {
+        let result = self.keep_asking(wanted, self.request);
         lock(&self.server.locks.state).awaited.remove(&self.caller.thread);
         result
     }

@@ -6,7 +6,7 @@ use dunlin_files::local::{link_of, stat_at};
 use dunlin_files::shm::service::BY_HANDLE;
 use dunlin_files::shm::store::{self, StoreEntry, handle_of, is_hidden, is_shown, open_below};
 use dunlin_files::shm::wire::{ShmAnswer, ShmCall, StoreHandle, StoreName};
-use dunlin_files::wire::{EntryName, NodeAttributes};
+use dunlin_files::wire::{EntryName, NodeAttributes, ROOT};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, RenameFlags};
@@ -20,6 +20,9 @@ use std::sync::Arc;
 const MAX_LISTED: usize = 4 << 20;
 /// What readdir(3) shows for a file of another node.
 const UNKNOWN_INODE: u64 = u32::MAX as u64;
+
+/// So many high bits of a directory's handle tell which service has opened it.
+const LIFE_BITS: u32 = 16;
 
 /// The entries that an open directory had at its first read, and the user who has read them.
 pub(super) struct Listing(Arc<[StoreEntry]>, u32);
@@ -35,8 +38,8 @@ pub(in crate::shm) struct NewInode {
     pub target: Vec<u8>,
 }
 
-/// A name with its directory.
-struct Place<'a>(OwnedFd, &'a [u8]);
+/// A name with its directory, and the node of that directory.
+struct Place<'a>(OwnedFd, &'a [u8], u64);
 
 impl Place<'_> {
     fn entry(&self) -> Result<Option<OwnedFd>> {
@@ -52,7 +55,7 @@ impl Place<'_> {
 
     /// An empty name makes a file without one.
     fn make(&self, new: &NewInode) -> Result<OwnedFd> {
-        let Place(directory, name) = self;
+        let Place(directory, name, _) = self;
         let inherits = store::extended(directory, Some(b"system.posix_acl_default")).is_ok();
         let mode = Mode::from_raw_mode(if inherits { new.mode } else { new.mode & !new.umask });
         let how = OFlags::RDWR | OFlags::CLOEXEC;
@@ -68,6 +71,14 @@ impl Place<'_> {
 }
 
 impl Server {
+    pub fn open_directory(&self) -> u64 {
+        self.life << (u64::BITS - LIFE_BITS) | dunlin_sys::random() >> LIFE_BITS
+    }
+
+    fn has_opened(&self, handle: u64) -> bool {
+        (handle ^ self.life << (u64::BITS - LIFE_BITS)).leading_zeros() >= LIFE_BITS
+    }
+
     pub fn close_directory(&self, handle: u64) {
         lock(&self.listings).remove(&handle);
     }
@@ -87,14 +98,34 @@ impl CallContext<'_> {
         Ok(Place(
             directory.map_err(|error| if error == Errno::STALE { Errno::NOENT } else { error })?,
             &at.name,
+            at.parent,
         ))
+    }
+
+    /// Whether another node may have or make this name, whatever has it here.
+    fn is_contested(&self, place: &Place<'_>) -> Result<bool> {
+        Ok(!(place.2 == ROOT && self.server.monopoly.covers(place.1)) && self.is_public(&place.0)?)
+    }
+
+    /// What a service has made for this very call before it was killed. The kernel has kept the directory locked since it
+    /// found the name missing, and what the daemon adds has a label or another's content.
+    fn made_before(&self, place: &Place<'_>, new: &NewInode) -> Result<Option<OwnedFd>> {
+        let Some(entry) = (self.is_resent() && !place.1.is_empty()).then(|| place.entry()) else {
+            return Ok(None);
+        };
+        let kind = FileType::from_raw_mode(new.mode);
+        let is_new = |stat: fs::Stat| {
+            (FileType::from_raw_mode(stat.st_mode), stat.st_uid) == (kind, self.caller.user)
+                && (kind != FileType::RegularFile || stat.st_size == 0)
+        };
+        Ok(entry?.filter(|it| fs::fstat(it).is_ok_and(is_new) && store::label_of(it) == Ok(None)))
     }
 
     /// Whether another node may have this name.
     fn is_common(&self, place: &Place<'_>) -> Result<bool> {
         match place.entry()? {
             Some(entry) => Ok(self.label(&entry)?.is_some()),
-            None => Ok(!is_hidden(place.1) && self.is_public(&place.0)?),
+            None => Ok(!is_hidden(place.1) && self.is_contested(place)?),
         }
     }
 
@@ -116,7 +147,8 @@ impl CallContext<'_> {
         }
         let above = OnceCell::new();
         let step = |it: &Self| match place.entry()?.map(|entry| server.enter(&entry)) {
-            None if is_hidden(place.1) || !it.is_public(&place.0)? => Err(Errno::NOENT),
+            None if is_hidden(place.1) || !it.is_contested(&place)? => Err(Errno::NOENT),
+            None if at.parent == ROOT && server.monopoly.is_due() => Ok(Step::Ask(ShmCall::Monopolize)),
             None | Some(Err(Errno::STALE)) => {
                 // They may change while the daemon asks the other nodes.
                 above.get_or_init(|| server.store.path_of(&place.0).and_then(|it| server.rights_down_to(&it)));
@@ -142,17 +174,26 @@ impl CallContext<'_> {
             },
         );
         let is_shown = !at.name.is_empty() && is_shown(&at.name, FileType::from_raw_mode(new.mode));
-        let step = |it: &Self| match is_shown && it.reservation.is_none() && it.is_public(&place.0)? {
+        let step = |it: &Self| match is_shown && it.reservation.is_none() && it.is_contested(&place)? {
             true => Ok(Step::Ask(ShmCall::Reserve(place.name()?))),
             false => owner.lend(|| place.make(new)).map_err(errno)?.map(Step::Done),
         };
-        let file = self.settle(step, |_| Err(Errno::IO))?;
+        let file = match self.made_before(&place, new)? {
+            Some(file) => file,
+            None => self.settle(step, |_| Err(Errno::IO))?,
+        };
         Ok((self.server.enter(&file)?, file))
     }
 
     pub fn link(&mut self, node: u64, at: &EntryName) -> Result<NodeAttributes> {
         let (file, place) = (self.server.file(node)?, self.place(at)?);
+        let is_linked = || {
+            place
+                .entry()
+                .is_ok_and(|it| it.and_then(|it| fs::fstat(it).ok()).is_some_and(|it| it.st_ino == node))
+        };
         self.carry_out(|it| match it.label(&file)? {
+            _ if it.is_resent() && is_linked() => Ok(Step::Done(())),
             Some(_) => Ok(Step::Ask(ShmCall::Link(handle_of(&file)?, place.name()?))),
             None if it.reservation.is_none() && it.is_common(&place)? => Ok(Step::Ask(ShmCall::Reserve(place.name()?))),
             None => fs::linkat(CWD, link_of(&file), &place.0, place.1, AtFlags::SYMLINK_FOLLOW).map(Step::Done),
@@ -185,9 +226,9 @@ impl CallContext<'_> {
         let old = to.entry()?;
         // A private target needs the claim too, because another node may be replacing it.
         let needs_claim =
-            |it: &Self| -> Result<bool> { Ok(it.is_public(&to.0)? || it.is_common(&from)? || it.is_common(&to)?) };
+            |it: &Self| -> Result<bool> { Ok(it.is_contested(&to)? || it.is_common(&from)? || it.is_common(&to)?) };
         let renamed = self.carry_out(|it| match needs_claim(it)? {
-            _ if it.was_lost && how.contains(RenameFlags::EXCHANGE) => Err(Errno::IO),
+            _ if it.may_be_done() && how.contains(RenameFlags::EXCHANGE) => Err(Errno::IO),
             true => Ok(Step::Ask(ShmCall::Rename(from.name()?, to.name()?, flags))),
             false => fs::renameat_with(&from.0, from.1, &to.0, to.1, how).map(Step::Done),
         });
@@ -202,8 +243,8 @@ impl CallContext<'_> {
         {
             self.server.keep(stat.st_ino, old, result.is_ok());
         }
-        // A name is missing if a daemon has taken it away just before its death.
-        if self.was_lost && result == Err(Errno::NOENT) {
+        // A name is missing if a daemon or a service has taken it away just before its death.
+        if self.may_be_done() && result == Err(Errno::NOENT) {
             Ok(())
         } else {
             result
@@ -214,6 +255,10 @@ impl CallContext<'_> {
     pub fn list(&mut self, node: u64, handle: u64, is_start: bool) -> Result<Arc<[StoreEntry]>> {
         if let Some(known) = lock(&self.server.listings).get(&handle).filter(|_| !is_start) {
             return Ok(known.0.clone());
+        }
+        // An offset means nothing in a new listing, which would miss names.
+        if !is_start && !self.server.has_opened(handle) {
+            return Err(Errno::IO);
         }
         let directory = self.server.file(node)?;
         let step = |it: &Self| match it.is_public(&directory)? {
