@@ -184,3 +184,35 @@ fn a_program_whose_files_have_died_can_be_drained() {
     assert!(drained.status.success(), "{drained:?}");
     assert_eq!(agent.ask("pages[:], open('/etc/passwd').read(4)"), "(b'root', 'root')");
 }
+
+#[test]
+fn a_killed_file_service_is_replaced_and_harms_no_program_at_home() {
+    const VOLUME: &str = "/var/tmp/own/volume";
+    let it = Apart::new("root-service");
+    let (lab, mut stayer, mut mover) = (&it.lab, it.agent("stayer"), it.agent("mover"));
+    it.at_home("mkdir volume; echo kept >volume/file; head -c 4096 /dev/zero >mapped");
+    crate::support::commands::start(lab, "n1", &["--volume", VOLUME, "--cwd", "/"], "exec sleep 1000");
+    does(
+        &mut stayer,
+        &["own = open('own', 'wb', 0); fcntl.flock(own, fcntl.LOCK_EX)"],
+    );
+    lab.move_process(mover.pid, "n2");
+    // The service holds up each open(2) for writing of that file at home.
+    does(
+        &mut mover,
+        &["f = open('mapped', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[0] = 1; m.flush()"],
+    );
+
+    let service = rustix::process::Pid::from_raw(it.service("n1")).unwrap();
+    rustix::process::kill_process(service, rustix::process::Signal::KILL).unwrap();
+    assert_eq!(
+        stayer.ask("own.write(b'x'), open('mapped', 'r+b').read(1)[0]"),
+        "(1, 1)"
+    );
+    assert_eq!(it.at_home("flock -n own true || echo locked"), "locked\n");
+    lab.until("the volume is back", |_| {
+        stayer.ask("open('volume/file').read()") == r"'kept\n'"
+    });
+    lab.move_process(stayer.pid, "n3");
+    assert_eq!(stayer.ask("own.write(b'y'), open('own').read()"), "(1, 'xy')");
+}

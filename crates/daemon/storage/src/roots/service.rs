@@ -33,6 +33,9 @@ const TICKET_LASTS: Duration = Duration::from_secs(3);
 const MAX_TICKETS: usize = 4096;
 /// How many threads may work on equal wishes.
 const AT_ONCE: usize = 4;
+/// The pause before each try to replace a service that has ended, and for how long that is tried.
+const REPLACE_AFTER: Duration = Duration::from_millis(200);
+const REPLACE_WITHIN: Duration = Duration::from_secs(30);
 
 /// Announces a connection of the caller's file service. The reply has the key of the called one, and the ticket.
 #[derive(Debug, Serialize, Deserialize)]
@@ -111,12 +114,24 @@ impl FileRoots {
                 );
                 this.peers.barrier.disarm();
                 *lock(&this.service.identity) = None;
+                this.replace_service();
             }
         })?;
         *known = Some(identity);
         drop(known);
         self.follow_members();
         Ok(identity)
+    }
+
+    /// Starts the next service, which mounts the volumes again. The last one may still have its socket at first.
+    fn replace_service(self: &Arc<Self>) {
+        let start = || match dunlin_sys::poll::until(self.nest.init(), PollFlags::IN, Instant::now() + REPLACE_AFTER)? {
+            // The service has ended with init.
+            true => Ok(()),
+            false => self.service().map(drop),
+        };
+        let started = timers::retry(REPLACE_WITHIN, Duration::ZERO, start, Result::is_err);
+        log("starting the file service again", started);
     }
 
     /// Looks after the [sleepers] now, and after each firing. An earlier daemon may have left some.
