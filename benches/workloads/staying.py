@@ -1,0 +1,87 @@
+"""staying.py JOB [DIRECTORY]: does everyday work of a program that never moves, and prints its milliseconds."""
+import contextlib
+import multiprocessing
+import os
+import sqlite3
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+
+Work = Callable[[], object]
+GIT = ["git", "-c", "user.name=bench", "-c", "user.email=bench@localhost"]
+
+
+def commits() -> Iterator[Work]:
+    with tempfile.TemporaryDirectory(dir=".") as place, contextlib.closing(sqlite3.connect(f"{place}/db", isolation_level=None)) as db:
+        db.executescript("pragma journal_mode=wal; pragma synchronous=off; create table t(x)")
+        yield lambda: [db.execute("insert into t values(?)", (n,)) for n in range(3000)]
+
+
+def small_files() -> Iterator[Work]:
+    def work() -> None:
+        for n in range(1000):
+            with open(f"{place}/{n}", "wb") as new:
+                new.write(b"x" * 2000)
+        for n in range(1000):
+            with open(f"{place}/{n}", "rb") as old:
+                old.read()
+            os.unlink(f"{place}/{n}")
+
+    with tempfile.TemporaryDirectory(dir=".") as place:
+        yield work
+
+
+def cached_reads() -> Iterator[Work]:
+    """The file is open for writing too, as that of a database is."""
+    with tempfile.NamedTemporaryFile(dir=".", buffering=0) as table:
+        table.write(b"x" * (8 << 20))
+        yield lambda: sum(len(os.pread(table.fileno(), 8192, n * 7919 % 1000 * 8192)) for n in range(20000))
+
+
+def git_status() -> Iterator[Work]:
+    """The repository is made once, and travels with a volume. The first call refreshes its index, and does not count."""
+    def status(count: int) -> None:
+        for _ in range(count):
+            if subprocess.check_output([*GIT, "-C", "tree", "status", "--porcelain"]):
+                raise RuntimeError("git sees a change")
+
+    if not os.path.exists("tree"):
+        for n in range(2000):
+            os.makedirs(f"tree/{n % 50}", exist_ok=True)
+            with open(f"tree/{n % 50}/{n}", "w") as file:
+                print(n, file=file)
+            # git reads a file that is as young as its index.
+            os.utime(file.name, (1, 1))
+        for words in (["init", "-q"], ["add", "."], ["commit", "-qm", "all"]):
+            subprocess.run([*GIT, "-C", "tree", *words], check=True)
+    status(1)
+    yield lambda: status(5)
+
+
+def queues() -> Iterator[Work]:
+    """The first queue imports modules, and does not count."""
+    def work(count: int) -> None:
+        for _ in range(count):
+            multiprocessing.Queue().close()
+
+    work(1)
+    yield lambda: work(100)
+
+
+def pipelines() -> Iterator[Work]:
+    yield lambda: subprocess.run(["sh", "-c", "for n in $(seq 300); do echo $n | cat >/dev/null; done"], check=True)
+
+
+def main(name: str, directory: str = "/") -> None:
+    os.chdir(directory)
+    jobs = {job.__name__: job for job in (commits, small_files, cached_reads, git_status, queues, pipelines)}
+    with contextlib.contextmanager(jobs[name])() as work:
+        began = time.perf_counter()
+        work()
+        print((time.perf_counter() - began) * 1e3)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
