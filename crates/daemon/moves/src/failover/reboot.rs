@@ -107,7 +107,9 @@ impl Failover {
             self.tasks.home.begin_anew();
         }
         if self.had_another_nest(own.number)? {
-            self.tasks.events.record(&What::Rebooted);
+            self.tasks
+                .events
+                .record(&What::Rebooted(self.tasks.intake.is_drained()));
             self.introduce_to(&self.tasks.introductions.strangers(&self.tasks.peers), own.number);
         }
         Ok(())
@@ -213,7 +215,10 @@ impl Failover {
             return Ok(());
         }
         if known.is_some() {
-            self.tasks.events.record(&What::Reborn(self.tasks.peers.name(node)));
+            let is_drained = self.tasks.peers.members.table().register.drained.contains(&node);
+            self.tasks
+                .events
+                .record(&What::Reborn(self.tasks.peers.name(node), is_drained));
             self.tasks.introductions.note_reboot(node);
             self.lose(node);
         }

@@ -29,6 +29,8 @@ pub enum What {
     Silent(String),
     /// The voters have called a node dead.
     Dead(String),
+    /// The same of a node that was drained, which is usually switched off on purpose.
+    DrainedDead(String),
     /// A node has shut down in order.
     Off(String),
     /// A process has moved from this node to that one, with so many others, and this freeze. It has the waits if all
@@ -54,10 +56,10 @@ pub enum What {
     Terminated(Program, String),
     /// A node has left the cluster, or was removed.
     Removed(String),
-    /// Another node was started anew before it was called dead.
-    Reborn(String),
-    /// This node was started anew.
-    Rebooted,
+    /// Another node was started anew before it was called dead. With `true`, it was drained.
+    Reborn(String, bool),
+    /// The same of this node.
+    Rebooted(bool),
     /// A process was on a node that is gone.
     Lost(Program, String),
     /// A process on this node ends, because this many pages of it were on nodes that are gone.
@@ -112,6 +114,7 @@ impl What {
             What::Admitted(node) => ("admitted", false, Some(node), None),
             What::Silent(node) => ("silent", true, Some(node), None),
             What::Dead(node) => ("dead", true, Some(node), None),
+            What::DrainedDead(node) => ("dead", false, Some(node), None),
             What::Off(node) => ("off", false, Some(node), None),
             What::Moved(program, node, ..) => ("moved", false, Some(node), Some(program)),
             What::Exited(program, _) => ("exited", false, None, Some(program)),
@@ -124,8 +127,8 @@ impl What {
             What::Undrained => ("undrained", false, None, None),
             What::Terminated(program, _) => ("terminated", true, None, Some(program)),
             What::Removed(node) => ("removed", false, Some(node), None),
-            What::Reborn(node) => ("reborn", true, Some(node), None),
-            What::Rebooted => ("rebooted", true, None, None),
+            What::Reborn(node, is_drained) => ("reborn", !is_drained, Some(node), None),
+            What::Rebooted(is_drained) => ("rebooted", !is_drained, None, None),
             What::Lost(program, node) => ("lost", true, Some(node), Some(program)),
             What::Incomplete(program, _, node) => ("killed", true, Some(node), Some(program)),
             What::Outvoted(program) => ("killed", true, None, Some(program)),
@@ -173,6 +176,7 @@ impl fmt::Display for What {
                 DEAD.as_secs()
             ),
             What::Dead(node) => write!(f, "{node} is dead, by a vote: what ran there is lost"),
+            What::DrainedDead(node) => write!(f, "{node} is dead, by a vote; it was drained"),
             What::Off(node) => write!(f, "{node} has shut down in order"),
             What::Moved(program, node, others, freeze, waits) => {
                 let others = if *others > 0 {
@@ -208,8 +212,10 @@ impl fmt::Display for What {
             What::Undrained => write!(f, "this node takes programs in again"),
             What::Terminated(program, why) => write!(f, "{program} gets SIGTERM, because this node shuts down: {why}"),
             What::Removed(node) => write!(f, "{node} has left the cluster, or was removed"),
-            What::Reborn(node) => write!(f, "{node} was started anew: what ran there before is lost"),
-            What::Rebooted => write!(f, "this node was started anew: what ran here before is lost"),
+            What::Reborn(node, true) => write!(f, "{node} was started anew; it was drained"),
+            What::Rebooted(true) => write!(f, "this node was started anew; it was drained"),
+            What::Reborn(node, false) => write!(f, "{node} was started anew: what ran there before is lost"),
+            What::Rebooted(false) => write!(f, "this node was started anew: what ran here before is lost"),
             What::Lost(program, node) => write!(f, "{program} is lost: it was on {node}"),
             What::FilesLost(program, node) => {
                 write!(f, "{program} is killed, and will start anew: its files were on {node}")

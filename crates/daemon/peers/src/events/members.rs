@@ -15,6 +15,9 @@ pub(super) fn changes(before: &Members, now: &Members) -> Vec<What> {
         match find(before, node.slot).map(|old| old.is_away) {
             None => Some(What::Joined(name)),
             Some(false) if now.register.off.contains(&node.slot) => Some(What::Off(name)),
+            Some(false) if node.is_away && before.register.drained.contains(&node.slot) => {
+                Some(What::DrainedDead(name))
+            }
             Some(false) if node.is_away => Some(What::Dead(name)),
             Some(true) if !node.is_away => Some(What::Admitted(name)),
             Some(_) => None,
@@ -42,5 +45,18 @@ mod tests {
         };
         assert_eq!(kinds(8), ["removed n4", "dead n2", "admitted n3", "joined n5"]);
         assert!(kinds(9).is_empty());
+    }
+
+    #[test]
+    fn nothing_is_called_lost_with_a_drained_node() {
+        let mut before = table(7, &[1, 2, 3], &[]);
+        before.register.drained.insert(Slot(2));
+        let changes = changes(&before, &table(8, &[1, 2, 3], &[2, 3]));
+        let told = Vec::from_iter(
+            changes
+                .iter()
+                .map(|it| (it.facts().kind, it.to_string().contains("lost"))),
+        );
+        assert_eq!(told, [("dead", false), ("dead", true)]);
     }
 }
