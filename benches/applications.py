@@ -163,8 +163,8 @@ def redis(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 def java(lab: Lab, quick: bool) -> Iterator[Row]:
-    """The JVM keeps no statistics in /tmp, because a drain refuses to leave that file behind."""
-    source, command = WORKLOADS / "Store.java", "java -XX:-UsePerfData"
+    """The JVM has its default settings, so its statistics in /tmp follow it."""
+    source, command = WORKLOADS / "Store.java", "java"
 
     def start(cluster: Cluster) -> int:
         cluster.shell(f"mkdir {VOLUME}; cat >{VOLUME}/Store.java <<'END'\n{source.read_text()}END")

@@ -5,6 +5,7 @@
     names     the start of a run with a name, which needs a vote, against one without
     idle      the CPU of all daemons and inits while 1,000 sleepers are on other nodes than their home
     gateway   the longest wait of an outside client while the gateway's node is drained and switched off
+    record    what the record of written files adds to the time of a small file, on ext4 and on tmpfs
     copy      the rate at which a volume leaves over a link of 1 Gbit/s, against rsync
     database  pgbench on a volume that has arrived, against a plain directory of that node and against bindfs
 
@@ -31,6 +32,7 @@ from volumes import copy, database
 MOST_GROWTH = 12
 MOST_IDLE_PERCENT = 2
 MOST_WAIT_MS = 200
+MOST_RECORDING = 1.03
 
 
 @contextmanager
@@ -124,5 +126,23 @@ def gateway(lab: Lab, quick: bool) -> Iterator[Row]:
             yield row("gateway", f"{kind} connection, server {server}", "ms", longest, against="ms at most", reference=MOST_WAIT_MS, **goal)
 
 
+def record(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Two equal file systems take turns. Init does not see the second, which is mounted in another mount namespace."""
+    own = Lab(lab.dunlin, 1)
+    own.options = ("--own-files", "--shared", str(own.work))
+    ext4 = f"image=$(mktemp -p {own.work}); mkfs.ext4 -qF $image 256M >&2; mount $image $0"
+    with own:
+        for kind, steps in (("ext4", ext4), ("tmpfs", "mount -t tmpfs none $0")):
+            recorded, plain = f"/mnt/{kind}-recorded", f"/mnt/{kind}-plain"
+            mount = f"sh -ec 'mkdir $0; {steps}'"
+            own.call("run", "--cwd", "/", "--", "sh", "-c", f"{mount} {recorded}")
+            rounds = f"{mount} {plain} && {own.work}/small_files {20 if quick else 200} {recorded} {plain}"
+            lines = own.call("run", "--cwd", "/", "--", "unshare", "-m", "sh", "-c", rounds).splitlines()
+            times = [[float(us) for us in line.split()] for line in lines]
+            goal = {"ratio": median(one / other for one, other in times), "at_most": MOST_RECORDING, "goal": f"≤ {MOST_RECORDING}"}
+            without = median(other for _, other in times)
+            yield row("record", f"a file of 1 KiB on {kind}", "µs", [one for one, _ in times], against="µs without", reference=without, **goal)
+
+
 if __name__ == "__main__":
-    main("drain", __doc__, [many, names, idle, gateway, copy, database])
+    main("drain", __doc__, [many, names, idle, gateway, record, copy, database])

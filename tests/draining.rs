@@ -62,7 +62,7 @@ fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
 #[test]
 fn a_tree_that_no_node_takes_is_tried_once_for_each_node() {
     let lab = Lab::up("drain-tree", &Options::default());
-    let script = "mkdir /var/tmp/only-here && cd /var/tmp/only-here && sleep 1000 | sleep 1000 | sleep 1000";
+    let script = "mkdir /opt/only-here && cd /opt/only-here && sleep 1000 | sleep 1000 | sleep 1000";
     let root = start(&lab, "n1", &[], script);
     lab.until("the pipeline runs", |rows| rows.len() == 4);
 
@@ -71,7 +71,7 @@ fn a_tree_that_no_node_takes_is_tried_once_for_each_node() {
     assert_eq!(drained.status.code(), Some(4), "{said}");
     // A slow drain also tells a refusal on its way.
     let (_, last) = said.split_once("these stay").expect(&said);
-    assert_eq!(last.matches("file /var/tmp/only-here").count(), 4, "{said}");
+    assert_eq!(last.matches("file /opt/only-here").count(), 4, "{said}");
     let log = std::fs::read_to_string(lab.layout().daemon_log("n1")).unwrap();
     for node in ["n2", "n3"] {
         let attempt = format!("the tree of {root} does not go to {node}: ");

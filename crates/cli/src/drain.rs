@@ -75,47 +75,19 @@ pub fn follow(
             leaves_files,
         },
     };
-    let mut has_warned = leaves_files;
     target.follow(&request, |reply| match reply {
         Reply::Left {
             pid,
             to,
             remaining,
             mode,
-        } => {
-            if !std::mem::replace(&mut has_warned, true)
-                && let Some(warning) = of_own_files(target)
-            {
-                each(Step::Warning(warning))?;
-            }
-            each(Step::Left(format!(
-                "process {pid} runs on {to} now ({mode}); {remaining} left on {node}"
-            )))
-        }
+        } => each(Step::Left(format!(
+            "process {pid} runs on {to} now ({mode}); {remaining} left on {node}"
+        ))),
         Reply::Warning(warning) => each(Step::Warning(format!("warning: {}", plain_problem(&warning)))),
         // A daemon of release 0.2.0 has drained the node, or has passed the request on.
         Reply::Note(note) if note.starts_with("warning: ") => each(Step::Warning(plain_message(&note))),
         Reply::Note(note) => each(Step::Note(plain(&note))),
         other => Err(exit::unexpected(other)),
     })
-}
-
-/// The warning that a drained program finds other files on its new node, if that is so.
-fn of_own_files(target: &Target) -> Option<String> {
-    let Ok(Reply::Shared { directories, .. }) = target.ask(&Request::Shared) else {
-        return None;
-    };
-    if directories.iter().any(|path| path == "/") {
-        return None;
-    }
-    let hint = match &directories[..] {
-        [] => "no directory is shared; keep its data in a volume (`run --volume`), or on NFS".into(),
-        shared => format!(
-            "keep its data in a volume, or in a shared directory: {}",
-            shared.join(", ")
-        ),
-    };
-    Some(format!(
-        "warning: each node has files of its own, and the programs of a drained node get those of their new nodes\nhint: {hint}"
-    ))
 }

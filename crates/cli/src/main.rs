@@ -211,7 +211,7 @@ enum Command {
         /// When the memory of the programs is sent
         #[arg(long, value_enum, default_value_t = Mode::Auto, conflicts_with = "undo")]
         mode: Mode,
-        /// Also send away the programs that have written files outside volumes; those files stay on the node
+        /// Also send away the programs that have written files which cannot follow them; those files stay on the node
         #[arg(long, conflicts_with = "undo")]
         leave_files: bool,
         /// Leave the programs on the node whose pause is forecast to be longer than so many milliseconds
@@ -317,7 +317,7 @@ pub struct CanMoveArgs {
     /// Check all that `move --tree` takes along
     #[arg(long)]
     tree: bool,
-    /// Check a move with --leave-files, as `dunlin drain` makes it
+    /// Check a move with --leave-files
     #[arg(long)]
     leave_files: bool,
     /// Also make the move and abort it at its last step, to find what only the freeze shows. The program pauses as in a move

@@ -3,12 +3,13 @@
 //! The kernel kills every process of a PID namespace when its PID 1 ends (pid_namespaces(7)). So init does little, and
 //! it outlives the daemon.
 //!
-//! Init has four threads. All of them have TIDs up to 100:
+//! Init has these threads. All of them have TIDs up to 100:
 //! - The main thread answers the daemon and reaps children ([`serve`]).
 //! - `dunlin-steer` receives the system calls that the filter notifies, and chooses the PID for each new task
 //!   ([`notify`], [`steer`]).
 //! - `dunlin-beat` holds leases, without which the node's moved programs stop ([`beats`]).
 //! - `dunlin-nudge` interrupts threads that block in a clone for too long ([`nudger`]).
+//! - `dunlin-written` records which files each run writes ([`written`]).
 //!
 //! The seccomp filter is installed on the main thread only, before it makes any child. The children inherit it. The
 //! other threads have no filter, so init never waits for its own answer.
@@ -34,6 +35,7 @@ mod steer;
 mod store;
 mod surrogates;
 mod users;
+mod written;
 
 use crate::deputy;
 use crate::wire::{self, Blueprint, Built};
@@ -158,7 +160,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         .map(|path| std::path::Path::new(std::ffi::OsStr::from_bytes(path)));
     let lasting = path.map(lasting::LastingPid::open).transpose();
     let lasting = step("opening the file of the last PID", lasting)?;
-    build::furnish(blueprint)?;
+    let layers = build::furnish(blueprint)?;
     let _ = rustix::thread::set_name(c"dunlin-init");
     let (oom_score_adj, open_files) = build::privileges();
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
@@ -228,6 +230,8 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         move |event| outbox.push(event)
     });
     step("starting a thread", thread("dunlin-beat", beat))?;
+    let (recorder, record) = written::Recorder::new(gate.founders.clone(), layers);
+    step("starting a thread", thread("dunlin-written", record))?;
 
     // listen(2), not bind(2), records which process a client sees as its peer (`SO_PEERCRED`), so PID 1 must call it.
     // It is called before the filter is installed, because the filter notifies it.
@@ -266,6 +270,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         guarded_at: gate.guarded_at.clone(),
         reapers: gate.reapers.clone(),
         founders: gate.founders.clone(),
+        recorder,
         store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone(), gate.views.clone()),
         beats,
         daemon: None,

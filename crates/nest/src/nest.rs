@@ -20,6 +20,7 @@ mod sessions;
 mod start;
 mod steer;
 mod store;
+mod written;
 
 use crate::cgroup;
 use crate::shelf::{Record, Shelf};

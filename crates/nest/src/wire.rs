@@ -220,6 +220,24 @@ pub enum Request {
     DeathSignal(Pid),
     /// Asks how long ago a program has last called MADV_GUARD_INSTALL. The answer is `GuardPages`.
     GuardPages,
+    /// Has init record what runs write, except at or below these paths. It may be repeated. The answer is
+    /// `Recorded`.
+    RecordWrites(Vec<Vec<u8>>),
+    /// Asks what the run with this first process has made or written. The answer is `Written`.
+    Written(Pid),
+    /// Adds these paths to the record of such a run. The answer is `Done`.
+    AddWritten(Pid, Vec<Vec<u8>>),
+}
+
+/// What a run has made or written on this node, as far as it still exists.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Written {
+    /// The paths, each with some processes of other runs that have written there too.
+    pub paths: Vec<(Vec<u8>, Vec<Pid>)>,
+    /// Whether paths are missing, because there were too many.
+    pub has_overflowed: bool,
+    /// The processes and surrogates of the run, if it has any path.
+    pub members: Vec<Pid>,
 }
 
 /// A program to start.
@@ -337,6 +355,10 @@ pub enum Answer {
     DeathSignal(Option<(Pid, i32)>),
     /// That time in milliseconds, if any has.
     GuardPages(Option<u64>),
+    /// The device numbers of the mounts on which writes are recorded.
+    Recorded(Vec<u64>),
+    /// The record of a run.
+    Written(Written),
 }
 
 /// An event in the nest.

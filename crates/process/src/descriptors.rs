@@ -277,6 +277,8 @@ pub struct Common {
     pub fetched_for: std::time::Duration,
     /// The files that were opened for read-only mappings, with the rights for that.
     pub mapped: BTreeMap<crate::files::FileRef, (dunlin_sys::rights::Rights, OwnedFd)>,
+    /// The files that a drain has copied for them.
+    pub copies: crate::files::Copies,
     /// The open file descriptions by key.
     pub descriptions: BTreeMap<u64, OwnedFd>,
     /// Those of which the daemon has closed its own descriptor.

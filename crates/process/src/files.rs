@@ -7,6 +7,7 @@
 //! `docs/design/files.md`.
 
 pub mod content;
+mod copies;
 mod deleted;
 mod directories;
 mod identity;
@@ -16,6 +17,7 @@ mod open;
 mod root;
 pub mod sandbox;
 
+pub use copies::{Copies, FileCopy};
 pub(crate) use deleted::DeletedDirectories;
 pub use directories::SharedDirectory;
 pub use dunlin_sys::holders::identify;
@@ -150,6 +152,7 @@ pub struct NestFiles<'a> {
     local: Option<Box<NestFiles<'a>>>,
     /// The files around, if `root` is that of a sandbox.
     outer: Option<Box<NestFiles<'a>>>,
+    copies: Copies,
 }
 
 /// A directory that the nodes share. If another file system is mounted below it, that one is not shared.
@@ -180,6 +183,7 @@ impl<'a> NestFiles<'a> {
             file_root: None,
             local: None,
             outer: None,
+            copies: Copies::default(),
         }
     }
 

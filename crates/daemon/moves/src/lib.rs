@@ -23,6 +23,7 @@ mod links;
 pub mod machine;
 mod memory;
 mod outcome;
+mod own_files;
 mod parts;
 mod payload;
 mod precopy;
@@ -45,6 +46,7 @@ pub use destination::Destination;
 pub use files::SharedFiles;
 pub use lifecycle::MovesSubsystem;
 pub use outcome::{MoveOutcome, Report, Reporter};
+pub use own_files::OwnFiles;
 pub use preflight::Preflight;
 pub use router::Router;
 pub use source::Mover;
@@ -79,6 +81,8 @@ pub(crate) struct Needs {
     pub roots: Arc<FileRoots>,
     /// The directories that follow programs.
     pub volumes: Arc<Volumes>,
+    /// The small files that follow runs in a drain.
+    pub own_files: Arc<OwnFiles>,
     /// The rows of runs.
     pub catalog: Arc<Catalog>,
     /// The pipes of runs.

@@ -9,10 +9,11 @@ use crate::parts::Parts;
 use crate::recovery::Recovery;
 use crate::relatives::Relatives;
 use crate::upkeep::Upkeep;
-use crate::{Destination, Mover, Needs, Preflight, Router, SharedFiles, WrittenFiles};
+use crate::{Destination, Mover, Needs, OwnFiles, Preflight, Router, SharedFiles, WrittenFiles};
 use dunlin_ipc::IpcSubsystem;
 use dunlin_network::NetworkSubsystem;
 use dunlin_peers::RequestHandlers;
+use dunlin_proto::control::Failure;
 use dunlin_proto::members::Members;
 use dunlin_relays::RelaysSubsystem;
 use dunlin_runs::RunsSubsystem;
@@ -20,7 +21,7 @@ use dunlin_shm::{SharedMemory, ShmSubsystem};
 use dunlin_storage::StorageSubsystem;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::calls::Handler;
-use dunlin_tasks::lifecycle::{Subsystem, Transfer};
+use dunlin_tasks::lifecycle::{Evacuation, Phase, Subsystem, Transfer};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +38,9 @@ pub struct MovesSubsystem {
     pub router: Arc<Router>,
     /// Knows which files the nodes share.
     pub files: Arc<SharedFiles>,
-    /// Finds the files from which a drain would separate a program.
+    /// Takes the small files of runs along in a drain.
+    pub own_files: Arc<OwnFiles>,
+    /// Guesses the files from which a drain would separate a program, where they are not recorded.
     pub written: WrittenFiles,
     /// Knows which surrogates are needed.
     pub relatives: Arc<Relatives>,
@@ -67,7 +70,10 @@ impl MovesSubsystem {
         let (arrivals, ipc) = (Arrivals::new(tasks), ipc.clone());
         let relatives = Relatives::new(tasks, arrivals.clone());
         let ends = ExitForwarder::new(tasks, runs.catalog.clone(), arrivals.clone(), relatives.clone());
+        let files = SharedFiles::new(tasks, storage.roots.clone());
+        let own_files = OwnFiles::new(tasks, storage.roots.clone(), runs.catalog.clone(), files.clone());
         let needs = &Needs {
+            own_files: own_files.clone(),
             watch_deputy: Arc::new(move || ipc.watch_deputy()),
             volumes: storage.volumes.clone(),
             roots: storage.roots.clone(),
@@ -84,7 +90,6 @@ impl MovesSubsystem {
         };
         let router = Router::new(tasks, needs);
         let commits = Commits::new(tasks, router.clone());
-        let files = SharedFiles::new(tasks, needs.roots.clone());
         let parts = Arc::new(Parts::new(tasks, needs, &router));
         let preflight = Preflight::new(tasks, needs, files.clone());
         let leftovers = Leftovers::new(tasks, needs);
@@ -132,6 +137,7 @@ impl MovesSubsystem {
             preflight,
             router,
             files,
+            own_files,
             relatives,
             ends,
             arrivals,
@@ -160,6 +166,7 @@ impl Subsystem for MovesSubsystem {
     }
 
     fn restore(&self) -> io::Result<()> {
+        self.parts.start()?;
         self.commits.restore()?;
         self.recovery.recover()
     }
@@ -175,6 +182,13 @@ impl Subsystem for MovesSubsystem {
 
     fn members_changed(&self, _: &Members) -> io::Result<()> {
         self.failover.follow_members()
+    }
+
+    fn evacuate(&self, phase: Phase, _: &mut dyn Evacuation) -> Result<(), Failure> {
+        match phase {
+            Phase::AfterPrograms => self.own_files.settle(),
+            Phase::BeforePrograms | Phase::Objects | Phase::Memory | Phase::Roles => Ok(()),
+        }
     }
 
     fn await_memory(&self) -> Option<Transfer> {

@@ -7,17 +7,18 @@ mod adjustments;
 mod catalog;
 mod files;
 mod locks;
+mod own_files;
 mod relays;
 mod segments;
 pub(super) mod sockets;
 pub(super) mod streams;
 mod terminals;
 
-use crate::Needs;
 use crate::error::ArrivalError;
 use crate::payload::FrozenProcess;
 use crate::records::{Left, WaitingProcess};
 use crate::router::Router;
+use crate::{Asker, Needs};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::restore::Blank;
@@ -32,6 +33,7 @@ use dunlin_proto::ids::MoveId;
 use dunlin_storage::roots::Root;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::surrogates::tasks::KnownRelatives;
+use std::io;
 use std::sync::Arc;
 
 /// All parts of a node.
@@ -47,6 +49,7 @@ impl Parts {
     pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs, router: &Arc<Router>) -> Parts {
         Parts(vec![
             Box::new(files::FilesPart(tasks.clone())),
+            Box::new(own_files::OwnFilesPart(needs.own_files.clone())),
             Box::new(catalog::CatalogPart::new(tasks, needs)),
             Box::new(streams::StreamsPart::new(needs)),
             Box::new(terminals::TerminalsPart::new(tasks)),
@@ -60,6 +63,10 @@ impl Parts {
 
     pub(super) fn serve_peers(&self, handlers: &mut RequestHandlers) {
         self.0.iter().for_each(|part| part.serve_peers(handlers));
+    }
+
+    pub(super) fn start(&self) -> io::Result<()> {
+        self.0.iter().try_for_each(|part| part.start())
     }
 
     pub(super) fn tidy(&self) {
@@ -84,6 +91,11 @@ trait Part: Send + Sync {
     /// Registers the requests that its two sides send each other.
     fn serve_peers(&self, _: &mut RequestHandlers) {}
 
+    /// Readies the nest, before this daemon starts or takes in any program.
+    fn start(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Removes what earlier moves have left. It is called about once a second, while no process arrives.
     fn tidy(&self) {}
 }
@@ -93,6 +105,11 @@ pub(super) type SourceParts = Vec<Box<dyn SourcePart>>;
 /// A part of one move at its source. The methods are in the order of their calls. Until the commit, an abort may follow
 /// any of them, also one that has failed.
 pub(super) trait SourcePart {
+    /// The destination has accepted these processes, and gets their plans next.
+    fn accepted(&mut self, _: &[&Source], _: Asker, _is_tree: bool) -> Result<(), CaptureError> {
+        Ok(())
+    }
+
     /// The destination is ready. Does slow work before the freeze, and returns how many files the freeze will open.
     fn prepare(&mut self, _: &Outlook<'_>) -> Result<usize, CaptureError> {
         Ok(0)

@@ -14,6 +14,7 @@ pub(super) use discovery::Purpose;
 use crate::Needs;
 use crate::files::SharedFiles;
 use crate::memory::Arrivals;
+use crate::own_files::OwnFiles;
 use crate::parts::streams::StreamsPart;
 use dunlin_network::datapath::Datapath;
 use dunlin_process::surroundings::OpenFiles;
@@ -34,6 +35,7 @@ pub struct Preflight {
     relays: Arc<Relays>,
     arrivals: Arc<Arrivals>,
     files: Arc<SharedFiles>,
+    own_files: Arc<OwnFiles>,
     open_files: Arc<OpenFiles>,
     /// The directories that follow processes.
     pub volumes: Arc<Volumes>,
@@ -55,6 +57,7 @@ impl Preflight {
             arrivals: needs.arrivals.clone(),
             partners: partners::Partners::new(tasks, needs, open_files.clone()),
             files,
+            own_files: needs.own_files.clone(),
             open_files,
         })
     }

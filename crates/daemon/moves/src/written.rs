@@ -1,11 +1,13 @@
-//! Finds the files of this node that a program has written by name. A drain would separate it from them.
+//! Guesses which files a program has written where init records nothing: in a nest of 0.2.0, and on a file system that
+//! fanotify cannot watch. A drain would separate it from them.
 //!
-//! Linux does not record who has changed a file. So this searches the places that the process names, for files of its user
-//! that have changed since its start. See docs/design/services.md.
+//! This searches the places that the process names, for files of its user that have changed since its start. See
+//! docs/design/own-files.md.
 
-use crate::{Needs, SharedFiles};
+use crate::own_files::volume_for;
+use crate::{Needs, OwnFiles, SharedFiles};
 use dunlin_nest::Nest;
-use dunlin_process::files::{KERNEL_TREES, proc_fd};
+use dunlin_process::files::proc_fd;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
@@ -50,6 +52,7 @@ pub struct WrittenFiles {
     roots: Arc<FileRoots>,
     catalog: Arc<Catalog>,
     files: Arc<SharedFiles>,
+    own_files: Arc<OwnFiles>,
 }
 
 impl WrittenFiles {
@@ -59,11 +62,23 @@ impl WrittenFiles {
             roots: needs.roots.clone(),
             catalog: needs.catalog.clone(),
             files,
+            own_files: needs.own_files.clone(),
         }
     }
 
+    /// The device numbers of the mounts that need no search.
+    pub fn recorded(&self) -> Vec<u64> {
+        self.own_files.record()
+    }
+
+    /// Whether the nodes have files of their own, and those of the root directory are not recorded.
+    pub fn is_guessing(&self, recorded: &[u64]) -> bool {
+        let root = rustix::fs::fstat(self.tasks.nest.root());
+        !self.roots.shares_all() && root.is_ok_and(|it| !recorded.contains(&it.st_dev))
+    }
+
     /// The obstacle that a process would leave such files.
-    pub fn files_left(&self, pid: Pid) -> Option<Obstacle> {
+    pub fn files_left(&self, pid: Pid, recorded: &[u64]) -> Option<Obstacle> {
         (!self.roots.shares_all() && self.roots.has_own_files(pid)).then_some(())?;
         let host = self.tasks.nest.host_pid(pid).ok()??;
         let dir = ProcDir::process(host);
@@ -75,10 +90,7 @@ impl WrittenFiles {
         let status = dir.status().ok()?;
         // Any user has all capabilities in a user namespace of its own.
         let is_in_namespace = dir.link("ns/user").ok()? == ProcDir::own().link("ns/user").ok()?;
-        let (rights, table) = (
-            status.rights(Ids::FileSystem, is_in_namespace),
-            self.tasks.peers.members.table(),
-        );
+        let rights = status.rights(Ids::FileSystem, is_in_namespace);
         let born = SystemTime::now() - self.tasks.proc.life(pid).ok()??.age;
         let parent = |it: &Pid| Some(self.tasks.proc.life(*it).ok()??.parent);
         let mut lineage = std::iter::successors(Some(pid), parent).take(MOST_ANCESTORS);
@@ -89,19 +101,10 @@ impl WrittenFiles {
             Some((first, at)) => (first, (UNIX_EPOCH + at).clamp(born - 2 * TICK, born + TICK)),
             None => (pid, born - 2 * TICK),
         };
-        let elsewhere = self
-            .files
-            .shared_paths()
-            .all()
-            .into_iter()
-            .chain(table.register.volumes.keys().cloned());
         let search = Search {
             nest: self.tasks.nest.clone(),
-            exempt: elsewhere
-                .map(PathBuf::from)
-                .chain(KERNEL_TREES.iter().chain(&TRANSIENT).map(PathBuf::from))
-                .chain([self.tasks.config.state_dir.clone(), self.tasks.config.disk_dir.clone()])
-                .collect(),
+            exempt: [self.own_files.elsewhere(), TRANSIENT.map(PathBuf::from).into()].concat(),
+            recorded: recorded.to_vec(),
             user: rights.user,
             since,
             has_used_disk: has("write_bytes"),
@@ -119,9 +122,7 @@ impl WrittenFiles {
                 return Some(obstacle(pid, "file", "changes", why, hint));
             }
         };
-        // Root may paste the hint into a shell, and a user has chosen the name.
-        let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
-        let directory = found.first()?.parent()?.to_str().filter(is_plain).unwrap_or("DIR");
+        let directory = volume_for(found.first()?);
         let names = Vec::from_iter(found.iter().map(|path| path.to_string_lossy())).join(", ");
         Some(obstacle(
             pid,
@@ -164,6 +165,7 @@ impl WrittenFiles {
 struct Search {
     nest: Nest,
     exempt: Vec<PathBuf>,
+    recorded: Vec<u64>,
     user: u32,
     since: SystemTime,
     has_used_disk: bool,
@@ -187,7 +189,8 @@ impl Search {
             let Some((file, path, meta)) = self.open(&next).filter(|it| seen.insert(it.1.clone())) else {
                 continue;
             };
-            if !self.has_used_disk && rustix::fs::fstatfs(&file).is_ok_and(|it| COUNTED.contains(&it.f_type)) {
+            let is_counted = || rustix::fs::fstatfs(&file).is_ok_and(|it| COUNTED.contains(&it.f_type));
+            if self.recorded.contains(&meta.dev()) || !self.has_used_disk && is_counted() {
                 continue;
             }
             // The root directory and those like /tmp have the files of everybody.

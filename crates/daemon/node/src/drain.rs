@@ -93,19 +93,34 @@ impl Drain {
         tell: &mut dyn FnMut(Progress),
     ) -> Result<Vec<Obstacle>, Failure> {
         self.set_mark(true)?;
-        let files_left = |pid| (!leaves_files).then(|| self.moves.written.files_left(pid))?;
+        self.moves.own_files.set_lenient(leaves_files);
+        let (written, recorded) = (&self.moves.written, self.moves.written.recorded());
+        let files_left = |pid| (!leaves_files).then(|| written.files_left(pid, &recorded))?;
         let scope = Scope {
             terms,
             keeps_tree: Some(&files_left),
             ..Scope::default()
         };
-        self.run(scope, tell)
+        let mut warning = (!leaves_files && written.is_guessing(&recorded)).then(|| {
+            let name = &self.tasks.config.name;
+            Problem::new(
+                format!("{name} does not record what programs write, so they leave their closed files behind"),
+                "keep their data in a volume (`run --volume`), or on a shared file system",
+            )
+        });
+        self.run(scope, &mut |progress| {
+            if let Some(warning) = warning.take_if(|_| matches!(progress, Progress::Left(_))) {
+                tell(Progress::Warning(warning));
+            }
+            tell(progress);
+        })
     }
 
     /// The same for a closed node that shuts down. It leaves no mark. Returns no obstacles if the time is over; a move
     /// that is under way then goes on.
     pub fn on_shutdown(self: &Arc<Self>) -> Vec<Obstacle> {
         self.moves.preflight.volumes.hurry();
+        self.moves.own_files.set_lenient(true);
         let seconds = self.tasks.config.drain_seconds;
         let within = seconds.map_or(SHUTDOWN_WITHIN, |seconds| Duration::from_secs(seconds.into()));
         let (this, (tell, result)) = (self.clone(), mpsc::channel());

@@ -11,7 +11,9 @@ use dunlin_sys::namespace;
 use rustix::mount::{MountFlags, MountPropagationFlags};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use rustix::process::Resource;
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
@@ -19,6 +21,9 @@ use std::path::{Path, PathBuf};
 
 /// Where a nest has the files of `/proc/sysvipc`. They list the objects of one node.
 pub const LOCAL_LISTS: &str = "/proc/sysvipc/local";
+
+/// The upper directories of the overlays that a nest with files of its own has, by their mount points.
+pub type Layers = BTreeMap<PathBuf, File>;
 
 /// A step that failed.
 #[derive(Debug)]
@@ -86,7 +91,7 @@ pub fn leave_namespaces(blueprint: &Blueprint) -> Result<(), StepError> {
 }
 
 /// Sets up session, mounts, loopback device and hostname. PID 1 calls it before it serves.
-pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
+pub fn furnish(blueprint: &Blueprint) -> Result<Layers, StepError> {
     step("making a session", rustix::process::setsid())?;
     step("entering /", std::env::set_current_dir("/"))?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
@@ -94,10 +99,11 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     let downstream = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     let parted = rustix::mount::mount_change("/", downstream);
     step("keeping the nest's mounts from the machine", parted)?;
+    let mut layers = Layers::new();
     if let Some(shared) = &blueprint.own_files {
         let path = |bytes: &Vec<u8>| PathBuf::from(OsStr::from_bytes(bytes));
         let (state_dir, shared) = (path(&blueprint.state_dir), Vec::from_iter(shared.iter().map(path)));
-        own_files::enter(&state_dir, &shared)?;
+        layers = own_files::enter(&state_dir, &shared)?;
     }
     let nodev = MountFlags::NOSUID | MountFlags::NODEV;
     let noexec = nodev | MountFlags::NOEXEC;
@@ -130,7 +136,7 @@ pub fn furnish(blueprint: &Blueprint) -> Result<(), StepError> {
     // A multipath socket cannot move, and a nest has only one path. Programs fall back to TCP, as on a kernel that lacks
     // this file.
     let _ = std::fs::write("/proc/sys/net/mptcp/enabled", "0");
-    Ok(())
+    Ok(layers)
 }
 
 /// Moves the files of `/proc/sysvipc` to [`LOCAL_LISTS`]. The daemon puts lists of all nodes in their place.

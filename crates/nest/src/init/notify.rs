@@ -54,6 +54,12 @@ pub fn run(
     let mut waiting: VecDeque<Notification> = VecDeque::with_capacity(1024);
     let mut first_forks: FirstForks<Notification> = FirstForks::new();
     let mut looks = 0;
+    let inherit = |call: &Notification| {
+        if let Some(child) = steering.pending() {
+            users.inherit(call.tid as i32, child);
+            gate.founders.inherit(call.tid as i32, child);
+        }
+    };
     loop {
         let patience = match (waiting.is_empty(), first_forks.deadline()) {
             (true, None) => None,
@@ -84,10 +90,7 @@ pub fn run(
             }
             Ok(Some(call)) => {
                 if waiting.is_empty() && steering.serve(&call, listener) == Served::Yes {
-                    steering
-                        .pending()
-                        .into_iter()
-                        .for_each(|pid| users.inherit(call.tid as i32, pid));
+                    inherit(&call);
                     continue;
                 }
                 steering.has_called_again(call.tid as i32);
@@ -103,10 +106,7 @@ pub fn run(
             if steering.serve(call, listener) == Served::NotYet {
                 break;
             }
-            steering
-                .pending()
-                .into_iter()
-                .for_each(|pid| users.inherit(call.tid as i32, pid));
+            inherit(call);
             waiting.pop_front();
             looks = 0;
         }

@@ -69,6 +69,8 @@ pub struct Server {
     pub store: Store,
     /// From which run each session stems.
     pub founders: Arc<super::sessions::Founders>,
+    /// What each run has written.
+    pub recorder: Arc<super::written::Recorder>,
     pub death_signals: Arc<super::death_signals::DeathSignals>,
     pub guarded_at: Arc<std::sync::Mutex<Option<std::time::Instant>>>,
     pub reapers: Arc<super::reapers::Reapers>,

@@ -183,7 +183,8 @@ impl Fifo {
         })
     }
 
-    fn path(&self) -> Option<&[u8]> {
+    /// `None` if it is deleted.
+    pub fn path(&self) -> Option<&[u8]> {
         self.file.as_ref().map(|file| &file.path[..])
     }
 

@@ -138,7 +138,7 @@ impl NestFiles<'_> {
     }
 
     /// A descriptor with O_PATH of what has this path.
-    fn locate(&self, path: &[u8]) -> Option<OwnedFd> {
+    pub(super) fn locate(&self, path: &[u8]) -> Option<OwnedFd> {
         let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
         openat2(self.root, relative(path), how, Mode::empty(), resolve).ok()

@@ -123,6 +123,9 @@ impl NestFiles<'_> {
                 .deleted_directory(file, flags, rights)
                 .map_err(FileError::NotRemade);
         }
+        if let Some(copy) = self.open_copy(file, flags) {
+            return copy;
+        }
         let is_served = file.served.is_some() && file.kind() == S_IFREG;
         // An equal file of this node is quicker, and outlives the other node. A directory must be the view's: its `..` is.
         let is_local = file.kind() != S_IFDIR && file.volume.is_none() && (!is_served || wanted == Use::Content);

@@ -1,10 +1,10 @@
-//! Reports the names in some directories at which any process has changed something.
+//! Reports the names in some directories or file systems at which any process has changed something.
 
 use crate::check;
 use crate::handle::{self, Handle};
 use rustix::io::Errno;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 const OF_ENTRIES: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVE;
 const METADATA: usize = size_of::<libc::fanotify_event_metadata>();
@@ -26,12 +26,25 @@ pub struct NameChange<'a> {
     pub is_of_directory: bool,
     /// Whether this process has made the change.
     pub is_own: bool,
+    /// The process that has made it, which may have ended. It is 0 outside the reader's PID namespace.
+    pub pid: i32,
+    /// The ID of the file system, see statfs(2).
+    pub file_system: u64,
 }
 
 impl NameWatch {
     /// A group that watches no directory yet.
     pub fn new() -> io::Result<NameWatch> {
-        let flags = libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_UNLIMITED_MARKS | libc::FAN_REPORT_DFID_NAME;
+        NameWatch::with(libc::FAN_UNLIMITED_MARKS)
+    }
+
+    /// A group that never leaves a change out. Its queue takes the kernel's memory until it is drained.
+    pub fn lossless() -> io::Result<NameWatch> {
+        NameWatch::with(libc::FAN_UNLIMITED_QUEUE)
+    }
+
+    fn with(flags: u32) -> io::Result<NameWatch> {
+        let flags = flags | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_REPORT_DFID_NAME;
         // SAFETY: a call on plain integers.
         let fd = check(unsafe { libc::fanotify_init(flags, 0) }.into())?;
         // SAFETY: the kernel has just returned this descriptor.
@@ -48,20 +61,33 @@ impl NameWatch {
         Ok(handle::of(directory.as_fd())?)
     }
 
+    /// Watches the whole file system of a directory for new names, and for files that were open for writing and are closed.
+    /// Returns its ID. It fails on a subvolume of Btrfs, and on an overlayfs without `nfs_export`.
+    pub fn add_file_system(&self, directory: impl AsFd) -> io::Result<u64> {
+        let (group, fd) = (self.0.as_raw_fd(), directory.as_fd().as_raw_fd());
+        let how = libc::FAN_MARK_ADD | libc::FAN_MARK_FILESYSTEM;
+        let mask = libc::FAN_CREATE | libc::FAN_MOVED_TO | libc::FAN_CLOSE_WRITE | libc::FAN_ONDIR;
+        // SAFETY: without a path, the call takes only integers.
+        check(unsafe { libc::fanotify_mark(group, how, mask, fd, std::ptr::null()) }.into())?;
+        Ok(rustix::fs::fstatvfs(directory)?.f_fsid)
+    }
+
     /// Passes on the changes from before this call. Returns `false` if the kernel has left some out.
     pub fn drain(&self, mut changed: impl FnMut(NameChange<'_>)) -> bool {
         // The kernel counts at least the metadata of each event.
         let Ok(mut left) = rustix::io::ioctl_fionread(&self.0).map(|bytes| bytes as usize / METADATA) else {
             return false;
         };
-        let mut buffer = [0; 8 << 10];
+        let (mut buffer, own) = ([0; 8 << 10], std::process::id());
         while left > 0 {
             let mut events = match rustix::io::read(&self.0, &mut buffer) {
                 Ok(length) => &buffer[..length],
                 Err(error) => return error == Errno::AGAIN,
             };
             while !events.is_empty() {
-                let Some(change) = take(&mut events) else { return false };
+                let Some(change) = take(&mut events, own) else {
+                    return false;
+                };
                 changed(change);
                 left = left.saturating_sub(1);
             }
@@ -70,8 +96,14 @@ impl NameWatch {
     }
 }
 
+impl AsFd for NameWatch {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
 /// `None` for an event without a name, such as that of an overflow.
-fn take<'a>(events: &mut &'a [u8]) -> Option<NameChange<'a>> {
+fn take<'a>(events: &mut &'a [u8], own: u32) -> Option<NameChange<'a>> {
     let word = |bytes: &[u8], at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
     let (event, rest) = events.split_at_checked(word(events, 0)? as usize)?;
     *events = rest;
@@ -88,6 +120,8 @@ fn take<'a>(events: &mut &'a [u8]) -> Option<NameChange<'a>> {
         name: name.split(|byte| *byte == 0).next()?,
         is_of_entry: mask & OF_ENTRIES != 0,
         is_of_directory: mask & libc::FAN_ONDIR != 0,
-        is_own: word(event, 20)? == std::process::id(),
+        is_own: word(event, 20)? == own,
+        pid: word(event, 20)? as i32,
+        file_system: u64::from(word(info, 4)?) | u64::from(word(info, 8)?) << 32,
     })
 }

@@ -162,7 +162,7 @@ pub(super) fn with_kit<T>(
     let open_stream = |run: RunId, stream: u8| -> io::Result<OwnedFd> { destination.streams.open(run, stream) };
     let mut kit = Kit {
         installer: &destination.tasks.installer,
-        files: destination.files.in_root(file_root),
+        files: destination.files.in_root(file_root).with_copies(common.copies.clone()),
         surrogate: destination.tasks.nest.surrogate_program(),
         nest_filters: NEST_FILTERS,
         steer: &steer,

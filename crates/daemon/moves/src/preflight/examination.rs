@@ -86,7 +86,7 @@ impl Preflight {
         };
         self.reserve_party(&process_set, id)?;
         let reserved = process_set.clone();
-        let examined = self.examine_party(&mut process_set, to, asker, notes);
+        let examined = self.examine_party(&mut process_set, to, (asker, tree), notes);
         lock(&self.tasks.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
         examined
     }
@@ -95,7 +95,7 @@ impl Preflight {
         &self,
         process_set: &mut Vec<(Pid, i32)>,
         to: Option<Slot>,
-        asker: Asker,
+        terms @ (asker, _): (Asker, bool),
         notes: &mut Notes,
     ) -> Result<(), MoveOutcome> {
         let root = self.files.root_of(process_set, asker);
@@ -113,16 +113,26 @@ impl Preflight {
                 notes.extend(instance.note());
             }
         }
-        let obstacles = to.map_or(Ok(Vec::new()), |to| {
-            self.examine_there(&mut sources.iter_mut().collect::<Vec<_>>(), to, notes)
-        });
+        let obstacles = match to {
+            Some(to) => self.examine_there(&mut sources.iter_mut().collect::<Vec<_>>(), terms, to, notes),
+            None => self
+                .own_files
+                .examine(&Vec::from_iter(&sources), terms, None)
+                .map(|it| it.obstacles),
+        };
         sources.into_iter().for_each(Source::abandon);
         MoveOutcome::refuse(obstacles?)
     }
 
     /// Fails with the obstacles that the destination of a move shows. Otherwise the processes are ready for its machine.
-    pub(crate) fn examine_move(&self, mut sources: Vec<&mut Source>, to: Slot) -> Result<(), MoveOutcome> {
-        MoveOutcome::refuse(self.examine_there(&mut sources, to, &mut Notes::new())?)?;
+    /// `terms` tell who asks, and whether the move is of a tree.
+    pub(crate) fn examine_move(
+        &self,
+        mut sources: Vec<&mut Source>,
+        terms: (Asker, bool),
+        to: Slot,
+    ) -> Result<(), MoveOutcome> {
+        MoveOutcome::refuse(self.examine_there(&mut sources, terms, to, &mut Notes::new())?)?;
         // Their keepers may be below the surrogates that the destination has to end.
         for source in sources.iter().filter(|source| source.plan.image.lineage.needs_new_task) {
             self.await_pages(
@@ -169,6 +179,7 @@ impl Preflight {
     fn examine_there(
         &self,
         sources: &mut [&mut Source],
+        terms: (Asker, bool),
         to: Slot,
         notes: &mut Notes,
     ) -> Result<Vec<Obstacle>, Failure> {
@@ -200,10 +211,16 @@ impl Preflight {
             return Ok([all, of_volumes].concat());
         }
         let plans: Vec<&ProcessPlan> = sources.iter().map(|source| &source.plan).collect();
-        all.extend(
-            self.files
-                .examine_with_files(&plans, to, || self.send_to_examine(&plans, to))?,
-        );
+        let own = self
+            .own_files
+            .examine(&Vec::from_iter(sources.iter().map(|it| &**it)), terms, Some(to))?;
+        let examine = || {
+            let mut found = self.send_to_examine(&plans, to)?;
+            found.retain(|it| !own.covers(it));
+            Ok(found)
+        };
+        all.extend(self.files.examine_with_files(&plans, to, examine)?);
+        all.extend(own.obstacles);
         Ok(all)
     }
 

@@ -1,8 +1,9 @@
 //! Finds what moves along with a tree: its descendants, the orphans of its sessions, and its *partners*.
 //!
-//! A partner is another tree of this node that is tied to it by its run, a connection, a pipe, a terminal or memory. See docs/reference/moving.md.
+//! A partner is another tree of this node that is tied to it by its run, a connection, a pipe, a terminal, memory or files. See docs/reference/moving.md.
 
 use crate::asker::Asker;
+use crate::own_files::OwnFiles;
 use crate::parts::streams::StreamsPart;
 use crate::{Needs, namespace};
 use dunlin_nest::Nest;
@@ -73,6 +74,7 @@ pub struct Partners {
     catalog: Arc<Catalog>,
     streams: StreamsPart,
     segments: Arc<SharedMemory>,
+    own_files: Arc<OwnFiles>,
     open_files: Arc<OpenFiles>,
 }
 
@@ -84,6 +86,7 @@ impl Partners {
             catalog: needs.catalog.clone(),
             streams: StreamsPart::new(needs),
             segments: needs.segments.clone(),
+            own_files: needs.own_files.clone(),
             open_files,
         }
     }
@@ -267,7 +270,13 @@ impl Partners {
             .candidates(members, false)
             .into_iter()
             .flat_map(|memory| memory.staying);
-        tied.extend(sharers.filter_map(|pid| self.find(pid)));
+        let sessions = BTreeMap::from_iter(
+            members
+                .iter()
+                .filter_map(|(_, host)| Some((task(*host)?.session, *host))),
+        );
+        let mates = BTreeSet::from_iter(sessions.into_values().flat_map(|host| self.own_files.tied_to(host)));
+        tied.extend(sharers.chain(mates).filter_map(|pid| self.find(pid)));
         tied
     }
 }

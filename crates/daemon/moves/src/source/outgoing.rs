@@ -157,10 +157,11 @@ impl<'a> Outgoing<'a> {
             Ok(())
         };
         let kept = stopped.and_then(|()| expect_keepers(process_set, self.progress.history));
+        let terms = (process_set.asker, process_set.is_tree);
         if let Err(outcome) = kept.and_then(|()| {
             mover
                 .preflight
-                .examine_move(process_set.examined_mut().collect(), plan.destination)
+                .examine_move(process_set.examined_mut().collect(), terms, plan.destination)
         }) {
             prepared.abandon(&self.context);
             return Err(outcome);

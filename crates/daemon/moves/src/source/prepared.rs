@@ -5,7 +5,7 @@
 
 use crate::memory::offer::Offer;
 use crate::outcome::{Report, Reporter};
-use crate::parts::SourceParts;
+use crate::parts::{SourcePart, SourceParts};
 use crate::payload::{self, ForkGroup, Prepare, Prepared};
 use crate::precopy::Rounds;
 use crate::requests::AddOpened;
@@ -85,6 +85,9 @@ impl PreparedMove {
     /// plans.
     pub(crate) fn open(&mut self, context: &Context) -> Result<Vec<u8>, CaptureError> {
         let (mover, plan) = (&context.mover, &context.plan);
+        let (set, sources) = (&self.process_set, Vec::from_iter(self.process_set.examined()));
+        let accepted = |part: &mut Box<dyn SourcePart>| part.accepted(&sources, set.asker, set.is_tree);
+        self.parts.iter_mut().try_for_each(accepted)?;
         let writer = StateWriter::open(&mover.tasks.peers, plan.destination, plan.move_id);
         let writer = self.state.insert(writer.map_err(unsent)?);
         // The state of a few threads is on its way sooner than it is packed.

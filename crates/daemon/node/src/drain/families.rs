@@ -1,7 +1,7 @@
 //! Finds the trees that a drain tries whole, before any of their processes alone.
 //!
 //! A child that left first would use its parent's volume over the link during the whole copy, or lose the memory that it
-//! shares since its fork. Most such children cannot leave alone at all, which takes several examinations to find out.
+//! shares since its fork, or the files of its run. Most such children cannot leave alone at all, which takes several examinations to find out.
 
 use super::Drain;
 use dunlin_process::memory::forked;
@@ -18,11 +18,12 @@ impl Drain {
     pub(super) fn families(&self, all: &[Pid]) -> Vec<Pid> {
         let roots = BTreeSet::from_iter(all.iter().filter_map(|pid| self.balance.lineage(*pid).skip(1).last()));
         let has_volumes = |root| !self.moves.preflight.volumes.following(root).is_empty();
-        Vec::from_iter(
-            roots
-                .into_iter()
-                .filter(|root| has_volumes(*root) || self.shares_pages(*root)),
-        )
+        let has_files = |root| {
+            let found = self.moves.preflight.find(root);
+            found.is_ok_and(|(_, host)| !self.moves.own_files.tied_to(host).is_empty())
+        };
+        let is_family = |root: &Pid| has_volumes(*root) || has_files(*root) || self.shares_pages(*root);
+        roots.into_iter().filter(is_family).collect()
     }
 
     fn shares_pages(&self, root: Pid) -> bool {

@@ -4,11 +4,12 @@
 //! write goes to the node's disk, or else to memory. Directories that the nodes share are bind mounts.
 //! A test can add a second disk, without an overlay. See the kernel's documentation of overlayfs, and pivot_root(2).
 
-use super::{StepError, step};
+use super::{Layers, StepError, step};
 use dunlin_sys::procfs::mounts::{self, MountInfo};
 use rustix::fs::Mode;
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -26,7 +27,7 @@ const LAYERS: &str = "layers";
 /// Gives this mount namespace a new root. The directories in `shared` stay the machine's.
 /// No mount of the namespace may propagate to the machine.
 /// Later mounts of the machine arrive only below the shared directories.
-pub fn enter(state_dir: &Path, shared: &[PathBuf]) -> Result<(), StepError> {
+pub fn enter(state_dir: &Path, shared: &[PathBuf]) -> Result<Layers, StepError> {
     let (scratch, disk) = (&scratch(state_dir)?, &state_dir.join(DISK));
     let mounts = step("reading mountinfo", std::fs::read_to_string("/proc/self/mountinfo"))?;
     let memory = MountFlags::NOSUID | MountFlags::NODEV;
@@ -36,11 +37,13 @@ pub fn enter(state_dir: &Path, shared: &[PathBuf]) -> Result<(), StepError> {
     step("making the root directory", std::fs::create_dir(&root))?;
     let lasting = state_dir.join(LAYERS);
     let layers = if lasting.is_symlink() { &lasting } else { scratch };
+    let mut uppers = Layers::new();
     for mount in machine_mounts(&mounts) {
         // The next nest finds a layer by its mount point, whatever else the machine has mounted by then.
         let names = mount.target.iter().skip(1);
         let layer = names.fold(layers.clone(), |layer, name| layer.join("below").join(name));
-        lay_over(&mount, &layer, &below(&root, &mount.target))?;
+        let upper = lay_over(&mount, &layer, &below(&root, &mount.target))?;
+        uppers.extend(upper.map(|upper| (mount.target, upper)));
     }
     for path in KERNEL_TREES
         .iter()
@@ -66,7 +69,7 @@ pub fn enter(state_dir: &Path, shared: &[PathBuf]) -> Result<(), StepError> {
         rustix::mount::unmount(".", UnmountFlags::DETACH)?;
         std::env::set_current_dir("/")
     };
-    step("entering the new root", pivot())
+    step("entering the new root", pivot()).map(|()| uppers)
 }
 
 /// A mount of the machine that the nest gets a copy of.
@@ -105,21 +108,19 @@ fn machine_mounts(mountinfo: &str) -> Vec<Mount> {
     found
 }
 
-/// Mounts a copy at `target`: an overlay, or an empty tmpfs if the original is a tmpfs.
-fn lay_over(mount: &Mount, layer: &Path, target: &Path) -> Result<(), StepError> {
+/// Mounts a copy at `target`: an overlay, or an empty tmpfs if the original is a tmpfs. Returns the upper directory.
+fn lay_over(mount: &Mount, layer: &Path, target: &Path) -> Result<Option<File>, StepError> {
     if !target.is_dir() {
         // A file is mounted here, or the directory lies in a tmpfs whose copy is empty.
-        return Ok(());
+        return Ok(None);
     }
     let what = format!("copying {}", mount.target.display());
     if mount.kind == "tmpfs" {
         let mode = std::fs::metadata(&mount.target).map_or(0o755, |meta| meta.permissions().mode() & 0o7777);
         let data = CString::new(format!("mode={mode:o}")).expect("no NUL in a number");
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
-        return step(
-            &what,
-            rustix::mount::mount("tmpfs", target, "tmpfs", flags, data.as_c_str()),
-        );
+        let mounted = rustix::mount::mount("tmpfs", target, "tmpfs", flags, data.as_c_str());
+        return step(&what, mounted).map(|()| None);
     }
     let [upper, work] = ["upper", "work"].map(|part| layer.join(part));
     let is_new = !work.exists();
@@ -157,7 +158,8 @@ fn lay_over(mount: &Mount, layer: &Path, target: &Path) -> Result<(), StepError>
     }
     let data = step(&what, CString::new(data))?;
     let mounted = rustix::mount::mount("overlay", target, "overlay", MountFlags::empty(), data.as_c_str());
-    step(&what, mounted)
+    step(&what, mounted)?;
+    step(&what, File::open(upper)).map(Some)
 }
 
 fn below(root: &Path, path: &Path) -> PathBuf {

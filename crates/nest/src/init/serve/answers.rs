@@ -156,9 +156,20 @@ impl Server {
                 let last = *dunlin_sys::mutex::lock(&self.guarded_at);
                 Answer::GuardPages(last.map(|at| at.elapsed().as_millis() as u64)).into()
             }
+            Request::RecordWrites(except) => match self.recorder.begin(except) {
+                Ok(devices) => Answer::Recorded(devices).into(),
+                Err(e) => failed("recording writes by fanotify", &e).into(),
+            },
+            Request::Written(run) => Answer::Written(self.recorder.of(run)).into(),
+            Request::AddWritten(run, paths) => {
+                self.recorder.add(run, &paths);
+                Answer::Done.into()
+            }
             Request::Reapers => Answer::Reapers(self.reapers.all()).into(),
             Request::SetReaper(pid, reaps) => {
                 self.reapers.set(pid.0, reaps);
+                // Each arriving process is announced by this request, and init has not seen its fork.
+                self.founders.inherit(pid.0, pid);
                 Answer::Done.into()
             }
             Request::Silence(nodes) => Answer::Silences(self.beats.silence(&nodes)).into(),

@@ -9,7 +9,7 @@ use crate::descriptors::nameless::beside;
 use crate::descriptors::network::is_in_own_network;
 use crate::descriptors::{Kit, Look, Refusal};
 use crate::error::{During, RestoreError};
-use crate::files::{FileId, Renaming, hidden_name, identify, is_silly, proc_fd};
+use crate::files::{DELETED, FileId, Name, Renaming, hidden_name, identify, is_silly, name_of, proc_fd};
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::{Inode, Original, Role};
 use crate::tracee::Tracee;
@@ -204,6 +204,20 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
             _ => Ok(Ok(Some(UnixName::without_file(address)))),
         };
     }
+    // A server may bind a temporary name, link(2) the real one, and remove the first.
+    let path = match path.ends_with(DELETED).then(|| name_of(files, &proc_fd(&file), &path)) {
+        None => path,
+        Some(name) => match name? {
+            Name::Is(path) => path,
+            Name::Was(_) => return look.not_now("its name has just been deleted"),
+            Name::Unknown => {
+                return look.refuse(
+                    "it was given another name since it was bound, which was not found",
+                    "give it a name in the directory where it was bound, or close it",
+                );
+            }
+        },
+    };
     let mut acl = vec![0; MAX_ACL_BYTES];
     let length = match getxattr(proc_fd(&file), ACL, &mut acl[..]) {
         Err(Errno::NODATA | Errno::OPNOTSUPP) => 0,

@@ -1,0 +1,114 @@
+//! Which originals the runs have left on this node: one file for each run in `disk_dir/left-files`.
+//!
+//! The list outlasts a reboot, because that is what a node is drained for.
+
+use super::messages::{EntryKind, FileEntry, FileState};
+use dunlin_nest::Record;
+use dunlin_proto::form;
+use dunlin_proto::ids::Pid;
+use dunlin_sys::mutex::lock;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+const DIRECTORY: &str = "left-files";
+/// The oldest lists go when there are more.
+const MAX_LISTS: usize = 10_000;
+
+/// What one run has left.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct LeftList {
+    version: u16,
+    /// By their paths.
+    pub(super) files: BTreeMap<Vec<u8>, LeftFile>,
+}
+
+impl Record for LeftList {
+    const KIND: &'static str = "left-files";
+    const VERSION: u16 = 1;
+}
+
+/// A name as it was in the freeze.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum LeftFile {
+    Regular(FileState),
+    Symlink(Vec<u8>),
+    Fifo,
+    Directory,
+}
+
+pub(super) struct LeftFiles {
+    directory: PathBuf,
+    unstored: Mutex<BTreeMap<Pid, LeftList>>,
+}
+
+impl LeftFiles {
+    pub(super) fn new(disk_dir: &Path) -> LeftFiles {
+        LeftFiles {
+            directory: disk_dir.join(DIRECTORY),
+            unstored: Mutex::default(),
+        }
+    }
+
+    /// Notes what the runs of a move have left, in place of what they had left before.
+    pub(super) fn note(&self, entries: &BTreeMap<&[u8], &FileEntry>) {
+        let mut lists = BTreeMap::<Pid, LeftList>::new();
+        for entry in entries.values() {
+            let first_name = if let EntryKind::Link(path) = &entry.kind {
+                entries.get(&path[..])
+            } else {
+                None
+            };
+            let left = match &first_name.unwrap_or(entry).kind {
+                EntryKind::File { state, .. } => LeftFile::Regular(*state),
+                EntryKind::Symlink(target) => LeftFile::Symlink(target.clone()),
+                EntryKind::Fifo { .. } => LeftFile::Fifo,
+                EntryKind::Directory { is_own: true } => LeftFile::Directory,
+                EntryKind::Directory { is_own: false }
+                | EntryKind::Socket
+                | EntryKind::Link(_)
+                | EntryKind::SocketLink(_) => continue,
+            };
+            let list = lists.entry(entry.run).or_default();
+            list.version = LeftList::VERSION;
+            list.files.insert(entry.path.clone(), left);
+        }
+        lock(&self.unstored).extend(lists);
+    }
+
+    /// A list that cannot be read counts as empty, so that nothing is replaced.
+    pub(super) fn of(&self, run: Pid) -> LeftList {
+        let stored = || form::decode(&fs::read(self.directory.join(run.to_string())).ok()?).ok();
+        let list = lock(&self.unstored).get(&run).cloned().or_else(stored);
+        list.filter(|it| it.version == LeftList::VERSION).unwrap_or_default()
+    }
+
+    /// Writes the new lists to the disk.
+    pub(super) fn store(&self) -> io::Result<()> {
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.directory)?;
+        let lists = lock(&self.unstored).clone();
+        for (run, list) in &lists {
+            File::create(self.directory.join(run.to_string()))?.write_all(&form::encode(list)?)?;
+        }
+        let dated = |entry: io::Result<fs::DirEntry>| {
+            let entry = entry.ok()?;
+            Some((entry.metadata().ok()?.modified().ok()?, entry.path()))
+        };
+        let mut all = Vec::from_iter(fs::read_dir(&self.directory)?.filter_map(dated));
+        all.sort();
+        all.iter()
+            .rev()
+            .skip(MAX_LISTS)
+            .try_for_each(|(_, path)| fs::remove_file(path))?;
+        rustix::fs::syncfs(File::open(&self.directory)?)?;
+        lock(&self.unstored).retain(|run, _| !lists.contains_key(run));
+        Ok(())
+    }
+}

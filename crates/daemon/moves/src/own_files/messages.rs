@@ -1,0 +1,137 @@
+//! What the source and the destination tell each other of a run's files. A run is named by its first process.
+
+use dunlin_peers::request;
+use dunlin_process::files::content::Hash;
+use dunlin_proto::ids::{MoveId, Pid};
+use dunlin_sys::rights::Rights;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+/// How much follows the processes of one move: the bytes of the files, and the number of names.
+pub(super) const MAX_BYTES: u64 = 32 << 20;
+pub(super) const MAX_NAMES: usize = 2000;
+
+/// One name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FileEntry {
+    pub(super) path: Vec<u8>,
+    pub(super) run: Pid,
+    pub(super) kind: EntryKind,
+    /// The permissions.
+    pub(super) mode: u32,
+    /// The user and the group.
+    pub(super) owner: (u32, u32),
+    /// The names and values of its ACLs, and of the extended attributes of users.
+    pub(super) attributes: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum EntryKind {
+    /// One that the run has not made only leads to its files.
+    Directory {
+        is_own: bool,
+    },
+    /// It has a hash the first time that the destination hears of it.
+    File {
+        state: FileState,
+        inode: u64,
+        hash: Option<Hash>,
+    },
+    Symlink(Vec<u8>),
+    /// The move itself makes a named pipe that a process has open.
+    Fifo {
+        is_open: bool,
+    },
+    /// The move itself makes it.
+    Socket,
+    /// A further name of the regular file at that path.
+    Link(Vec<u8>),
+    /// A further name of the socket at that path.
+    SocketLink(Vec<u8>),
+}
+
+/// Tells whether a regular file has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct FileState {
+    pub(super) size: u64,
+    /// Seconds and nanoseconds.
+    pub(super) modified: (i64, i64),
+}
+
+/// The bytes of a file that differ from those that the destination has.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct FilePatch {
+    pub(super) offset: u64,
+    #[serde(with = "dunlin_proto::bytes")]
+    pub(super) bytes: Vec<u8>,
+}
+
+/// A path that the destination does not take, and the reason as a clause.
+pub(super) type PathRefusal = (Vec<u8>, String);
+
+/// Asks a node whether it could take these names, of which each comes after its directory. It changes nothing.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CheckFiles {
+    pub(super) rights: BTreeMap<Pid, Rights>,
+    pub(super) entries: Vec<FileEntry>,
+}
+
+request!(CheckFiles, "check-files", Vec<PathRefusal>);
+
+/// Has the destination of a move make these names, or bring them up to date.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PlaceFiles {
+    pub(super) by: MoveId,
+    pub(super) rights: BTreeMap<Pid, Rights>,
+    pub(super) entries: Vec<(FileEntry, Vec<FilePatch>)>,
+    /// The paths that the destination has of a run, and that do not exist at the source.
+    pub(super) gone: Vec<(Pid, Vec<u8>)>,
+}
+
+request!(PlaceFiles, "place-files", PlacedFiles);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct PlacedFiles {
+    pub(super) refusals: Vec<PathRefusal>,
+    /// What the runs have left there earlier. Only the first answer has it.
+    pub(super) left: Vec<(Pid, Vec<u8>)>,
+}
+
+/// Has a node sync the file systems of these directories.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SyncFiles {
+    pub(super) directories: BTreeSet<Vec<u8>>,
+}
+
+request!(SyncFiles, "sync-files", ());
+
+pub(super) fn path_of(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+pub(super) fn bytes_of(path: &Path) -> Vec<u8> {
+    path.as_os_str().as_bytes().to_vec()
+}
+
+impl FileEntry {
+    pub(super) fn path(&self) -> &Path {
+        path_of(&self.path)
+    }
+
+    /// What it counts against [`MAX_BYTES`].
+    pub(super) fn bytes(&self) -> u64 {
+        let attributes = self
+            .attributes
+            .iter()
+            .map(|(name, value)| (name.len() + value.len()) as u64);
+        let content = if let EntryKind::File { state, .. } = self.kind {
+            state.size
+        } else {
+            0
+        };
+        attributes.fold(content, u64::saturating_add)
+    }
+}

@@ -1,0 +1,44 @@
+//! Init's record of the files that runs have made or written. An init of 0.2.0 has none.
+
+use super::Nest;
+use super::failure::unexpected;
+use crate::wire::{Answer, Request, Written};
+use dunlin_proto::ids::Pid;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+const SINCE_VERSION: u32 = 10;
+
+impl Nest {
+    /// Begins the record, unless it has begun. Returns the device numbers of the mounts that it covers.
+    pub fn record_writes(&self, except: &[PathBuf]) -> io::Result<Vec<u64>> {
+        if self.0.version < SINCE_VERSION {
+            return Ok(Vec::new());
+        }
+        let except = except.iter().map(|it| it.as_os_str().as_bytes().to_vec()).collect();
+        match self.0.connection.ask(Request::RecordWrites(except), &[])?.answer {
+            Answer::Recorded(devices) => Ok(devices),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// The record of the run with this first process.
+    pub fn written(&self, run: Pid) -> io::Result<Written> {
+        if self.0.version < SINCE_VERSION {
+            return Ok(Written::default());
+        }
+        match self.0.connection.ask(Request::Written(run), &[])?.answer {
+            Answer::Written(written) => Ok(written),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Records files that a run has brought along.
+    pub fn add_written(&self, run: Pid, paths: Vec<Vec<u8>>) -> io::Result<()> {
+        if self.0.version < SINCE_VERSION {
+            return Ok(());
+        }
+        self.0.connection.ask(Request::AddWritten(run, paths), &[]).map(drop)
+    }
+}
