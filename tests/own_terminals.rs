@@ -3,11 +3,16 @@
 use crate::file_root::{Apart, OWN, does};
 use crate::support::commands::{must, start};
 use crate::support::outside::Outside;
-use crate::support::until;
+use crate::support::{until, until_it_says};
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 
 const ROUTE: [&str; 5] = ["n2", "n3", "n1", "n3", "n2"];
+
+/// The names in /dev/pts of each node.
+fn terminals(lab: &Lab) -> [String; 3] {
+    ["n1", "n2", "n3"].map(|node| lab.node(node).run(&["ls", "/dev/pts"]).wait().stdout)
+}
 
 #[test]
 fn a_terminal_keeps_its_name_settings_and_unread_bytes() {
@@ -45,6 +50,7 @@ fn a_terminal_keeps_its_name_settings_and_unread_bytes() {
 #[test]
 fn a_session_gets_the_signals_of_its_terminal_and_none_of_a_move() {
     let it = Apart::new("pty-session");
+    let before = terminals(&it.lab);
     let mut holder = it.agent("holder");
     does(
         &mut holder,
@@ -90,28 +96,44 @@ fn a_session_gets_the_signals_of_its_terminal_and_none_of_a_move() {
     for one in [member, job, leader, holder] {
         it.lab.kill(one.pid, 9);
     }
-    for node in ["n1", "n2", "n3"] {
-        until("no terminal is left", || {
-            it.lab.node(node).run(&["ls", "/dev/pts"]).wait().stdout == "ptmx\n"
-        });
-    }
+    until("only the plugs are left", || terminals(&it.lab) == before);
+}
+
+/// A program on a node that has made so many terminals.
+fn holder(lab: &Lab, node: &str, count: usize) -> String {
+    let program = format!(
+        "import os, time; [os.openpty() for _ in range({count})]; print(\"ready\", flush=True); time.sleep(600)"
+    );
+    let pid = start(lab, node, &["--cwd", "/"], &format!("exec python3 -c '{program}'"));
+    until_it_says(lab, pid, "ready");
+    pid.to_string()
 }
 
 #[test]
+fn the_first_terminals_of_two_nodes_change_places() {
+    let lab = Lab::up("pty-ranges", &Options::default());
+    let before = terminals(&lab);
+    let pids = ["n1", "n2"].map(|node| holder(&lab, node, 1));
+    must(&lab, &["move", &pids[0], "n2"]);
+    must(&lab, &["move", &pids[1], "n1"]);
+    for pid in &pids {
+        must(&lab, &["stop", pid]);
+    }
+    until("the numbers are plugged again", || terminals(&lab) == before);
+}
+
+/// The last terminal of n1 is beyond its range.
+#[test]
 fn a_name_that_the_destination_uses_is_refused() {
     let lab = Lab::up("pty-taken", &Options::default());
-    let script = "exec python3 -c 'import os, time; os.openpty(); print(\"ready\", flush=True); time.sleep(600)'";
-    let pids = ["n1", "n2"].map(|node| start(&lab, node, &["--cwd", "/"], script).to_string());
-    until("both have one", || {
-        pids.iter().all(|pid| must(&lab, &["logs", pid]).contains("ready"))
-    });
-    let refused = lab.dunlin(&["move", &pids[0], "n2"]);
+    let (many, _) = (holder(&lab, "n1", 33), holder(&lab, "n2", 1));
+    let refused = lab.dunlin(&["move", &many, "n2"]);
     assert!(
-        String::from_utf8_lossy(&refused.stderr).contains("/dev/pts/0: the destination cannot make it"),
+        String::from_utf8_lossy(&refused.stderr).contains("the destination cannot make it"),
         "{refused:?}"
     );
     assert_eq!(refused.status.code(), Some(4));
-    must(&lab, &["move", &pids[0], "n3"]);
+    must(&lab, &["move", &many, "n3"]);
 }
 
 /// Each command is a new client on the first node.

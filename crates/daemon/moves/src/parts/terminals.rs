@@ -3,8 +3,10 @@
 //! The close of a master sends SIGHUP to the leader of its session, and a surrogate would pass that on. So init keeps the
 //! master for as long as that leader is no running program. Processes that return get the same terminal.
 
+mod plugs;
+
 use crate::error::{ArrivalError, during, other};
-use crate::parts::{Capture, DestinationPart, Part, Rebuilt, SourcePart};
+use crate::parts::{Capture, DestinationPart, Part, Rebuilt, Sent, SourcePart};
 use crate::payload::FrozenProcess;
 use crate::records::{Left, WaitingProcess};
 use dunlin_checkpoint::capture::freeze::Frozen;
@@ -13,7 +15,8 @@ use dunlin_cluster::relocation::source::Plan;
 use dunlin_nest::tasks::task;
 use dunlin_nest::{Nest, Record};
 use dunlin_peers::failure::log;
-use dunlin_process::descriptors::{Common, DescriptionKind};
+use dunlin_process::descriptors::pty::PtyEnd;
+use dunlin_process::descriptors::{Common, DescriptionKind, Files};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Lineage, Plan as ProcessPlan};
 use dunlin_process::terminal::numbers::{End, number_of, open_numbered};
@@ -22,6 +25,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::NestProc;
 use dunlin_tasks::surrogates::tasks::KnownRelatives;
+use plugs::{Opening, Plugs};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -44,6 +48,7 @@ pub(super) struct TerminalsPart(Arc<Masters>);
 struct Masters {
     nest: Nest,
     proc: Arc<NestProc>,
+    plugs: Arc<Plugs>,
     is_unsettled: Box<dyn Fn(Pid) -> bool + Send + Sync>,
     /// Whether init may have a record. It is locked while those are changed.
     may_have: Mutex<bool>,
@@ -54,6 +59,7 @@ impl TerminalsPart {
         TerminalsPart(Arc::new(Masters {
             nest: tasks.nest.clone(),
             proc: tasks.proc.clone(),
+            plugs: Plugs::new(tasks.nest.clone(), tasks.config.slot),
             is_unsettled: tasks.unsettled(),
             may_have: Mutex::new(true),
         }))
@@ -102,6 +108,16 @@ fn session_of(master: &OwnedFd) -> Option<Pid> {
     Some(task(rustix::termios::tcgetsid(master).ok()?.as_raw_nonzero().get())?.session)
 }
 
+fn ends(files: &Files) -> impl Iterator<Item = &PtyEnd> {
+    files
+        .descriptions
+        .iter()
+        .filter_map(|description| match &description.kind {
+            DescriptionKind::Pty(end) => Some(end),
+            _ => None,
+        })
+}
+
 impl Part for TerminalsPart {
     fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
         Box::new(Leaving {
@@ -114,7 +130,13 @@ impl Part for TerminalsPart {
         Box::new(Arriving {
             masters: self.0.clone(),
             made: BTreeMap::new(),
+            opening: None,
         })
+    }
+
+    fn start(&self) -> io::Result<()> {
+        log("giving this node its own terminal numbers", self.0.plugs.start());
+        Ok(())
     }
 
     fn tidy(&self) {
@@ -136,15 +158,7 @@ impl SourcePart for Leaving {
                 .files
                 .as_ref()
                 .unwrap_or(&frozen.source.plan.image.files);
-            moving.extend(
-                files
-                    .descriptions
-                    .iter()
-                    .filter_map(|description| match &description.kind {
-                        DescriptionKind::Pty(end) if end.is_master => Some(end.number),
-                        _ => None,
-                    }),
-            );
+            moving.extend(ends(files).filter(|end| end.is_master).map(|end| end.number));
         }
         self.may_have_one = !moving.is_empty();
         let lineages = processes.iter_mut().map(|process| &mut process.essence.lineage);
@@ -182,6 +196,16 @@ impl SourcePart for Leaving {
 struct Arriving {
     masters: Arc<Masters>,
     made: BTreeMap<u32, OwnedFd>,
+    opening: Option<Opening>,
+}
+
+impl Arriving {
+    fn unplug(&mut self, number: u32) -> Result<(), ArrivalError> {
+        let opening = self.opening.get_or_insert_with(|| self.masters.plugs.open());
+        opening
+            .unplug(number)
+            .map_err(during("freeing the number of its terminal"))
+    }
 }
 
 impl DestinationPart for Arriving {
@@ -190,6 +214,7 @@ impl DestinationPart for Arriving {
         let Some(terminal) = lineage.own_terminal.filter(|it| !self.made.contains_key(&it.number)) else {
             return Ok(());
         };
+        self.unplug(terminal.number)?;
         let (masters, number) = (&self.masters, terminal.number);
         let master = match masters.left_by(number, lineage.sid).map_err(during(STEP))? {
             Some(master) => master,
@@ -209,7 +234,8 @@ impl DestinationPart for Arriving {
         Ok(())
     }
 
-    fn prepare(&mut self, _: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
+    fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
+        ends(&plan.image.files).try_for_each(|end| self.unplug(end.number))?;
         if common.terminals.is_empty() {
             for (number, master) in &self.made {
                 common.terminals.insert(*number, master.try_clone().map_err(other)?);
@@ -218,12 +244,18 @@ impl DestinationPart for Arriving {
         Ok(())
     }
 
+    fn freeze(&mut self, sent: &mut Sent<'_>, _: &mut Common) -> Result<(), ArrivalError> {
+        let changed = sent.processes.iter().filter_map(|(_, essence)| essence.files.as_ref());
+        changed.flat_map(ends).try_for_each(|end| self.unplug(end.number))
+    }
+
     fn complete(&mut self, process: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
         let foreground = process.essence.lineage.own_terminal.and_then(|it| it.foreground);
         process.blank.set_foreground(foreground).map_err(other)
     }
 
     fn commit(&mut self, _: &[Blank]) {
+        self.opening = None;
         for number in std::mem::take(&mut self.made).into_keys() {
             log(
                 "handing a terminal to its program",
