@@ -18,6 +18,7 @@ pub mod peer;
 pub mod problem;
 pub mod register;
 pub mod relocation;
+pub mod signals;
 pub mod stream;
 pub mod volumes;
 
