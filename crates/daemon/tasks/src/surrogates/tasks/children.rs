@@ -89,6 +89,10 @@ impl Surrogates {
             let make = |led: &mut Vec<Pid>| {
                 let group = match (child.sid == child.pid, child.pgid) {
                     (true, _) => Group::NewSession,
+                    // A health check or `dunlin exec` has left this zombie to a container's PID 1, which may never reap it.
+                    (false, _) if child.sid != parent.session && child.ended.is_some() && inner.is_init(maker_pid) => {
+                        Group::Inherited
+                    }
                     (false, _) if child.sid != parent.session => {
                         return Err(impossible(format!(
                             "its child {} is in session {}, which it has left itself",
