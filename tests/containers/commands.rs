@@ -52,7 +52,7 @@ fn a_start_that_fails_leaves_nothing() {
         said(&it.run(&["--on", "n2", "--", "/etc/passwd"]), 126),
         "permission denied",
     );
-    has(said(&it.run(&["--volume", "/srv/a:/b:ro"]), 2), "no options");
+    has(said(&it.run(&["--volume", "/srv/a:/b:U"]), 2), "no option");
     has(said(&it.run(&["--cwd", "/bin/busybox"]), 125), "crun: ");
     assert_eq!(
         (directories(&it), rows(&it.lab, &["volumes"])),

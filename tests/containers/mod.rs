@@ -5,9 +5,11 @@ mod enclosed;
 mod escapes;
 mod images;
 mod moves;
+mod options;
 mod podman;
 mod sandboxes;
 mod servers;
+mod settings;
 
 use crate::support::commands::must;
 use crate::support::outside::Outside;
@@ -30,7 +32,11 @@ impl Dock {
             gateway: "n1,n2,n3".into(),
             ..Options::default()
         };
-        let (lab, workshop) = (Lab::up(name, &options), Workshop::new(name));
+        Dock::with(name, image, &options)
+    }
+
+    fn with(name: &str, image: &str, options: &Options) -> Dock {
+        let (lab, workshop) = (Lab::up(name, options), Workshop::new(name));
         let this = Dock {
             image: format!("oci:{}:{image}", workshop.path("layout").display()),
             lab,
@@ -69,6 +75,12 @@ impl Dock {
             .unwrap()
             .parse()
             .unwrap())
+    }
+
+    /// What `dunlin inspect` shows of that container.
+    #[track_caller]
+    fn inspect(&self) -> serde_json::Value {
+        serde_json::from_str(&must(&self.lab, &["--node", "n3", "inspect", "box"])).unwrap()
     }
 
     /// Runs a script in that container.

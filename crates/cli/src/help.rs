@@ -11,10 +11,15 @@ pub const GLOBAL_OPTIONS: &str = " Global options";
 const GROUPS: &[(&str, &[&str])] = &[
     (
         "Run programs",
-        &["run", "shell", "logs", "attach", "wait", "stop", "kill"],
+        &[
+            "run", "shell", "logs", "attach", "wait", "stop", "restart", "kill", "rm",
+        ],
     ),
     ("Move programs", &["move", "can-move", "drain", "balance", "why"]),
-    ("Watch the cluster", &["status", "ps", "nodes", "events", "top", "web"]),
+    (
+        "Watch the cluster",
+        &["status", "ps", "inspect", "nodes", "events", "top", "web"],
+    ),
     ("Volumes and containers", &["volumes", "images", "exec"]),
     (
         "Set up a cluster",
@@ -30,11 +35,15 @@ const EXAMPLES: &str = "\
 dunlin run -- make -j8
 dunlin run -d --name db --restart always --volume /srv/db -- redis-server --dir /srv/db
 dunlin run -d --name web --image oci-archive:nginx.tar
+dunlin run -d --replace --name pg --restart always --env-file pg.env -v /srv/pg:/data --image oci-archive:pg.tar
 dunlin shell --name work
 dunlin logs --follow --tail 20 db
 dunlin attach work
 dunlin wait job
 dunlin stop --timeout 60 db
+dunlin restart db
+dunlin rm job
+dunlin rm --force --volumes web
 dunlin kill -s HUP web
 dunlin move job n2
 dunlin move --tree --max-pause 200 db n2
@@ -47,6 +56,7 @@ dunlin why job
 dunlin why n1
 dunlin status
 dunlin ps --all
+dunlin inspect db
 dunlin nodes --json
 dunlin events --follow
 dunlin top
@@ -59,7 +69,9 @@ dunlin images
 dunlin images pull registry.example/nginx:stable
 dunlin images rm registry.example/nginx:stable
 dunlin images prune
+dunlin images prune --volumes
 dunlin exec -it web sh
+dunlin exec --user root -e DEBUG=1 web env
 dunlin lab up --nodes 3 --own-files
 dunlin lab status
 dunlin lab exec client -- ip address

@@ -1,15 +1,15 @@
 //! `dunlin images`, and the image of `dunlin run --image`. The command itself fetches images, with its caller's credentials.
 
-use crate::Target;
 use crate::exit::{self, FAILED, Failed, NOT_THERE, Outcome};
 use crate::processes::bytes;
 use crate::table::{Column, aligned};
 use crate::text::{plain, plain_problem};
+use crate::{Target, programs};
 use clap::{Args, Subcommand};
 use dunlin_images::Image;
 use dunlin_images::store::Store;
 use dunlin_proto::containers::{ContainerId, ContainerRequest};
-use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::control::{ProgramRequest, Reply, Request};
 use dunlin_proto::problem::Problem;
 use serde_json::json;
 use std::io;
@@ -39,7 +39,13 @@ enum Change {
         name: String,
     },
     /// Remove the files of all containers that have ended, on all nodes; those of --volume stay
-    Prune,
+    ///
+    /// A container also stays while it has data in a VOLUME of its image.
+    Prune {
+        /// Also remove the containers with data in a VOLUME of their image
+        #[arg(short, long)]
+        volumes: bool,
+    },
 }
 
 /// Carries out the command.
@@ -64,8 +70,11 @@ pub fn images(args: ImagesArgs, target: &Target) -> Outcome {
             store.remove(&image).map_err(about(&name))?;
             exit::print(&format!("removed {}\n", image.id))
         }
-        Some(Change::Prune) => {
-            let removed = ask(ContainerRequest::Remove(None), target)?;
+        Some(Change::Prune { volumes }) => {
+            let removed = match programs::ask(ProgramRequest::Prune { with_data: volumes }, target)? {
+                Reply::Directories(all) => all,
+                other => return Err(exit::unexpected(other)),
+            };
             exit::print(&String::from_iter(
                 removed.iter().map(|path| format!("removed {}\n", plain(path))),
             ))
@@ -73,9 +82,29 @@ pub fn images(args: ImagesArgs, target: &Target) -> Outcome {
     }
 }
 
-/// The id of an image, which is fetched if the node lacks it.
+/// The id of an image, which is fetched if the node lacks it. Warns of what its author does not expect.
 pub fn get(reference: &str, target: &Target) -> Result<String, Failed> {
-    Ok(store(target)?.get(reference).map_err(about(reference))?.id)
+    let store = store(target)?;
+    let image = store.get(reference).map_err(about(reference))?;
+    let settings = store.settings(&image).map_err(about(reference))?;
+    if !settings.ports.is_empty() {
+        exit::say(&format!(
+            "warning: the image exposes {}: open to everyone who reaches the cluster's nodes or its outside address, and at \
+             127.0.0.1 to all programs and users of its node\nhint: require a password for all addresses, and close in the \
+             firewall what is not public",
+            plain(&settings.ports.join(", "))
+        ));
+    }
+    if let Some(name) = settings
+        .stop_signal
+        .as_ref()
+        .filter(|_| settings.stop_number().is_none())
+    {
+        exit::say(&format!(
+            "warning: the image's stop signal {name:?} does not exist\nhint: name one by --stop-signal"
+        ));
+    }
+    Ok(image.id)
 }
 
 /// Removes the files of a container that has ended or has not started. A failure is only told.

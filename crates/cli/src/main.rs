@@ -29,6 +29,7 @@ mod moving;
 mod nodes;
 mod output;
 mod processes;
+mod programs;
 mod progress;
 mod relay;
 mod roles;
@@ -156,15 +157,27 @@ enum Command {
         #[arg(required = true, value_name = "PID|NAME", value_parser = process)]
         processes: Vec<String>,
     },
-    /// End a program by SIGTERM, and a service for good
+    /// End a program by SIGTERM or its own stop signal, and a service for good
     Stop {
         /// The process or service
         #[arg(value_name = "PID|NAME", value_parser = process)]
         process: String,
         /// Send SIGKILL if it has not ended after so many seconds
-        #[arg(short, long, value_name = "SECONDS", default_value_t = 10)]
+        #[arg(short, long, value_name = "SECONDS", default_value_t = stop::GRACE_SECONDS)]
         timeout: u32,
     },
+    /// End a service or a container, and start it again
+    ///
+    /// It keeps its options and its files. A container that has ended starts again too.
+    Restart(programs::RestartArgs),
+    /// Remove the log and the container of a program that has ended
+    Rm(programs::RmArgs),
+    /// Show the state, options, volumes and health of a program, as JSON
+    ///
+    /// The object has {name, state, pid, node, user, command, started_ms, exit, restart, restarts, stop_signal, limits, argv,
+    /// env, cwd, volumes [{path, at, read_only}], container {directory, image, image_names, uid, gid, tmpfs, own_volumes, ports,
+    /// health {state, failures, fault}}}.
+    Inspect(programs::InspectArgs),
     /// Wait for a process to end, and exit with its status
     Wait {
         /// The process
@@ -447,6 +460,9 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Exec(args) => run::exec(args, target),
         Command::Volumes(args) => volumes::volumes(args, target),
         Command::Stop { process, timeout } => stop::stop(&process, Duration::from_secs(timeout.into()), target),
+        Command::Restart(args) => programs::restart(args, target),
+        Command::Rm(args) => programs::rm(args, target),
+        Command::Inspect(args) => programs::inspect(args, target),
         Command::Wait { process } => run::wait(&process, target),
         Command::Shell { name } => run::shell(name, target),
         Command::Attach { process } => attach::attach(&process, target),

@@ -2,20 +2,26 @@
 //!
 //! The streams belong to the connection to the daemon, so they work wherever the program moves.
 
+mod environment;
+mod mounts;
+mod options;
+
 use crate::background;
 use crate::connect::lost;
 use crate::ended::{self, Named};
 use crate::exit::{self, FAILED, Failed, NOT_THERE, OWN_FAILURE, Outcome, USAGE};
 use crate::relay::{Input, Relay};
+use crate::text::{plain, plain_problem};
 use crate::{Target, images, limits, output, terminal};
 use clap::{Args, ValueEnum};
 use dunlin_lab::control::Connection;
 use dunlin_proto::containers::{Container, ContainerId};
-use dunlin_proto::control::{ExitStatus, Labels, Limits, Placement, Reply, Request, RunSpec};
+use dunlin_proto::control::{ExitStatus, Labels, Limits, Placement, Reply, Request, RunSpec, Tmpfs};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::register::Restart;
+use options::OptionArgs;
 use std::ffi::OsString;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 /// `dunlin run`.
@@ -43,11 +49,14 @@ pub struct RunArgs {
     #[arg(short, long)]
     tty: bool,
     /// Start in this directory [default: the current one]
-    #[arg(long, value_name = "D")]
+    #[arg(short = 'w', long, visible_alias = "workdir", value_name = "D")]
     cwd: Option<PathBuf>,
-    /// Set an environment variable, in addition to those of the caller
-    #[arg(long, value_name = "K=V")]
+    /// Set an environment variable, in addition to those of the caller; K alone passes the caller's value on
+    #[arg(short, long, value_name = "K=V")]
     env: Vec<OsString>,
+    /// Set the variables of a file with lines of K=V; --env overrides them (repeatable)
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
     /// Start it on this node, on the least loaded of several, or on the `best` of all [default: the node that is asked; with
     /// -d, `best` if the cluster balances itself]
     #[arg(long, value_name = "NODE,…", value_delimiter = ',')]
@@ -55,9 +64,10 @@ pub struct RunArgs {
     /// Give it the files of the node on which it starts [default: those of the node that is asked]
     #[arg(long)]
     leave_files: bool,
-    /// Have this directory move with it, from disk to disk; it is made if it is missing. A container has it at PATH (repeatable)
-    #[arg(long, value_name = "DIR[:PATH]", value_parser = crate::volumes::with_point)]
-    volume: Vec<(String, Option<String>)>,
+    /// Have this directory move with it, from disk to disk; it is made if it is missing. A container has it at PATH, and
+    /// cannot write it with :ro (repeatable)
+    #[arg(short, long, value_name = "DIR[:PATH[:ro]]", value_parser = mounts::volume)]
+    volume: Vec<mounts::Volume>,
     /// Run it in a container of this image: a registry's, oci:DIR:TAG, oci-archive:FILE or docker-archive:FILE. The image gives
     /// the command, the environment, the user and the directory
     #[arg(long, value_name = "REF", conflicts_with = "leave_files", value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -89,6 +99,8 @@ pub struct RunArgs {
     /// Make it a service: start it again when it ends or its node dies, until `dunlin stop`
     #[arg(long, value_enum, value_name = "WHEN", requires = "detach")]
     restart: Option<When>,
+    #[command(flatten)]
+    options: OptionArgs,
     /// The program and its arguments
     #[arg(trailing_var_arg = true, required_unless_present = "image", value_name = "CMD")]
     command: Vec<OsString>,
@@ -104,11 +116,17 @@ pub struct ExecArgs {
     #[arg(short, long)]
     tty: bool,
     /// Start in this directory [default: that of the container]
-    #[arg(long, value_name = "D")]
+    #[arg(short = 'w', long, visible_alias = "workdir", value_name = "D")]
     cwd: Option<PathBuf>,
-    /// Set an environment variable, in addition to those of the container
-    #[arg(long, value_name = "K=V")]
+    /// Set an environment variable, in addition to those of the container; K alone passes the caller's value on
+    #[arg(short, long, value_name = "K=V")]
     env: Vec<OsString>,
+    /// Set the variables of a file with lines of K=V; --env overrides them (repeatable)
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Run it as this user of the container, by name or number [default: that of its first process]
+    #[arg(short, long, value_name = "USER[:GROUP]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    user: Option<String>,
     /// The container
     #[arg(value_name = "PID|NAME", value_parser = crate::process)]
     process: String,
@@ -156,6 +174,8 @@ pub fn exec(
         tty,
         cwd,
         env,
+        env_file,
+        user,
         process,
         command,
     }: ExecArgs,
@@ -168,6 +188,8 @@ pub fn exec(
             tty,
             cwd,
             env,
+            env_file,
+            options: OptionArgs::of_user(user),
             command,
             container_of,
             leave_files: true,
@@ -264,6 +286,7 @@ pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> 
 
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
     let (removes, mut spec) = (args.rm, spec(args, target.names_daemon())?);
+    options::check(&spec.options, target)?;
     let (mut made, mut has_started) = (None, false);
     if let Some(Container::New { id, image, .. }) = &mut spec.container {
         (*image, made) = (images::get(image, target)?, Some(*id));
@@ -291,6 +314,7 @@ fn converse(spec: RunSpec, target: &Target, has_started: &mut bool) -> Result<Op
         match connection.receive().map_err(|e| lost(&connection, &e))? {
             Reply::Started { pid } => break pid,
             Reply::Output { stream, bytes } => drop(output::write(stream, &bytes)?),
+            Reply::Warning(problem) => exit::say(&format!("warning: {}", plain_problem(&problem))),
             other => return Err(exit::unexpected(other)),
         }
     };
@@ -337,28 +361,33 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
         true => Some(terminal::size(std::io::stdin()).unwrap_or(terminal::DEFAULT_SIZE)),
         false => terminal::to_share(),
     };
-    if let Some(bad) = args
-        .env
-        .iter()
-        .find(|e| e.as_bytes().iter().position(|b| *b == b'=').is_none_or(|at| at == 0))
-    {
+    let given = environment::variables(&args.env_file, args.env)?;
+    let (mut options, of_user) = args
+        .options
+        .resolve(args.image.is_some() || args.container_of.is_some())?;
+    let points = Vec::from_iter(
+        args.volume
+            .iter()
+            .map(|it| it.point.as_ref().unwrap_or(&it.path).clone()),
+    );
+    let read_only = args.volume.iter().filter(|it| it.is_read_only);
+    options.read_only = read_only.filter_map(|it| it.point.clone()).collect();
+    let is_taken = |(index, it): &(usize, &Tmpfs)| {
+        points.contains(&it.point) || options.tmpfs[..*index].iter().any(|other| other.point == it.point)
+    };
+    if let Some((_, it)) = options.tmpfs.iter().enumerate().find(is_taken) {
         return Err(Failed::new(
             USAGE,
-            format!("--env {} is not KEY=VALUE", bad.to_string_lossy()),
+            format!("{} has two mounts\nhint: name it once", plain(&it.point)),
         ));
     }
-    let points = args
-        .volume
-        .iter()
-        .map(|(path, point)| point.as_ref().unwrap_or(path).clone())
-        .collect();
     let container = match args.image {
         Some(image) => Some(Container::New {
             id: ContainerId(dunlin_sys::random()),
             image,
             points,
         }),
-        None if args.volume.iter().any(|it| it.1.is_some()) => {
+        None if args.volume.iter().any(|it| it.point.is_some()) => {
             return Err(Failed::new(
                 USAGE,
                 "a volume has the same path everywhere, but in a container\nhint: name one directory, or add --image",
@@ -366,6 +395,12 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
         }
         None => args.container_of.map(Container::Of),
     };
+    for warning in args.volume.iter().filter_map(|it| it.warning.as_ref()) {
+        exit::say(&format!("warning: {warning}"));
+    }
+    if !options.tmpfs.is_empty() {
+        exit::say("warning: --tmpfs is on the disk, so that it can move, and has no limit of size");
+    }
     let mut environment: Vec<Vec<u8>> = Vec::new();
     let own = std::env::vars_os()
         .filter(|(key, _)| container.is_none() || key == "TERM" && tty.is_some())
@@ -373,7 +408,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
     let switch = args
         .no_stat_shim
         .then(|| dunlin_sys::stat_shim::SWITCHED_OFF.as_bytes().to_vec());
-    for entry in own.chain(args.env.into_iter().map(OsString::into_vec)).chain(switch) {
+    for entry in own.chain(of_user).chain(given).chain(switch) {
         let key = |e: &[u8]| e.split(|b| *b == b'=').next().map(<[u8]>::to_vec);
         environment.retain(|e| key(e) != key(&entry));
         environment.push(entry);
@@ -407,8 +442,9 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             _ => Placement::Best(args.on),
         },
         takes_files: !args.leave_files,
-        volumes: args.volume.into_iter().map(|it| it.0).collect(),
+        volumes: args.volume.into_iter().map(|it| it.path).collect(),
         container,
+        options,
         restart: args.restart.map(|when| match when {
             When::OnFailure => Restart::OnFailure,
             When::Always => Restart::Always,

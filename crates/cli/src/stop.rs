@@ -2,16 +2,22 @@
 
 use crate::exit::{self, FAILED, Failed, NOT_THERE, Outcome};
 use crate::{Target, signals};
-use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::control::{ProgramRequest, Reply, Request};
 use dunlin_proto::ids::Pid;
 use std::sync::mpsc;
 use std::time::Duration;
 
 /// How long a process may take to end after SIGKILL.
 const KILLED_WITHIN: Duration = Duration::from_secs(30);
+/// How long it may take after its stop signal, unless the user says so.
+pub const GRACE_SECONDS: u32 = 10;
 
-/// Sends SIGTERM, and SIGKILL after `grace`. Returns when the process has ended.
 pub fn stop(process: &str, grace: Duration, target: &Target) -> Outcome {
+    halt(process, grace, target).and_then(|()| exit::print(&format!("{process} has stopped\n")))
+}
+
+/// Sends the stop signal, and SIGKILL after `grace`. Returns when the process has ended.
+pub fn halt(process: &str, grace: Duration, target: &Target) -> Result<(), Failed> {
     let name = match crate::pid(process) {
         Ok(pid) => {
             let row = target.processes()?.into_iter().find(|row| row.pid == pid);
@@ -28,7 +34,7 @@ pub fn stop(process: &str, grace: Duration, target: &Target) -> Outcome {
     match pid.map_or(Ok(()), |pid| end(pid, grace, target)) {
         // It may have ended by itself just now.
         Err(failed) if failed.code != NOT_THERE || crate::pid(process).is_ok() => Err(failed),
-        _ => exit::print(&format!("{process} has stopped\n")),
+        _ => Ok(()),
     }
 }
 
@@ -37,8 +43,12 @@ fn end(pid: Pid, grace: Duration, target: &Target) -> Result<(), Failed> {
         Reply::Done => Ok(()),
         other => Err(exit::about(pid, other)),
     };
-    send(signals::TERM)?;
-    // A stopped process handles SIGTERM only after SIGCONT. Another one may have ended already.
+    send(match target.ask(&Request::Programs(ProgramRequest::StopSignal(pid)))? {
+        Reply::StopSignal(Some(signal)) => signal,
+        // A daemon of release 0.2.0 knows no other.
+        _ => signals::TERM,
+    })?;
+    // A stopped process handles a signal only after SIGCONT. Another one may have ended already.
     let _ = send(signals::CONT);
     let ((tell, ended), asked) = (mpsc::channel(), target.clone());
     std::thread::spawn(move || tell.send(asked.ask(&Request::Wait { pid })));

@@ -57,20 +57,6 @@ pub fn directory(path: &str) -> Result<String, String> {
         .map_err(|_| "the path of a volume must be UTF-8".into())
 }
 
-/// The same for `DIR` or `DIR:PATH`, with the mount point in a container.
-pub fn with_point(word: &str) -> Result<(String, Option<String>), String> {
-    match word.split_once(":/") {
-        None => Ok((directory(word)?, None)),
-        Some((_, point)) if point.contains(':') => Err("a volume takes no options, such as :ro".into()),
-        Some((_, point))
-            if point.split('/').all(|it| it.is_empty() || it == ".") || point.split('/').any(|it| it == "..") =>
-        {
-            Err("PATH must name a directory below /, without ..".into())
-        }
-        Some((path, point)) => Ok((directory(path)?, Some(format!("/{point}")))),
-    }
-}
-
 /// Asks for rows. A daemon that knows no volumes fails, where it would ignore those of a run.
 pub fn ask(request: VolumeRequest, target: &Target) -> Result<(Vec<VolumeRow>, Vec<String>), Failed> {
     match target.ask(&Request::Volumes(request))? {

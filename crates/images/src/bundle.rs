@@ -1,15 +1,21 @@
 //! The directory of a container, and its configuration for crun.
 
+mod data;
+
 use crate::confinement::{CAPABILITIES, SeccompFilter};
+use crate::settings::{self, HealthCheck, Process, Settings};
 use crate::store::Store;
-use crate::stored::{self, Image, Process, ROOT};
-use dunlin_proto::containers::{ContainerId, MASKED_PATHS, READ_ONLY_PATHS};
-use dunlin_proto::control::RunSpec;
+use crate::stored::{self, FIRST_VERSION, Image, ROOT, VERSION};
+use crate::{inside, users};
+use dunlin_proto::containers::{Container, ContainerId, MASKED_PATHS, READ_ONLY_PATHS};
+use dunlin_proto::control::{ContainerRow, Inspection, RunSpec, Tmpfs, VolumeUse, WindowSize};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::problem::Problem;
-use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
+use dunlin_proto::register::Restart;
+use rustix::fs::{AtFlags, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -18,6 +24,8 @@ use std::path::{Path, PathBuf};
 const DESCRIPTION: &str = "container.json";
 /// The container's /dev/shm.
 const SHM: &str = "shm";
+/// Where a container finds its control groups.
+pub const GROUPS: &str = "/sys/fs/cgroup";
 
 /// What a container was made with.
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,6 +37,23 @@ pub struct Bundle {
     process: Process,
     /// The mount point of each volume, and its path in the nest.
     volumes: Vec<(String, String)>,
+    /// `None` if release 0.2.0 has made the container. That lacks the fields below, too.
+    #[serde(default)]
+    settings: Option<Settings>,
+    #[serde(default)]
+    image_names: BTreeSet<String>,
+    /// The mount points of the volumes that it cannot write.
+    #[serde(default)]
+    read_only: BTreeSet<String>,
+    #[serde(default)]
+    tmpfs: Vec<Tmpfs>,
+    /// That of `--stop-signal`.
+    #[serde(default)]
+    pub chosen_signal: Option<i32>,
+    #[serde(default)]
+    restart: Option<Restart>,
+    #[serde(default)]
+    tty: Option<WindowSize>,
 }
 
 /// The directory of a container. `nest` is a path to the nest's root directory.
@@ -45,22 +70,37 @@ impl Bundle {
         spec: &RunSpec,
         points: &[String],
     ) -> io::Result<Bundle> {
-        let volumes = Vec::from_iter(points.iter().cloned().zip(spec.volumes.iter().cloned()));
-        let mut bundle = Bundle {
-            id,
-            image: image.id.clone(),
-            process: image.process.clone(),
-            volumes,
-        };
-        bundle.volumes.sort();
-        bundle.change(spec, &image.entry_point)?;
-        let path = directory(nest, id);
+        let (path, options) = (directory(nest, id), &spec.options);
         DirBuilder::new().recursive(true).mode(0o700).create(path.join(SHM))?;
         fs::set_permissions(path.join(SHM), Permissions::from_mode(0o1777))?;
         store.copy(image, &path)?;
         let root = File::open(path.join(ROOT))?;
+        let (mut process, mut entry_point) = settings::process(&store.configuration(image)?, &root)?;
+        if let Some(chosen) = &options.entry_point {
+            (process.args, entry_point) = (chosen.clone(), chosen.clone());
+        }
+        let mut settings = store.settings(image)?;
+        settings.health_check.take_if(|_| options.skips_health_check);
+        let mut bundle = Bundle {
+            id,
+            image: image.id.clone(),
+            process,
+            volumes: points.iter().cloned().zip(spec.volumes.iter().cloned()).collect(),
+            settings: Some(settings),
+            image_names: image.names.clone(),
+            read_only: options.read_only.clone(),
+            tmpfs: options.tmpfs.clone(),
+            chosen_signal: options.stop_signal,
+            restart: spec.restart,
+            tty: spec.tty,
+        };
+        bundle.volumes.sort();
+        bundle.change(nest, spec, &entry_point)?;
+        bundle.make_own_volumes(&root);
         copy_names(&File::open(nest)?, &root)?;
-        stored::write(&path.join(DESCRIPTION), &bundle)?;
+        let suits_all = bundle.read_only.is_empty() && bundle.tmpfs.is_empty() && bundle.chosen_signal.is_none();
+        let version = if suits_all { FIRST_VERSION } else { VERSION };
+        stored::write(&path.join(DESCRIPTION), version, &bundle)?;
         // A service starts from these files after a power cut.
         spec.restart.map(|_| rustix::fs::syncfs(root)).transpose()?;
         Ok(bundle)
@@ -76,32 +116,107 @@ impl Bundle {
         self.process.args.iter().map(|it| it.clone().into()).collect()
     }
 
-    /// Takes the command, the variables and the directory of a run, as far as that has any.
-    pub fn change(&mut self, spec: &RunSpec, entry_point: &[String]) -> io::Result<()> {
-        let Process { args, env, cwd, .. } = &mut self.process;
+    /// Gives a container of release 0.2.0 the settings of its image, if the store has that.
+    pub fn complete(&mut self, store: impl FnOnce() -> io::Result<Store>) -> io::Result<()> {
+        if self.settings.is_none() {
+            let store = store()?;
+            self.settings = store.find(&self.image)?.map(|it| store.settings(&it)).transpose()?;
+        }
+        Ok(())
+    }
+
+    /// Whether it is known what its image says.
+    pub fn has_settings(&self) -> bool {
+        self.settings.is_some()
+    }
+
+    /// The signal that ends it, unless that is SIGTERM.
+    pub fn stop_signal(&self) -> Option<i32> {
+        self.chosen_signal.or_else(|| self.settings.as_ref()?.stop_number())
+    }
+
+    /// The health check of its image, unless its user has left that out.
+    pub fn health_check(&self) -> Option<&HealthCheck> {
+        self.settings.as_ref()?.health_check.as_ref()
+    }
+
+    /// The volumes of `--volume`.
+    pub fn volumes(&self) -> Vec<VolumeUse> {
+        let each = self.volumes.iter().map(|(point, path)| VolumeUse {
+            path: path.clone(),
+            point: point.clone(),
+            is_read_only: self.read_only.contains(point),
+        });
+        each.collect()
+    }
+
+    /// Adds what `dunlin inspect` shows of it, but for its health.
+    pub fn describe(&self, inspection: &mut Inspection) {
+        let Process { args, env, cwd, .. } = self.process.clone();
+        (inspection.argv, inspection.env, inspection.cwd) = (Some(args), Some(env), Some(cwd));
+        inspection.volumes = self.volumes();
+        inspection.container = Some(ContainerRow {
+            id: self.id,
+            image: self.image.clone(),
+            image_names: self.image_names.clone(),
+            owner: self.owner(),
+            tmpfs: self.tmpfs.iter().map(|it| it.point.clone()).collect(),
+            own_volumes: self.own_volumes(),
+            ports: self.settings.iter().flat_map(|it| it.ports.clone()).collect(),
+            health: None,
+        });
+    }
+
+    /// A detached run that starts it again. It lacks the labels and the limits.
+    pub fn next_run(&self) -> RunSpec {
+        let (points, mut volumes): (Vec<_>, Vec<_>) = self.volumes.iter().cloned().unzip();
+        volumes.push(self.id.directory());
+        let (id, image) = (self.id, self.image.clone());
+        RunSpec {
+            argv: self.argv(),
+            detach: true,
+            tty: self.tty,
+            volumes,
+            restart: self.restart,
+            container: Some(Container::New { id, image, points }),
+            ..RunSpec::default()
+        }
+    }
+
+    fn owner(&self) -> (u32, u32) {
+        (self.process.user.uid, self.process.user.gid)
+    }
+
+    fn root(&self, nest: &Path) -> io::Result<File> {
+        File::open(directory(nest, self.id).join(ROOT))
+    }
+
+    /// Takes the command, the variables, the directory and the user of a run, as far as that has any.
+    pub fn change(&mut self, nest: &Path, spec: &RunSpec, entry_point: &[String]) -> io::Result<()> {
         if !spec.argv.is_empty() {
-            *args = [entry_point, &texts(&spec.argv)?].concat();
+            self.process.args = [entry_point, &texts(&spec.argv)?].concat();
         }
         if !spec.cwd.is_empty() {
-            *cwd = text(&spec.cwd)?;
+            self.process.cwd = text(&spec.cwd)?;
+        }
+        if let Some(user) = &spec.options.user {
+            self.process.user = users::resolve(&self.root(nest)?, user)?;
         }
         for variable in texts(&spec.env)? {
-            env.retain(|old| old.split('=').next() != variable.split('=').next());
-            env.push(variable);
+            self.process.set_variable(variable);
         }
-        match args.is_empty() {
-            true => Err(io::Error::other(Problem::new(
-                "the image names no program",
-                "add -- CMD",
-            ))),
+        match self.process.args.is_empty() {
+            true => Err(Problem::new("the container has no program to run", "add -- CMD").into()),
             false => Ok(()),
         }
     }
 
     /// The text of config.json. With `first`, the program joins the namespaces of that process, and gets equal mounts.
+    /// `groups` has each mount point at or below [`GROUPS`], with the directory that it shows.
     pub fn configuration(
         &self,
         first: Option<Pid>,
+        groups: &[(String, String)],
         profile: Option<&str>,
         filter: &SeccompFilter,
         change_environment: impl FnOnce(&mut Vec<Vec<u8>>),
@@ -122,17 +237,41 @@ impl Bundle {
             ),
             mount("/dev/mqueue", "mqueue", "mqueue", "nosuid,noexec,nodev"),
             mount("/dev/shm", "bind", &format!("{path}/{SHM}"), "bind,nosuid,noexec,nodev"),
+            mount("/proc/cpuinfo", "bind", "/proc/cpuinfo", "bind,nosuid,noexec,nodev,ro"),
         ];
+        if groups.iter().any(|it| it.0 != GROUPS) {
+            mounts.push(mount(
+                GROUPS,
+                "tmpfs",
+                "tmpfs",
+                "nosuid,noexec,nodev,mode=755,size=4k,ro",
+            ));
+        }
+        let group = |(point, source): &(String, String)| mount(point, "bind", source, "bind,nosuid,noexec,nodev,ro");
+        mounts.extend(groups.iter().map(group));
+        let volumes = self.volumes().into_iter().map(|it| {
+            let access = if it.is_read_only { ",ro" } else { "" };
+            (it.point, it.path, format!("bind,nodev{access}"))
+        });
+        let tmpfs = self.tmpfs.iter().enumerate().map(|(index, it)| {
+            let programs = if it.allows_programs { "" } else { ",noexec" };
+            let source = format!("{path}/{}/{index}", data::TMPFS);
+            (it.point.clone(), source, format!("bind,nosuid,nodev{programs}"))
+        });
+        // Sorted, so that each mount comes before those below it.
+        let chosen = BTreeSet::from_iter(volumes.chain(tmpfs));
         mounts.extend(
-            self.volumes
+            chosen
                 .iter()
-                .map(|(point, source)| mount(point, "bind", source, "bind,nodev")),
+                .map(|(point, source, options)| mount(point, "bind", source, options)),
         );
-        let namespaces = ["mount", "pid", "ipc", "uts", "cgroup"].map(|kind| match first.filter(|_| kind != "mount") {
+        // A program finds its limits only in the root of its cgroup namespace, and the first process may be in another group.
+        let is_joined = |kind| !["mount", "cgroup"].contains(&kind);
+        let namespaces = ["mount", "pid", "ipc", "uts", "cgroup"].map(|kind| match first.filter(|_| is_joined(kind)) {
             Some(first) => json!({"type": kind, "path": format!("/proc/{first}/ns/{kind}")}),
             None => json!({"type": kind}),
         });
-        let granted = if user["uid"] == 0 { &CAPABILITIES[..] } else { &[] };
+        let granted = if user.uid == 0 { &CAPABILITIES[..] } else { &[] };
         let capabilities = json!({"bounding": CAPABILITIES, "permitted": granted, "effective": granted});
         let mut all = json!({
             "ociVersion": "1.0.0",
@@ -164,20 +303,17 @@ fn texts(all: &[Vec<u8>]) -> io::Result<Vec<String>> {
 
 /// Gives a container the nest's names of hosts and name servers. No link of the image leads out of its root.
 fn copy_names(nest: &File, root: &File) -> io::Result<()> {
-    let open = |top, path: &str, how| {
-        rustix::fs::openat2(top, path, how | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT)
-    };
     // Most images have these already. Any other failure shows in the next step.
     let _ = rustix::fs::mkdirat(root, "etc", Mode::from_raw_mode(0o755));
-    let etc = open(root, "etc", OFlags::DIRECTORY)?;
+    let etc = inside::open(root, "etc", OFlags::DIRECTORY)?;
     for name in ["hosts", "resolv.conf"] {
-        let Ok(original) = open(nest, &format!("etc/{name}"), OFlags::RDONLY) else {
+        let Ok(original) = inside::open(nest, format!("etc/{name}"), OFlags::RDONLY) else {
             continue;
         };
         let _ = rustix::fs::unlinkat(&etc, name, AtFlags::empty());
         let how = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let mut copy = File::from(rustix::fs::openat(&etc, name, how, Mode::empty())?);
-        copy.write_all(io::read_to_string(File::from(original))?.as_bytes())?;
+        copy.write_all(io::read_to_string(original)?.as_bytes())?;
         copy.set_permissions(Permissions::from_mode(0o644))?;
     }
     Ok(())

@@ -1,7 +1,10 @@
 //! Copies the files of an image with cp(1). Its parts are copied in parallel.
 
 use crate::tools;
+use dunlin_sys::procfs::ProcDir;
 use std::cmp::Reverse;
+use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,6 +28,13 @@ struct Batch {
 /// `to` must not exist.
 pub(crate) fn tree(from: &Path, to: &Path) -> io::Result<()> {
     dunlin_sys::stall::apart([], |[]| in_batches(from, to))
+}
+
+/// Copies the entries of an open directory into another one, which gets its attributes too.
+pub(crate) fn content(from: &File, to: &File) -> io::Result<()> {
+    let own = ProcDir::process(std::process::id() as i32);
+    let paths = [from, to].map(|it| own.path(&format!("fd/{}/.", it.as_raw_fd())));
+    dunlin_sys::stall::apart([], |[]| tools::run(cp().args(paths)))
 }
 
 fn in_batches(from: &Path, to: &Path) -> io::Result<()> {

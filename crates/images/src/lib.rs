@@ -6,9 +6,13 @@ pub mod apparmor;
 pub mod bundle;
 pub mod confinement;
 mod copy;
+mod inside;
 mod pull;
+mod settings;
 pub mod store;
 mod stored;
 mod tools;
+mod users;
 
+pub use settings::{HealthCheck, Settings};
 pub use stored::Image;

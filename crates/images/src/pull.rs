@@ -1,8 +1,10 @@
 //! Fetches an image and unpacks it. Its bytes are hostile.
 
+use crate::settings::{self, HealthCheck};
 use crate::stored::{BLOBS, Image, LAYOUT, ROOT, is_digest, read_json};
 use crate::tools;
 use dunlin_proto::problem::Problem;
+use rustix::fs::Mode;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,7 +18,7 @@ const LOCAL: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
 /// An image may unpack to so many times the size of its layers, and to so many bytes in any case.
 const MOST_GROWTH: u64 = 100;
 const ALWAYS_BYTES: u64 = 256 << 20;
-/// How long a tool may take to read a page. A registry can stall, and an image's /etc/passwd can be a named pipe.
+/// How long a tool may take to read a page. A registry can stall.
 const STALLS_FOR: Duration = Duration::from_secs(60);
 
 pub(crate) fn is_local(reference: &str) -> bool {
@@ -42,15 +44,35 @@ fn digest(descriptor: &Value) -> io::Result<String> {
 
 /// Leaves the files and the layers of the image in `work`. Each tool holds `lock` while it runs, also if the caller is killed.
 pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Image> {
+    dunlin_sys::threads::scoped("pull", || {
+        // umoci makes the directories that no layer has under its umask, also the root directory.
+        dunlin_sys::namespace::unshare_directories()?;
+        rustix::process::umask(Mode::from_raw_mode(0o022));
+        unpack(reference, work, lock)
+    })
+}
+
+/// The reference as skopeo takes it. That refuses a tag beside a digest, where podman ignores the tag.
+fn source_of(reference: &str) -> String {
+    if is_local(reference) {
+        return reference.into();
+    }
+    let name = reference.strip_prefix("docker://").unwrap_or(reference);
+    let untagged = name.split_once('@').and_then(|(tagged, digest)| {
+        let (name, tag) = tagged.rsplit_once(':')?;
+        // Otherwise the colon is that of a port.
+        (!tag.contains('/')).then(|| format!("{name}@{digest}"))
+    });
+    format!("docker://{}", untagged.as_deref().unwrap_or(name))
+}
+
+fn unpack(reference: &str, work: &Path, lock: &File) -> io::Result<Image> {
     let tool = |name: &str, words: &[&str]| {
         let mut command = Command::new(name);
         command.args(words).stdin(lock.try_clone()?).stdout(io::stderr());
         io::Result::Ok(command)
     };
-    let source = match is_local(reference) || reference.starts_with("docker://") {
-        true => reference.into(),
-        false => format!("docker://{reference}"),
-    };
+    let (source, scratch) = (source_of(reference), work.to_string_lossy());
     let layout = work.join(LAYOUT);
     let target = format!("oci:{}:image", layout.display());
     within(
@@ -58,9 +80,11 @@ pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Imag
             "skopeo",
             &[
                 "--tmpdir",
-                &work.to_string_lossy(),
+                &scratch,
                 "copy",
                 "--remove-signatures",
+                // umoci reads zstd only since 0.5.0. Layers of gzip stay as they are.
+                "--dest-compress-format=gzip",
                 &source,
                 &target,
             ],
@@ -95,24 +119,31 @@ pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Imag
         most,
     )?;
     layers.iter().try_for_each(|layer| check_names(layer))?;
-    let words = [
-        "raw",
-        "runtime-config",
-        "--image",
-        "layout:image",
-        "--rootfs",
-        ROOT,
-        "layout/config.json",
-    ];
-    within(tool("umoci", &words)?.current_dir(work), most)?;
-    let process = serde_json::from_value(read_json(&layout.join("config.json"))?["process"].take())?;
+    let (process, entry_point) = settings::process(&config, &File::open(work.join(ROOT))?)?;
 
-    let entry_point: Option<Vec<String>> = serde_json::from_value(config["config"]["Entrypoint"].clone())?;
+    let mut health_check = HealthCheck::of(&config);
+    // skopeo drops the health check when it converts Docker's format, which only these sources can have.
+    if health_check.is_none() && source.starts_with("docker") {
+        let path = work.join("original.json");
+        let mut inspect = tool(
+            "skopeo",
+            &["--tmpdir", &scratch, "inspect", "--config", "--raw", &source],
+        )?;
+        within(inspect.stdout(File::create(&path)?), u64::MAX)?;
+        let original = read_json(&path)?;
+        fs::remove_file(path)?;
+        health_check = HealthCheck::of(&original);
+        // A tag may have got another image since the copy.
+        if health_check.is_some() && original["rootfs"]["diff_ids"] != config["rootfs"]["diff_ids"] {
+            return Err(Problem::new("it has changed during its download", "try again").into());
+        }
+    }
     Ok(Image {
         id: digest(&manifest["config"])?,
         names: Default::default(),
         packed_bytes: packed,
-        entry_point: entry_point.unwrap_or_default(),
+        health_check,
+        entry_point,
         process,
     })
 }
@@ -191,5 +222,23 @@ pub(crate) fn hint(error: &str) -> &'static str {
         "the image is damaged, or its download was cut; try again"
     } else {
         "name a registry's image, oci:DIR:TAG, oci-archive:FILE or docker-archive:FILE"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tag_beside_a_digest_is_dropped() {
+        for (reference, source) in [
+            ("host:5000/it:1@sha256:ab", "docker://host:5000/it@sha256:ab"),
+            ("docker://it:1@sha256:ab", "docker://it@sha256:ab"),
+            ("host:5000/it@sha256:ab", "docker://host:5000/it@sha256:ab"),
+            ("host:5000/it:1", "docker://host:5000/it:1"),
+            ("oci:dir:a@b", "oci:dir:a@b"),
+        ] {
+            assert_eq!(source_of(reference), source);
+        }
     }
 }

@@ -4,10 +4,12 @@ mod layers;
 
 pub use layers::Packed;
 
-use crate::stored::{self, Image, ROOT};
+use crate::settings::Settings;
+use crate::stored::{self, FIRST_VERSION, Image, ROOT};
 use crate::{copy, pull};
 use dunlin_proto::problem::Problem;
 use rustix::fs::{FlockOperation, flock};
+use serde_json::Value;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -76,12 +78,13 @@ impl Store {
             self.add(&image, &lock)?;
             for mut other in self.list()? {
                 let is_changed = if other.id == image.id {
-                    other.names.insert(reference.into())
+                    let old_check = std::mem::replace(&mut other.health_check, image.health_check.clone());
+                    other.names.insert(reference.into()) || old_check != image.health_check
                 } else {
                     other.names.remove(reference)
                 };
                 if is_changed {
-                    stored::write(&self.0.join(&other.id).join(DESCRIPTION), &other)?;
+                    stored::write(&self.0.join(&other.id).join(DESCRIPTION), FIRST_VERSION, &other)?;
                 }
             }
             Ok(image)
@@ -100,7 +103,7 @@ impl Store {
         if place.exists() {
             return Ok(());
         }
-        stored::write(&work.join(DESCRIPTION), image)?;
+        stored::write(&work.join(DESCRIPTION), FIRST_VERSION, image)?;
         rustix::fs::syncfs(lock)?;
         fs::rename(work, place)
     }
@@ -111,6 +114,15 @@ impl Store {
         let _unused = locked(&path, FlockOperation::LockExclusive)?;
         fs::rename(path, self.0.join(WORK))?;
         remove_all(&self.0.join(WORK))
+    }
+
+    /// What an image says beside its process.
+    pub fn settings(&self, image: &Image) -> io::Result<Settings> {
+        Ok(Settings::of(&self.configuration(image)?, image.health_check.clone()))
+    }
+
+    pub(crate) fn configuration(&self, image: &Image) -> io::Result<Value> {
+        stored::read_json(&self.blob(&image.id, &image.id)?)
     }
 
     /// Copies the files of an image into a directory.

@@ -1,5 +1,6 @@
 //! The JSON files beside an image and a container.
 
+use crate::settings::{HealthCheck, Process};
 use dunlin_proto::problem::Problem;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,10 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-const VERSION: u64 = 1;
+/// The version of a file that release 0.2.0 may use. It skips the fields that it does not know.
+pub(crate) const FIRST_VERSION: u64 = 1;
+/// That of a container with options which that release would drop.
+pub(crate) const VERSION: u64 = 2;
 /// Registries limit a manifest to this size.
 const MAX_BYTES: u64 = 4 << 20;
 
@@ -28,19 +32,12 @@ pub struct Image {
     pub names: BTreeSet<String>,
     /// The size of its layers.
     pub packed_bytes: u64,
+    /// The conversion of Docker's format drops this from the configuration.
+    #[serde(default)]
+    pub(crate) health_check: Option<HealthCheck>,
+    /// Only release 0.2.0 reads these two. It has stored a wrong HOME, so a container gets both from the configuration.
     pub(crate) entry_point: Vec<String>,
     pub(crate) process: Process,
-}
-
-/// What starts in a container. The names are those of the OCI runtime specification.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Process {
-    #[serde(default)]
-    pub(crate) args: Vec<String>,
-    #[serde(default)]
-    pub(crate) env: Vec<String>,
-    pub(crate) cwd: String,
-    pub(crate) user: Value,
 }
 
 pub(crate) fn is_digest(text: &str) -> bool {
@@ -58,7 +55,7 @@ pub(crate) fn read_json(path: &Path) -> io::Result<Value> {
 
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     match read_json(path)? {
-        value if value["version"] == VERSION => Ok(serde_json::from_value(value)?),
+        value if value["version"] == FIRST_VERSION || value["version"] == VERSION => Ok(serde_json::from_value(value)?),
         _ => Err(io::Error::other(Problem::new(
             format!("{} is of a later dunlin", path.display()),
             "upgrade this node",
@@ -66,9 +63,9 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     }
 }
 
-pub(crate) fn write(path: &Path, content: &impl Serialize) -> io::Result<()> {
+pub(crate) fn write(path: &Path, version: u64, content: &impl Serialize) -> io::Result<()> {
     let (mut value, new) = (serde_json::to_value(content)?, path.with_extension("new"));
-    value["version"] = VERSION.into();
+    value["version"] = version.into();
     let mut file = File::create(&new)?;
     file.write_all(value.to_string().as_bytes())?;
     file.sync_all()?;

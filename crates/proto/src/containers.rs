@@ -74,7 +74,7 @@ pub enum Container {
 pub enum ContainerRequest {
     /// Asks where the node keeps images.
     Store,
-    /// Removes the files of a container that has ended, or of all such.
+    /// Removes the files of a container that has ended, or of all such without data in a `VOLUME`.
     Remove(Option<ContainerId>),
 }
 

@@ -7,6 +7,7 @@
 mod limits;
 mod moves;
 mod network;
+mod programs;
 mod runs;
 mod segments;
 
@@ -25,6 +26,9 @@ pub use moves::{
     MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, PauseForecast, Quantiles, Side, Step, WaitFor, Waits,
 };
 pub use network::{OutsideRequest, PathRow};
+pub use programs::{
+    ContainerRow, Health, HealthState, Inspection, ProgramRequest, RunOptions, Starter, Tmpfs, VolumeUse,
+};
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
 pub use segments::{SegmentRow, SegmentTraffic};
 
@@ -166,6 +170,8 @@ pub enum Request {
     Volumes(VolumeRequest),
     /// Asks about images and containers.
     Containers(crate::containers::ContainerRequest),
+    /// Inspects, restarts or removes a program.
+    Programs(ProgramRequest),
     /// Asks whether all is well. The answer is `Health`.
     Health,
     /// Asks for the state of this node and its peers. The answer is `Status`.
@@ -227,6 +233,9 @@ pub struct RunSpec {
     /// Where it has its files and namespaces, in place of the nest.
     #[serde(default)]
     pub container: Option<crate::containers::Container>,
+    /// What release 0.2.0 lacks.
+    #[serde(default)]
+    pub options: RunOptions,
 }
 
 /// Where a new program starts.
@@ -239,6 +248,9 @@ pub enum Placement {
     Automatic,
     /// On the least loaded of these nodes, by their names; of all nodes if there are none.
     Best(Vec<String>),
+    /// On a node that keeps [`RunOptions::stop_signal`]. The register has this for such a service, because release 0.2.0 then
+    /// fails to start it, and names this variant.
+    NeedsStopSignal,
 }
 
 /// What a user has said about a program when he started it.
@@ -384,6 +396,12 @@ pub enum Reply {
     },
     /// Whether there was such a service, and its process that still runs.
     Stopping(bool, Option<Pid>),
+    /// The signal that ends a program, unless that is SIGTERM.
+    StopSignal(Option<i32>),
+    /// What is known of a program.
+    Inspected(Box<Inspection>),
+    /// A program runs again, with this first process.
+    Restarted(Pid),
     /// Paths on the nodes.
     Directories(Vec<String>),
     /// Volumes, ordered by path.
@@ -397,7 +415,7 @@ pub enum Reply {
     Health(Vec<HealthRow>),
     /// A remark for people about a command that goes on.
     Note(String),
-    /// What matters to whoever switches a drained node off.
+    /// What the user should know of a command that goes on, such as before switching a drained node off.
     Warning(Problem),
     /// How the cluster votes.
     Voting {
@@ -484,6 +502,9 @@ impl Reply {
             | Reply::Nodes { .. }
             | Reply::Ended { .. }
             | Reply::Stopping(..)
+            | Reply::StopSignal(_)
+            | Reply::Inspected(_)
+            | Reply::Restarted(_)
             | Reply::Health(_)
             | Reply::Volumes { .. }
             | Reply::Directories(_)

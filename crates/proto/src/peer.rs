@@ -6,6 +6,7 @@
 //! A peer is trusted about *its own* processes and about the users of its own control socket, and about nothing else.
 
 use crate::control::ExitStatus;
+pub use crate::control::Starter;
 use crate::endpoint::Endpoint;
 use crate::ids::{ImageId, MoveId, Slot};
 use serde::{Deserialize, Serialize};
@@ -61,17 +62,6 @@ pub enum Welcome {
         /// For people. In lower case; it names the object.
         reason: String,
     },
-}
-
-/// The user who starts a program from another node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Starter {
-    /// The effective user ID.
-    pub uid: u32,
-    /// The effective group ID.
-    pub gid: u32,
-    /// The supplementary groups.
-    pub groups: Vec<u32>,
 }
 
 /// The user who made a request.

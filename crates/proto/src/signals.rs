@@ -6,9 +6,10 @@ const NAMES: [&str; 31] = [
     "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
     "PWR", "SYS",
 ];
-/// The first and the last real-time signal that programs can use. The C library uses 32 and 33 itself.
+/// The first real-time signal that programs can use. The C library uses 32 and 33 itself.
 const RTMIN: i32 = 34;
-const RTMAX: i32 = 64;
+/// The highest signal.
+pub const RTMAX: i32 = 64;
 
 /// Reads a signal, such as `TERM`, `SIGTERM`, `15` or `RTMIN+2`. `0` sends nothing and only checks that the process
 /// exists.

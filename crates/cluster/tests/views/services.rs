@@ -53,6 +53,8 @@ fn row(instance: Instance, node: Slot) -> RunRow {
         is_interrupted: false,
         quota: None,
         is_out_of_memory: false,
+        stop_signal: None,
+        is_signal_chosen: false,
         volumes: Default::default(),
         end: None,
     }

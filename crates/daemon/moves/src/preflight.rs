@@ -20,6 +20,7 @@ use dunlin_network::datapath::Datapath;
 use dunlin_process::surroundings::OpenFiles;
 use dunlin_proto::ids::Slot;
 use dunlin_relays::Relays;
+use dunlin_runs::catalog::Catalog;
 use dunlin_shm::SharedMemory;
 use dunlin_storage::volumes::Volumes;
 use dunlin_tasks::Tasks;
@@ -33,6 +34,7 @@ pub struct Preflight {
     datapath: Datapath,
     segments: Arc<SharedMemory>,
     relays: Arc<Relays>,
+    catalog: Arc<Catalog>,
     arrivals: Arc<Arrivals>,
     files: Arc<SharedFiles>,
     own_files: Arc<OwnFiles>,
@@ -53,6 +55,7 @@ impl Preflight {
             datapath: needs.datapath.clone(),
             segments: needs.segments.clone(),
             relays: needs.relays.clone(),
+            catalog: needs.catalog.clone(),
             volumes: needs.volumes.clone(),
             arrivals: needs.arrivals.clone(),
             partners: partners::Partners::new(tasks, needs, open_files.clone()),

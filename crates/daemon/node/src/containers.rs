@@ -2,6 +2,8 @@
 //!
 //! A container's files are a volume. Once it runs, it is a tree of processes like any other.
 
+mod groups;
+mod health;
 mod runtime;
 
 use dunlin_images::bundle::{self, Bundle};
@@ -10,9 +12,10 @@ use dunlin_images::store::{STORE, Store, remove_all};
 use dunlin_peers::failure::{failure, invalid, log, unreachable};
 use dunlin_peers::timers;
 use dunlin_peers::{RequestHandlers, request};
+use dunlin_process::files::proc_fd;
 use dunlin_proto::containers::{CONTAINERS, Container, ContainerId};
 use dunlin_proto::control::{Failure, FailureKind, RunSpec};
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::problem::Problem;
 use dunlin_runs::catalog::Catalog;
@@ -22,6 +25,8 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::Tasks;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -46,6 +51,15 @@ pub struct Containers {
     /// Held while a directory is no volume yet.
     making: Mutex<()>,
     filter: Mutex<SeccompFilter>,
+    watched: Mutex<BTreeMap<RunId, health::Watched>>,
+}
+
+/// The result of [`Containers::remove`].
+pub struct Removal {
+    /// The directories that are gone.
+    pub paths: Vec<String>,
+    /// Why each of the others stays.
+    pub kept: Vec<String>,
 }
 
 /// A container that a program is about to start in, with its first process if it has one.
@@ -68,6 +82,12 @@ fn failed(error: io::Error) -> Failure {
     problem.or_hint("see whether that node's disk has room").into()
 }
 
+/// Says that a container stays for the data at these paths, if there are any.
+fn with_data(id: ContainerId, paths: &[String]) -> Option<String> {
+    let (directory, paths) = (id.directory(), paths.join(", "));
+    (!paths.is_empty()).then(|| format!("{directory} stays, because its rootfs has data in the VOLUME {paths}"))
+}
+
 impl Containers {
     pub fn new(
         tasks: &Arc<Tasks>,
@@ -81,12 +101,14 @@ impl Containers {
             volumes,
             making: Mutex::default(),
             filter: Mutex::default(),
+            watched: Mutex::default(),
         })
     }
 
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |this, _, ClearContainers(only)| this.clear(only).map_err(failed));
+        self.serve_health(handlers);
     }
 
     /// Where this node keeps images.
@@ -131,12 +153,29 @@ impl Containers {
         Ok(())
     }
 
-    /// Reads the container of a run that starts on this node.
+    fn open(&self, id: ContainerId) -> io::Result<Bundle> {
+        let mut bundle = Bundle::open(&self.nests_root(), id)?;
+        bundle.complete(|| Store::open(self.store())).map(|()| bundle)
+    }
+
+    /// What a container was made with.
+    pub fn read(&self, id: ContainerId) -> Result<Bundle, Failure> {
+        self.volumes.mount_all();
+        self.open(id).map_err(|error| {
+            let problem = Problem::of(&error).about("the container's files");
+            problem.or_hint("`dunlin volumes` shows which node has them").into()
+        })
+    }
+
+    /// Reads the container of a run that starts on this node, and prepares its files.
     pub fn entrance(&self, spec: &RunSpec) -> Result<Option<Entrance>, Failure> {
-        let open = |id| Bundle::open(&self.nests_root(), id).map_err(failed);
         let first = match spec.container {
             None => return Ok(None),
-            Some(Container::New { id, .. }) => return Ok(Some((open(id)?, None))),
+            Some(Container::New { id, .. }) => {
+                let bundle = self.open(id).map_err(failed)?;
+                bundle.clear_tmpfs(&self.nests_root()).map_err(failed)?;
+                return Ok(Some((bundle, None)));
+            }
             Some(Container::Of(first)) => first,
         };
         let Some((id, _)) = self.volumes.container_of(first) else {
@@ -145,17 +184,60 @@ impl Containers {
                 "name one that `dunlin run --image` has started",
             );
         };
-        let mut bundle = open(id)?;
-        bundle.change(spec, &[]).map_err(failed)?;
+        let mut bundle = self.open(id).map_err(failed)?;
+        bundle.change(&self.nests_root(), spec, &[]).map_err(failed)?;
         Ok(Some((bundle, Some(first))))
     }
 
-    /// Removes the files of a container that has ended, or of all such but the volumes in `kept`. Returns their paths.
-    pub fn remove(&self, only: Option<ContainerId>, kept: &[String], user: &Starter) -> Result<Vec<String>, Failure> {
-        let mut rows = self.volumes.list(user.uid).0;
+    /// Copies the data in the `VOLUME`s of an ended container to its successor. Says why the old container must stay, if it must.
+    pub fn pass_data(&self, old: ContainerId, new: Option<ContainerId>) -> Result<Option<String>, Failure> {
+        let (nest, bundle) = (self.nests_root(), self.read(old)?);
+        let Some(new) = new.filter(|_| bundle.has_settings()) else {
+            return Ok(self.why_kept(old));
+        };
+        let copy = || {
+            let left = self.open(new)?.take_data(&nest, &bundle)?;
+            // The old container is removed next. The new one has not left this node yet.
+            let table = self.tasks.peers.members.table();
+            let volume = table
+                .register
+                .volumes
+                .get(&new.directory())
+                .ok_or(io::ErrorKind::NotFound)?;
+            rustix::fs::syncfs(File::open(proc_fd(&self.roots.directory_of(volume.id)?))?)?;
+            Ok(left)
+        };
+        Ok(with_data(old, &copy().map_err(failed)?))
+    }
+
+    fn why_kept(&self, id: ContainerId) -> Option<String> {
+        match self.open(id).and_then(|it| it.data(&self.nests_root())) {
+            Ok(paths) => with_data(id, &paths),
+            Err(error) => Some(format!(
+                "{} stays, because a VOLUME may have data there: {}",
+                id.directory(),
+                Problem::of(&error).what
+            )),
+        }
+    }
+
+    /// Removes the files of a container that has ended, or of all such but the volumes of `services`. Those with data in a `VOLUME`
+    /// go only `with_data`.
+    pub fn remove(
+        &self,
+        only: Option<ContainerId>,
+        services: &[String],
+        with_data: bool,
+        user: &Starter,
+    ) -> Result<Removal, Failure> {
+        let (mut rows, mut kept) = (self.volumes.list(user.uid).0, Vec::new());
         rows.retain(|row| {
-            ContainerId::at(&row.path).is_some_and(|id| only.map_or(row.programs.is_empty(), |only| only == id))
-                && !kept.contains(&row.path)
+            let id = ContainerId::at(&row.path).filter(|id| only.map_or(row.programs.is_empty(), |only| only == *id));
+            let Some(id) = id.filter(|_| !services.contains(&row.path)) else {
+                return false;
+            };
+            let why = (!with_data).then(|| self.why_kept(id)).flatten();
+            why.map(|why| kept.push(why)).is_none()
         });
         let release = |path| {
             timers::retry(
@@ -170,7 +252,8 @@ impl Containers {
         for (_, answer) in self.tasks.peers.ask_others(&ClearContainers(only), REMOVED_WITHIN) {
             answer.map_err(|error| unreachable(&error))?;
         }
-        released.into_iter().collect()
+        let paths = released.into_iter().collect::<Result<_, Failure>>()?;
+        Ok(Removal { paths, kept })
     }
 
     fn clear(&self, only: Option<ContainerId>) -> io::Result<()> {

@@ -11,7 +11,9 @@ pub mod gateway;
 mod health;
 mod membership;
 pub(crate) mod moving;
+mod programs;
 pub(crate) mod remote_run;
+mod renewal;
 mod run;
 mod typing;
 mod visitors;
@@ -22,14 +24,17 @@ pub use visitors::{Visit, Visitors};
 
 use crate::launcher::Launch;
 use crate::node::Node;
+use dunlin_peers::failure::{failure, invalid};
 use dunlin_proto::containers::Container;
-use dunlin_proto::control::{Failure, Reply, Request, RunSpec};
+use dunlin_proto::control::{Failure, FailureKind, ProgramRequest, Reply, Request, RunSpec};
 use dunlin_proto::frame;
+use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::{Caller, Starter};
 use rustix::net::sockopt::socket_peercred;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Serves one connection until its command is done.
 pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
@@ -50,16 +55,54 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
         Ok(Request::Containers(request)) => {
             volumes::of_containers(node, &identity, request).map_or_else(Reply::Error, Reply::Directories)
         }
+        Ok(Request::Programs(request)) => of_program(node, &identity, request, stream).unwrap_or_else(Reply::Error),
         Ok(other) => commands::local(node, Caller::user(identity.uid), &other, stream),
     };
     frame::write(&mut &*stream, &last)
 }
 
+fn of_program(
+    node: &Arc<Node>,
+    user: &Starter,
+    request: ProgramRequest,
+    stream: &UnixStream,
+) -> Result<Reply, Failure> {
+    let caller = Caller::user(user.uid);
+    match request {
+        ProgramRequest::CheckOptions(flags) => node.runs.catalog.check_options(&flags).map(|()| Reply::Done),
+        ProgramRequest::StopSignal(pid) => Ok(Reply::StopSignal(programs::stop_signal(node, caller, pid))),
+        ProgramRequest::Inspect(word) => {
+            programs::inspect(node, caller, &word, stream).map(|it| Reply::Inspected(it.into()))
+        }
+        ProgramRequest::Restart { program, grace_seconds } => {
+            let grace = Duration::from_secs(grace_seconds.into());
+            renewal::restart(node, user, &program, grace, stream).map(Reply::Restarted)
+        }
+        ProgramRequest::Remove { program, with_data } => {
+            programs::remove(node, user, &program, with_data, stream).map(|()| Reply::Done)
+        }
+        ProgramRequest::Prune { with_data } => programs::prune(node, user, with_data, stream).map(Reply::Directories),
+    }
+}
+
 /// Starts the program of a caller here, on the node where he wants it. Like [`run::serve`].
-fn begin(node: &Arc<Node>, identity: Starter, mut spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
+fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStream) -> Result<(), Failure> {
+    let identity = starter(&caller, spec.options.starter.take())?;
     if spec.container.is_some() {
         crate::containers::permit(&identity)?;
     }
+    if spec
+        .options
+        .stop_signal
+        .is_some_and(|it| !(1..=dunlin_proto::signals::RTMAX).contains(&it))
+    {
+        return invalid("the stop signal is out of range", "see `dunlin run --help`");
+    }
+    let bounds = bounds::of_caller(stream, caller.uid).map_err(|e| bounds::unreadable(&e))?;
+    let predecessor = match spec.options.replaces {
+        true => renewal::Predecessor::of(node, &caller, identity.uid, &mut spec)?,
+        false => None,
+    };
     let place = match spec.container {
         Some(Container::Of(first)) => volumes::node_of(node, first)?,
         _ => node.policy.balance.place(&spec)?,
@@ -67,14 +110,42 @@ fn begin(node: &Arc<Node>, identity: Starter, mut spec: RunSpec, stream: &UnixSt
     dunlin_tasks::processes::quotas::check_start(&node.tasks.peers, place, spec.limits)?;
     spec.volumes = node.storage.volumes.define(&spec.volumes, &identity)?;
     node.policy.containers.make(&mut spec, &identity)?;
-    if place != node.slot() {
-        return remote_run::start(node, identity, spec, stream, place);
-    }
-    let bounds = bounds::of_caller(stream, identity.uid).map_err(|e| bounds::unreadable(&e))?;
     let launch = Launch {
         starter: identity,
         bounds,
         spec,
     };
-    run::serve(node, launch, (node.slot(), None), stream)
+    match predecessor {
+        Some(old) => run::tell(
+            stream,
+            &Reply::Started {
+                pid: old.replace(node, launch, place, stream)?,
+            },
+        ),
+        None => start(node, launch, place, stream),
+    }
+}
+
+/// The user of a run. Others than root keep all their groups, because a group can also deny access.
+fn starter(caller: &Starter, wanted: Option<Starter>) -> Result<Starter, Failure> {
+    match wanted {
+        // setresuid(2) takes the highest number for "no change", which would leave root.
+        Some(it) if [it.uid, it.gid].contains(&u32::MAX) => {
+            invalid("the user's number is out of range", "see `dunlin run --help`")
+        }
+        Some(it) if caller.uid == 0 => Ok(it),
+        Some(it) if (it.uid, it.gid) != (caller.uid, caller.gid) => Err(failure(
+            FailureKind::Forbidden,
+            "only root may start a program as another user or group",
+            Some("leave --user out, or use sudo"),
+        )),
+        Some(_) | None => Ok(caller.clone()),
+    }
+}
+
+fn start(node: &Arc<Node>, launch: Launch, place: Slot, stream: &UnixStream) -> Result<(), Failure> {
+    match place == node.slot() {
+        true => run::serve(node, launch, (place, None), stream),
+        false => remote_run::start(node, launch, stream, place),
+    }
 }

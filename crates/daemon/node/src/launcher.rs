@@ -1,6 +1,7 @@
 //! Starts programs in the nest, for `dunlin run` and for services, and notes the ends of their runs.
 
 use crate::containers::Containers;
+use dunlin_images::bundle::Bundle;
 use dunlin_moves::machine::hidden_features;
 use dunlin_nest::{Bounds, Grouping, SpawnError, SpawnSpec};
 use dunlin_peers::events::unix_ms;
@@ -44,7 +45,7 @@ pub struct Launch {
 
 impl dunlin_nest::Record for Launch {
     const KIND: &'static str = "launch";
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
 }
 
 /// What a program gets on the node where it starts.
@@ -166,19 +167,23 @@ impl Launcher {
                 control_groups,
             };
             self.tasks.quotas.start_in(grouping, |groups| match &container {
-                Some(entrance) => self.containers.start(entrance, spec(groups)),
+                Some(entrance) => self.containers.start(entrance, grouping.quota, spec(groups)),
                 None => self.tasks.nest.spawn(spec(groups)),
             })?
         });
         let run = run.map_err(|error| not_started(&error, &spec.cwd, container.is_some()))?;
         if let Some(pid) = run.pid() {
             let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
+            let bundle = container.as_ref().filter(|it| it.1.is_none()).map(|it| &it.0);
+            let chosen = spec.options.stop_signal.or(bundle.and_then(|it| it.chosen_signal));
             self.catalog.add(
                 &RunRow {
                     started_ms,
                     instance,
                     quota,
                     volumes,
+                    stop_signal: chosen.or(bundle.and_then(Bundle::stop_signal)),
+                    is_signal_chosen: chosen.is_some(),
                     ..row
                 },
                 true,

@@ -67,6 +67,7 @@ impl Subsystem for Policy {
 
     /// The supervisor begins later, and not at all in a shutdown.
     fn start(&self) -> io::Result<()> {
+        self.containers.begin()?;
         self.balance.begin()
     }
 

@@ -14,7 +14,7 @@ use dunlin_nest::Record;
 use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::failure::{failure, invalid};
 use dunlin_process::files::FileRoot;
-use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::control::{Failure, FailureKind, Placement};
 use dunlin_proto::form;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Members;
@@ -100,6 +100,10 @@ impl Supervisor {
             .clone()
             .unwrap_or_else(|| self.free_name(&launch));
         launch.spec.labels.name = Some(name.clone());
+        // The description of a container has a version for that.
+        if launch.spec.options.stop_signal.is_some() && launch.spec.container.is_none() {
+            launch.spec.placement = Placement::NeedsStopSignal;
+        }
         let cwd = Path::new(OsStr::from_bytes(&launch.spec.cwd));
         let service = Service {
             instance: Instance {
@@ -155,6 +159,13 @@ impl Supervisor {
                 Some("give the command again"),
             )),
         }
+    }
+
+    /// Enters a service again that was just removed. Its warden starts it.
+    pub fn reinstate(&self, name: &str, service: &Service) -> Result<(), Failure> {
+        let mut again = service.clone();
+        (again.instance.service, again.instance.number, again.failures) = (dunlin_sys::random() >> 1, 0, 0);
+        self.tasks.consensus.amend(Amendment::Add(name.into(), again))
     }
 
     /// The paths of the volumes that services start with.
@@ -275,7 +286,8 @@ fn encode(launch: &Launch) -> Result<String, Failure> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-fn decode(digits: &str) -> io::Result<Launch> {
+/// Reads [`Service::launch`].
+pub fn decode(digits: &str) -> io::Result<Launch> {
     let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
     form::decode(&bytes.ok_or(io::ErrorKind::InvalidData)?).map(|(_, launch): (u16, Launch)| launch)

@@ -5,13 +5,14 @@
 //! it, and in those to which that process has come.
 
 mod entries;
+mod options;
 
 pub use entries::remove_all;
 
 use crate::{NestMark, Run};
 use dunlin_peers::events::{Program, What, unix_ms};
 use dunlin_peers::timers::{Condition, Timer, Watched};
-use dunlin_peers::{RequestHandlers, request};
+use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Modulus, Pid, RunId, Slot};
 use dunlin_proto::peer::Caller;
@@ -86,6 +87,7 @@ impl Catalog {
             Ok(())
         });
         handlers.add(self, |catalog, _, ListRuns(caller)| Ok(catalog.list(caller)));
+        handlers.add(self, |_, _, options::KnowsOptions| Ok(()));
     }
 
     /// The row of a run that was just started here.
@@ -106,6 +108,8 @@ impl Catalog {
             is_interrupted: false,
             quota: None,
             is_out_of_memory: false,
+            stop_signal: None,
+            is_signal_chosen: false,
             volumes: Default::default(),
             end: None,
         }
@@ -114,6 +118,21 @@ impl Catalog {
     /// Merges a row with what is known here.
     pub fn add(&self, row: &RunRow, binds: bool) {
         self.entries.lock().add(row, binds);
+    }
+
+    /// Has all nodes know that these runs do not end of their own accord.
+    pub fn interrupt(&self, rows: impl IntoIterator<Item = RunRow>) {
+        let is_interrupted = true;
+        let rows = Vec::from_iter(rows.into_iter().map(|row| (RunRow { is_interrupted, ..row }, false)));
+        rows.iter().for_each(|(row, _)| self.add(row, false));
+        if !rows.is_empty() {
+            self.tasks.peers.ask_others(&AddRuns(rows), LOOK_WITHIN);
+        }
+    }
+
+    /// Removes the row of a run that is over.
+    pub(crate) fn forget(&self, run: RunId) {
+        self.entries.lock().remove(run.nonce);
     }
 
     /// A process arrives. Its PID may have been that of another one, whose end only its home has heard of.
@@ -219,17 +238,23 @@ impl Catalog {
 
     /// The runs of the cluster that are over, oldest first, and the names of the nodes that did not answer.
     pub fn gather_ended(&self, caller: Caller) -> (Vec<RunRow>, Vec<String>) {
+        let (all, silent) = self.gather(caller);
+        let is_over = |(row, runs): &(RunRow, bool)| row.end.is_some() || !runs && silent.is_empty();
+        let mut ended = Vec::from_iter(all.into_iter().filter(is_over).map(|(row, _)| row));
+        ended.sort_by_key(|row| row.started_ms);
+        (ended, silent)
+    }
+
+    /// The same for all runs, in no order. Those with `true` are known to run.
+    pub fn gather(&self, caller: Caller) -> (Vec<(RunRow, bool)>, Vec<String>) {
         let (others, silent) = self.tasks.peers.survey(&ListRuns(caller));
         let mut all: BTreeMap<RunId, (RunRow, bool)> = BTreeMap::new();
         for (row, runs) in others.into_iter().flatten().chain(self.list(caller)) {
             let known = all.entry(row.run).or_insert_with(|| (row.clone(), runs));
             known.0.merge(&row);
-            known.1 |= runs;
+            known.1 = (known.1 || runs) && known.0.end.is_none();
         }
-        let is_over = |(row, runs): &(RunRow, bool)| row.end.is_some() || !runs && silent.is_empty();
-        let mut ended = Vec::from_iter(all.into_values().filter(is_over).map(|(row, _)| row));
-        ended.sort_by_key(|row| row.started_ms);
-        (ended, silent)
+        (all.into_values().collect(), silent)
     }
 
     fn list(&self, caller: Caller) -> Vec<(RunRow, bool)> {

@@ -11,6 +11,7 @@
 
 pub mod catalog;
 pub mod consoles;
+mod forgetting;
 mod lifecycle;
 pub mod locator;
 pub mod logs;

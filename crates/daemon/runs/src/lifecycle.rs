@@ -2,6 +2,7 @@
 
 use crate::catalog::Catalog;
 use crate::consoles::Consoles;
+use crate::forgetting::Remains;
 use crate::locator::Locator;
 use crate::logs::Logs;
 use crate::names::RunNames;
@@ -33,6 +34,8 @@ pub struct RunsSubsystem {
     pub signals: Arc<Signals>,
     /// Gives each name to one run.
     pub names: Arc<RunNames>,
+    /// Removes the rows and the logs of runs.
+    pub remains: Arc<Remains>,
     restored: OnceLock<Vec<Pid>>,
 }
 
@@ -57,6 +60,11 @@ impl RunsSubsystem {
                 catalog.clone(),
                 locator.clone(),
             ),
+            remains: Arc::new(Remains {
+                peers: tasks.peers.clone(),
+                catalog: catalog.clone(),
+                logs: logs.clone(),
+            }),
             restored: OnceLock::new(),
             runs,
             logs,
@@ -82,6 +90,7 @@ impl Subsystem for RunsSubsystem {
         self.locator.serve(handlers);
         self.signals.serve(handlers);
         self.names.serve_peers(handlers);
+        self.remains.serve_peers(handlers);
     }
 
     fn restore(&self) -> io::Result<()> {

@@ -101,6 +101,16 @@ impl Logs {
         let _ = fs::remove_file(self.path(None, (nonce, 0)));
     }
 
+    /// Removes the pieces of a run's log that nobody writes any more.
+    pub(crate) fn forget(&self, nonce: u64) -> io::Result<()> {
+        let is_idle = |key: &Key| lock(&self.growing).get(key).is_none_or(|it| it.has_ended());
+        let mut own = self
+            .all()?
+            .into_iter()
+            .filter(|it| it.key.0 == nonce && is_idle(&it.key));
+        own.try_for_each(|it| remove(&it.path))
+    }
+
     /// Continues a piece of a log, or begins it.
     pub fn resume(&self, piece: Piece, uid: u32) -> io::Result<Log> {
         self.retire(piece.pid, piece.nonce)?;

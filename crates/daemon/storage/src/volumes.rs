@@ -21,6 +21,7 @@ use dunlin_peers::timers::{Next, Timer};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::FileRoot;
 use dunlin_process::obstacle::obstacle;
+use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::{CopyKind, Volume, VolumeId};
@@ -173,8 +174,14 @@ impl Volumes {
             .iter()
             .filter(|(_, it)| it.epoch > 0 || it.owner == self.tasks.peers.own())
         {
+            let is_container = ContainerId::at(path).is_some() && volume.uid == 0;
+            let open = if is_container {
+                paths::open_container
+            } else {
+                paths::open
+            };
             let mounted = self.roots.mount_volume(path, volume, || {
-                paths::open(&self.tasks.nest, &self.tasks.config, path, volume)
+                open(&self.tasks.nest, &self.tasks.config, path, volume)
             });
             unmounted.extend(mounted.err().map(|error| (volume.id, error.to_string())));
         }

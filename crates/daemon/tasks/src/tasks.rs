@@ -67,6 +67,8 @@ pub struct Tasks {
     pub introductions: Arc<Introductions>,
     /// The processes that moves have reserved.
     pub busy: Arc<Busy>,
+    /// The first processes of the containers in which a health check runs. It ends as soon as its container is `busy`.
+    pub visited: std::sync::Mutex<std::collections::BTreeSet<Pid>>,
     /// The segments that each process uses.
     pub segments_of: Arc<SegmentsOf>,
     /// Measures the load of processes.
@@ -120,6 +122,7 @@ impl Tasks {
             job_control: Arc::default(),
             introductions: Arc::default(),
             busy: Arc::default(),
+            visited: Default::default(),
             segments_of: Arc::default(),
             meter: Arc::default(),
             pager: Pager::new(),

@@ -2,6 +2,7 @@
 
 use super::{Store, WORK, remove_all};
 use crate::pull;
+use crate::settings::HealthCheck;
 use crate::stored::{BLOBS, Image, LAYOUT, is_digest};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,9 @@ pub struct Packed {
     index: String,
     /// The size of its manifest, its configuration and each layer, by their digests.
     blobs: BTreeMap<String, u64>,
+    /// See [`Image::health_check`], whose JSON this is.
+    #[serde(default)]
+    health_check: Option<String>,
 }
 
 fn checked(digest: &str) -> io::Result<&str> {
@@ -29,7 +33,7 @@ fn checked(digest: &str) -> io::Result<&str> {
 }
 
 impl Store {
-    fn blob(&self, id: &str, digest: &str) -> io::Result<PathBuf> {
+    pub(super) fn blob(&self, id: &str, digest: &str) -> io::Result<PathBuf> {
         Ok(self
             .0
             .join(checked(id)?)
@@ -40,7 +44,13 @@ impl Store {
 
     /// `None` if it has no image with this id.
     pub fn packed(&self, id: &str) -> io::Result<Option<Packed>> {
-        let Some(Image { id, names, .. }) = self.find(id)? else {
+        let Some(Image {
+            id,
+            names,
+            health_check,
+            ..
+        }) = self.find(id)?
+        else {
             return Ok(None);
         };
         let (layout, mut blobs) = (self.0.join(id).join(LAYOUT), BTreeMap::new());
@@ -52,6 +62,7 @@ impl Store {
             names,
             index: fs::read_to_string(layout.join("index.json"))?,
             blobs,
+            health_check: health_check.map(|it| serde_json::to_string(&it)).transpose()?,
         }))
     }
 
@@ -108,6 +119,8 @@ impl Store {
             let mut image = Some(pulled)
                 .filter(|it| it.id == id)
                 .ok_or_else(|| io::Error::other("another image has come"))?;
+            let health_check = packed.health_check.as_deref().map(serde_json::from_str::<HealthCheck>);
+            image.health_check = health_check.transpose()?.or(image.health_check);
             image.names = packed
                 .names
                 .iter()
@@ -138,6 +151,7 @@ mod tests {
                 names: BTreeSet::new(),
                 index: String::new(),
                 blobs: [(digest.clone(), size)].into(),
+                health_check: None,
             };
             let error = store.fetch(&digest, &packed, |_, _| Ok(vec![0; 10])).unwrap_err();
             assert!(error.to_string().contains(why), "{error}");

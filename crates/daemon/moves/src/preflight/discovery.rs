@@ -11,6 +11,7 @@ use crate::{FILES_PER_PROCESS, NEST_FILTERS};
 use dunlin_checkpoint::capture::Source;
 use dunlin_nest::tasks::{children_of, has_ended, inner_init_of, is_inner_init, task};
 use dunlin_peers::failure::{failure, nest_failure};
+use dunlin_peers::timers;
 use dunlin_process::confinement::tasks::limited_threads;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
@@ -41,6 +42,8 @@ pub(crate) enum Purpose {
 
 /// The nonce that stands for an examination, in place of a real move.
 pub(crate) const EXAMINATION: u64 = 0;
+/// How long the health check of a container may take to give way. It is an obstacle after that.
+const CHECK_ENDS_WITHIN: Duration = Duration::from_secs(10);
 
 impl Preflight {
     /// The processes that a move covers, if the asker may move all of them. They come with their PIDs on the machine,
@@ -344,6 +347,11 @@ impl Preflight {
             }
         }
         busy.extend(process_set.iter().map(|(pid, _)| (*pid, id)));
+        drop(busy);
+        let is_visited = |(pid, _): &(Pid, i32)| lock(&self.tasks.visited).contains(pid);
+        timers::wait_until(CHECK_ENDS_WITHIN, Duration::from_millis(1), || {
+            !process_set.iter().any(is_visited)
+        });
         Ok(())
     }
 }

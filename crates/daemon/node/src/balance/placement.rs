@@ -19,7 +19,7 @@ impl Balance {
     pub fn place(&self, spec: &RunSpec) -> Result<Slot, Failure> {
         let here = Slot(self.tasks.config.slot);
         let named: &[String] = match &spec.placement {
-            Placement::Here => return Ok(here),
+            Placement::Here | Placement::NeedsStopSignal => return Ok(here),
             Placement::Automatic if self.mode() != Balancing::On => return Ok(here),
             // Its results would be on a node that its user has not chosen.
             Placement::Automatic if !spec.takes_files && !self.roots.shares_all() => return Ok(here),

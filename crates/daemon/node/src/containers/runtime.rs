@@ -1,6 +1,6 @@
 //! Has crun start a program in a container. crun then ends, and the program is a child of init.
 
-use super::{Containers, Entrance};
+use super::{Containers, Entrance, groups};
 use dunlin_images::apparmor;
 use dunlin_moves::machine::hidden_features;
 use dunlin_nest::{SpawnError, SpawnSpec};
@@ -9,7 +9,7 @@ use dunlin_process::files::sandbox::Sandbox;
 use dunlin_process::files::{FileRoot, proc_fd};
 use dunlin_process::labels::container_profile;
 use dunlin_proto::containers::PROFILE;
-use dunlin_proto::control::ExitStatus;
+use dunlin_proto::control::{ExitStatus, Quota};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{attach_mount, detached_mount, in_copy_of_mounts, in_mounts};
@@ -32,20 +32,41 @@ const DONE_WITHIN: Duration = Duration::from_secs(60);
 
 impl Containers {
     /// `spec` has the streams, the limits and the control groups of the program. After an error, no process is left.
-    pub fn start(&self, (bundle, first): &Entrance, spec: SpawnSpec) -> Result<Pid, SpawnError> {
+    pub fn start(&self, entrance: &Entrance, quota: Option<Quota>, spec: SpawnSpec) -> Result<Pid, SpawnError> {
+        Ok(self.start_within(entrance, quota, spec, DONE_WITHIN)?.0)
+    }
+
+    /// Waits for a move of the container only with this `patience`. Also returns the mount namespace of the program.
+    pub(super) fn start_within(
+        &self,
+        (bundle, first): &Entrance,
+        quota: Option<Quota>,
+        spec: SpawnSpec,
+        patience: Duration,
+    ) -> Result<(Pid, File), SpawnError> {
+        let shown = groups::shown(&self.tasks.nest, quota)?;
         let (desk, nests) = (
             detached_mount("tmpfs")?,
             File::open(ProcDir::process(self.tasks.nest.init_pid()).path("ns/mnt"))?,
         );
-        let (mounts, ()) = in_copy_of_mounts(nests.as_fd(), || {
+        let (mounts, groups) = in_copy_of_mounts(nests.as_fd(), || {
+            attach_mount(&desk, File::open(DESK)?)?;
+            let mut groups = Vec::new();
+            // The next mount would hide them.
+            for (point, group) in &shown {
+                let source = format!("{DESK}/group-{}", groups.len());
+                fs::create_dir(&source)?;
+                mount_bind(group, &source)?;
+                groups.push((point.to_string_lossy().into_owned(), source));
+            }
             if Path::new(HYBRID[0]).exists() {
                 mount_bind(HYBRID[0], HYBRID[1])?;
             }
-            attach_mount(&desk, File::open(DESK)?)
+            Ok(groups)
         })?;
         let desk = proc_fd(&desk);
         fs::set_permissions(&desk, PermissionsExt::from_mode(0o700))?;
-        self.await_rest(*first)?;
+        self.await_rest(*first, patience)?;
         let profile = match first {
             Some(first) => container_profile(&ProcDir::process(self.host_of(*first)?))?,
             None => apparmor::load()?.then(|| PROFILE.into()),
@@ -53,7 +74,7 @@ impl Containers {
         let filter = lock(&self.filter).current()?;
         fs::write(
             desk.join("config.json"),
-            bundle.configuration(*first, profile.as_deref(), &filter, |env| {
+            bundle.configuration(*first, &groups, profile.as_deref(), &filter, |env| {
                 hidden_features(&self.tasks.config).add_to(env)
             })?,
         )?;
@@ -66,7 +87,7 @@ impl Containers {
             .map_err(io::Error::other)?);
         let finish = || {
             // A later move sees the new member, and is refused.
-            self.await_rest(*first)?;
+            self.await_rest(*first, patience)?;
             let host = self.host_of(pid)?;
             // crun clears this flag, and no control group denies the devices that an image brings.
             let own = File::open(ProcDir::process(host).path("ns/mnt"))?;
@@ -81,12 +102,12 @@ impl Containers {
             spec.controlling_tty
                 .then(|| self.tasks.surrogates.control_by_input(host))
                 .transpose()?;
-            crun("start")
+            crun("start").map(|()| (pid, own))
         };
-        finish().map(|()| pid).inspect_err(|_| self.kill(pid))
+        finish().inspect_err(|_| self.kill(pid))
     }
 
-    fn host_of(&self, pid: Pid) -> Result<i32, SpawnError> {
+    pub(super) fn host_of(&self, pid: Pid) -> Result<i32, SpawnError> {
         Ok(self
             .tasks
             .nest
@@ -95,7 +116,7 @@ impl Containers {
     }
 
     /// Waits until nobody moves or examines the container with this first process. Fails unless it is here then.
-    fn await_rest(&self, first: Option<Pid>) -> io::Result<()> {
+    fn await_rest(&self, first: Option<Pid>, patience: Duration) -> io::Result<()> {
         let Some(first) = first else { return Ok(()) };
         let look = || {
             (
@@ -103,7 +124,7 @@ impl Containers {
                 self.catalog.bound(first).is_some(),
             )
         };
-        match timers::retry(DONE_WITHIN, LOOK_EVERY, look, |(is_busy, is_here)| *is_busy && *is_here) {
+        match timers::retry(patience, LOOK_EVERY, look, |(is_busy, is_here)| *is_busy && *is_here) {
             (false, true) => Ok(()),
             _ => Err(io::Error::other("its container is moving, or has ended; try again")),
         }
@@ -148,7 +169,7 @@ impl Containers {
         }
     }
 
-    fn kill(&self, pid: Pid) {
+    pub(super) fn kill(&self, pid: Pid) {
         if let Ok(Some(process)) = self.tasks.nest.pidfd(pid) {
             // It may just have ended.
             let _ = pidfd_send_signal(process, Signal::KILL);

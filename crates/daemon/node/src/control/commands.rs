@@ -110,7 +110,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         Request::Token | Request::RenewKey | Request::RemoveNodes { .. } | Request::Leave => {
             membership::local(node, caller, request, tell)
         }
-        Request::Run(_) | Request::Volumes(_) | Request::Containers(_) => {
+        Request::Run(_) | Request::Volumes(_) | Request::Containers(_) | Request::Programs(_) => {
             Err(failure(FailureKind::Invalid, "this command is not served here", None))
         }
     };
@@ -135,6 +135,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         | Request::Health
         | Request::Volumes(_)
         | Request::Containers(_)
+        | Request::Programs(_)
         | Request::Ps { .. }
         | Request::Nodes
         | Request::Voting

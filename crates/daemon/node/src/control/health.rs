@@ -4,7 +4,7 @@ use crate::node::Node;
 use dunlin_cluster::services::{Fate, place};
 use dunlin_cluster::views::voters;
 use dunlin_network::datapath::paths;
-use dunlin_proto::control::{Absence, AbsentRow, HealthRow};
+use dunlin_proto::control::{Absence, AbsentRow, HealthRow, HealthState};
 use dunlin_proto::peer::Caller;
 
 fn row(topic: &str, text: impl Into<String>, hint: Option<&str>) -> HealthRow {
@@ -196,11 +196,22 @@ fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
         .filter(|(_, it)| caller.privileged || it.uid == caller.uid);
     let instances = Vec::from_iter(own.clone().map(|(_, it)| it.instance));
     let fates = node.policy.supervisor.inquire(&instances, &table);
+    let mut health = node.policy.containers.health();
     let each = own.enumerate().map(|(at, (name, service))| {
         let fate = fates.as_ref().map(|all| all[at].as_ref());
         let (text, hint) = match (fate, crate::supervisor::Supervisor::awaited_owner(service, &table)) {
             (Ok(Some(Fate::Runs(run))), _) => {
-                return row("services", format!("{name} runs as process {}", run.pid), None);
+                let runs = format!("{name} runs as process {}", run.pid);
+                let Some(health) = health.remove(&run.pid).filter(|it| it.state == HealthState::Unhealthy) else {
+                    return row("services", runs, None);
+                };
+                (
+                    format!(
+                        "{runs}, and fails its health check: {}",
+                        health.fault.unwrap_or_default()
+                    ),
+                    format!("see `dunlin logs {name}`; `dunlin restart {name}` starts it anew"),
+                )
             }
             (Err(why), _) => (
                 format!("of {name}, nothing is known: {}", why.message),

@@ -3,7 +3,7 @@
 //! The two daemons pass the bytes of the caller's connection on, in both directions. So the program's own node serves the
 //! run, as if the caller were there. Who the caller is, and his limits, are told by the daemon that he talks to.
 
-use super::{bounds, run};
+use super::run;
 use crate::launcher::Launch;
 use crate::node::Node;
 use dunlin_nest::Bounds;
@@ -22,8 +22,12 @@ use std::sync::Arc;
 
 /// Has the program start on the node `to`, and passes on what its caller and it say to each other. Returns when one of
 /// them has gone.
-pub fn start(node: &Node, starter: Starter, mut spec: RunSpec, stream: &UnixStream, to: Slot) -> Result<(), Failure> {
-    let bounds = bounds::of_caller(stream, starter.uid).map_err(|e| bounds::unreadable(&e))?;
+pub fn start(node: &Node, launch: Launch, stream: &UnixStream, to: Slot) -> Result<(), Failure> {
+    let Launch {
+        starter,
+        bounds,
+        mut spec,
+    } = launch;
     let peers = &node.tasks.peers;
     spec.takes_files &= !node.storage.roots.shares_all();
     peers.await_caches();

@@ -149,7 +149,7 @@ fn hang_up(node: &Arc<Node>, run: &Run) {
     node.runs.runs.abandon(run);
 }
 
-fn tell(stream: &UnixStream, reply: &Reply) -> Result<(), Failure> {
+pub fn tell(stream: &UnixStream, reply: &Reply) -> Result<(), Failure> {
     // The program runs even if its caller does not listen.
     if let Err(e) = frame::write(&mut &*stream, reply) {
         tracing::debug!("nobody hears that a run was started: {e}");

@@ -27,9 +27,13 @@ pub fn of_containers(node: &Node, user: &Starter, request: ContainerRequest) -> 
     match request {
         ContainerRequest::Store => Ok(vec![node.policy.containers.store().to_string_lossy().into()]),
         ContainerRequest::Remove(only) => {
-            node.policy
+            let services = node.policy.supervisor.volumes().map_err(nest_failure)?;
+            // `run --rm` removes the data too, as podman does.
+            Ok(node
+                .policy
                 .containers
-                .remove(only, &node.policy.supervisor.volumes().map_err(nest_failure)?, user)
+                .remove(only, &services, only.is_some(), user)?
+                .paths)
         }
     }
 }

@@ -7,16 +7,14 @@
 use super::place::{StateDir, listen};
 use super::{Daemon, DaemonError, Network, Node, io_error};
 use dunlin_nest::cgroup;
-use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::What;
-use dunlin_proto::control::{Obstacle, RunRow};
+use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_runs::catalog::AddRuns;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::processes::{program, programs};
 use dunlin_tasks::surrogates::registry::HiddenKind;
-use rustix::process::{Signal, pidfd_send_signal};
+use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -28,7 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long other nodes may take to collect the exit statuses of the last programs.
 const REAPED_WITHIN: Duration = Duration::from_secs(2);
 
-/// Sends the programs away. Those that stay get SIGTERM, and the nest is killed once they have ended or `grace` is over.
+/// Sends the programs away. Those that stay get their stop signal, and the nest is killed once they have ended or `grace` is over.
 /// The node is not marked as drained. No other daemon may be running.
 pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError> {
     let Some(group) = living_nest(&config) else {
@@ -67,24 +65,30 @@ fn announce_ends(node: &Node, staying: &[Obstacle]) -> io::Result<()> {
     for pid in running(node)? {
         let why = staying.iter().find(|obstacle| obstacle.pid == pid);
         let why = why.map_or("it has not left in time".into(), Obstacle::to_string);
+        let signal = stop_signal(node, pid).unwrap_or(Signal::TERM.as_raw());
         node.tasks
             .events
-            .record(&What::Terminated(program(&node.tasks.nest, pid), why));
-        rows.extend(node.runs.catalog.bound(pid).map(|row| {
-            (
-                RunRow {
-                    is_interrupted: true,
-                    ..row
-                },
-                false,
-            )
-        }));
+            .record(&What::Terminated(program(&node.tasks.nest, pid), signal, why));
+        rows.extend(node.runs.catalog.bound(pid));
     }
-    rows.iter().for_each(|(row, _)| node.runs.catalog.add(row, false));
-    if !rows.is_empty() {
-        node.tasks.peers.ask_others(&AddRuns(rows), LOOK_WITHIN);
-    }
+    node.runs.catalog.interrupt(rows);
     Ok(())
+}
+
+fn stop_signal(node: &Node, pid: Pid) -> Option<i32> {
+    node.runs.catalog.bound(pid)?.stop_signal
+}
+
+/// Whether one of these processes is an ancestor of another. All are PIDs on the machine.
+fn is_below(ancestors: &[i32], host: i32) -> bool {
+    let parent = |host: &i32| {
+        ProcDir::process(*host)
+            .status()
+            .ok()
+            .map(|it| it.ppid)
+            .filter(|it| *it > 0)
+    };
+    !ancestors.is_empty() && std::iter::successors(parent(&host), parent).any(|it| ancestors.contains(&it))
 }
 
 /// The control group of the nest, if it has processes.
@@ -102,10 +106,23 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<bool> {
     let mut untold: BTreeSet<Pid> = node.tasks.proc.pids()?.into_iter().collect();
     loop {
         let running = running(node)?;
-        for pid in running.iter().filter(|pid| untold.remove(pid)) {
+        let host = |pid: &Pid| node.tasks.nest.host_pid(*pid).ok().flatten();
+        // A program with a stop signal ends its workers itself. SIGTERM would cut their work short.
+        let leaders = Vec::from_iter(
+            running
+                .iter()
+                .filter(|pid| stop_signal(node, **pid).is_some())
+                .filter_map(host),
+        );
+        for pid in &running {
+            if !untold.contains(pid) || host(pid).is_some_and(|host| is_below(&leaders, host)) {
+                continue;
+            }
+            untold.remove(pid);
+            let signal = stop_signal(node, *pid).unwrap_or(Signal::TERM.as_raw());
             if let Some(process) = node.tasks.nest.pidfd(*pid)? {
-                // It fails only if the process has ended. A stopped one handles SIGTERM only after SIGCONT.
-                let _ = [Signal::TERM, Signal::CONT].map(|signal| pidfd_send_signal(&process, signal));
+                // It fails only if the process has ended. A stopped one handles a signal only after SIGCONT.
+                let _ = [signal, Signal::CONT.as_raw()].map(|it| dunlin_sys::pidfd::send(&process, it, None));
             }
         }
         // A keeper has pages without which a program on another node would end.

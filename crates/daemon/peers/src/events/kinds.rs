@@ -52,8 +52,8 @@ pub enum What {
     Drained,
     /// This node takes programs in again.
     Undrained,
-    /// A process gets SIGTERM, because this node shuts down and it could not leave, for this reason.
-    Terminated(Program, String),
+    /// A process gets this signal, because this node shuts down and it could not leave, for this reason.
+    Terminated(Program, i32, String),
     /// A node has left the cluster, or was removed.
     Removed(String),
     /// Another node was started anew before it was called dead. With `true`, it was drained.
@@ -125,7 +125,7 @@ impl What {
             What::VolumeStays(_, _, node, _) => ("volume-stays", true, Some(node), None),
             What::Drained => ("drained", false, None, None),
             What::Undrained => ("undrained", false, None, None),
-            What::Terminated(program, _) => ("terminated", true, None, Some(program)),
+            What::Terminated(program, ..) => ("terminated", true, None, Some(program)),
             What::Removed(node) => ("removed", false, Some(node), None),
             What::Reborn(node, is_drained) => ("reborn", !is_drained, Some(node), None),
             What::Rebooted(is_drained) => ("rebooted", !is_drained, None, None),
@@ -210,7 +210,10 @@ impl fmt::Display for What {
             What::VolumeStays(path, _, node, why) => write!(f, "the volume {path} cannot go to {node}: {why}"),
             What::Drained => write!(f, "this node is drained: nothing depends on it"),
             What::Undrained => write!(f, "this node takes programs in again"),
-            What::Terminated(program, why) => write!(f, "{program} gets SIGTERM, because this node shuts down: {why}"),
+            What::Terminated(program, signal, why) => {
+                let signal = dunlin_proto::signals::name(*signal);
+                write!(f, "{program} gets {signal}, because this node shuts down: {why}")
+            }
             What::Removed(node) => write!(f, "{node} has left the cluster, or was removed"),
             What::Reborn(node, true) => write!(f, "{node} was started anew; it was drained"),
             What::Rebooted(true) => write!(f, "this node was started anew; it was drained"),

@@ -30,7 +30,7 @@ struct Stored {
 
 impl Record for Stored {
     const KIND: &'static str = "catalog";
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
 }
 
 pub(super) struct Entries {
@@ -115,12 +115,16 @@ impl Entries {
             *counts.entry(it.row.uid).and_modify(|n| *n += 1).or_insert(1) > MAX_ENDED || it.changed_ms < since
         });
         for nonce in Vec::from_iter(old.into_iter().map(|it| it.row.run.nonce)) {
-            self.all.remove(&nonce);
-            self.bound.retain(|_, bound| *bound != nonce);
-            // The next daemon tries again.
-            let _ = fs::remove_file(path(&self.directory, nonce));
+            self.remove(nonce);
         }
         self.store_waiting();
+    }
+
+    pub fn remove(&mut self, nonce: u64) {
+        self.all.remove(&nonce);
+        self.bound.retain(|_, bound| *bound != nonce);
+        // If it stays, the next daemon prunes it.
+        let _ = fs::remove_file(path(&self.directory, nonce));
     }
 
     fn put(&mut self, mut stored: Stored) {

@@ -3,12 +3,16 @@
 use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_process::files::{KERNEL_TREES, proc_fd};
+use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::volumes::Volume;
+use dunlin_sys::namespace::in_mounts;
+use dunlin_sys::procfs::{ProcDir, mounts};
 use dunlin_sys::rights::Rights;
-use rustix::fs::{self, Mode, OFlags, ResolveFlags};
+use rustix::fs::{self, Mode, OFlags, ResolveFlags, StatVfsMountFlags};
 use rustix::io::Errno;
+use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path};
 
 const HOW: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -86,4 +90,26 @@ pub(super) fn open(nest: &Nest, config: &NodeConfig, path: &str, volume: &Volume
         owner if uid != 0 && owner != uid => Err(io::Error::other(format!("the directory belongs to user {owner}"))),
         _ => Ok(directory),
     }
+}
+
+/// Like [`open`], for a container. Hardened machines mount /var with nosuid or noexec, which its volume would inherit. So the
+/// nest gets a mount of [`CONTAINERS`] without those. Only root can enter the directory of a container.
+pub(super) fn open_container(nest: &Nest, config: &NodeConfig, path: &str, volume: &Volume) -> io::Result<OwnedFd> {
+    let (directory, init) = (open(nest, config, path, volume)?, ProcDir::process(nest.init_pid()));
+    let flags = fs::fstatvfs(&directory)?.f_flag;
+    if !flags.intersects(StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC) {
+        return Ok(directory);
+    }
+    // The new mount would hide the containers that release 0.2.0 has mounted.
+    if mounts::parse(&init.bytes("mountinfo")?).any(|it| it.point.parent() == Some(Path::new(CONTAINERS))) {
+        return Ok(directory);
+    }
+    let mut kept = MountFlags::BIND;
+    kept.set(MountFlags::NODEV, flags.contains(StatVfsMountFlags::NODEV));
+    kept.set(MountFlags::RDONLY, flags.contains(StatVfsMountFlags::RDONLY));
+    in_mounts(std::fs::File::open(init.path("ns/mnt"))?.as_fd(), || {
+        mount_bind(CONTAINERS, CONTAINERS)?;
+        Ok(mount_remount(CONTAINERS, kept, "")?)
+    })?;
+    open(nest, config, path, volume)
 }

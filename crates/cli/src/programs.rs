@@ -1,0 +1,147 @@
+//! `dunlin inspect`, `restart` and `rm`.
+
+use crate::ended::json_exit;
+use crate::exit::{self, Failed, Outcome};
+use crate::text::{plain, plain_problem};
+use crate::{Target, signals, stop};
+use clap::Args;
+use dunlin_proto::control::{ContainerRow, HealthState, Inspection, ProgramRequest, Reply, Request};
+use dunlin_proto::register::Restart;
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// `dunlin inspect`.
+#[derive(Debug, Args)]
+pub struct InspectArgs {
+    /// The program, also one that has ended
+    #[arg(value_name = "PID|NAME", value_parser = crate::process)]
+    program: String,
+}
+
+/// `dunlin restart`.
+#[derive(Debug, Args)]
+pub struct RestartArgs {
+    /// The service or container
+    #[arg(value_name = "PID|NAME", value_parser = crate::process)]
+    program: String,
+    /// Send SIGKILL if it has not ended after so many seconds
+    #[arg(short, long, value_name = "SECONDS", default_value_t = stop::GRACE_SECONDS)]
+    timeout: u32,
+}
+
+/// `dunlin rm`.
+#[derive(Debug, Args)]
+pub struct RmArgs {
+    /// The programs
+    #[arg(required = true, value_name = "PID|NAME", value_parser = crate::process)]
+    programs: Vec<String>,
+    /// Stop a program or a service first, and take a missing one for removed
+    #[arg(short, long)]
+    force: bool,
+    /// Also delete the data in the VOLUMEs of its image; the directories of --volume always stay
+    #[arg(short, long)]
+    volumes: bool,
+}
+
+/// Sends a request, shows its warnings, and returns its last reply.
+pub fn ask(request: ProgramRequest, target: &Target) -> Result<Reply, Failed> {
+    target.follow(&Request::Programs(request), |reply| {
+        if let Reply::Warning(problem) = reply {
+            exit::say(&format!("warning: {}", plain_problem(&problem)));
+        }
+        Ok(())
+    })
+}
+
+pub fn inspect(args: InspectArgs, target: &Target) -> Outcome {
+    match ask(ProgramRequest::Inspect(args.program), target)? {
+        Reply::Inspected(found) => exit::print_json(&json_program(&found)),
+        other => Err(exit::unexpected(other)),
+    }
+}
+
+pub fn restart(RestartArgs { program, timeout }: RestartArgs, target: &Target) -> Outcome {
+    let (name, grace_seconds) = (plain(&program), timeout);
+    match ask(ProgramRequest::Restart { program, grace_seconds }, target)? {
+        Reply::Restarted(pid) => exit::print(&format!("{name} has started again, as process {pid}\n")),
+        other => Err(exit::unexpected(other)),
+    }
+}
+
+/// Goes on after a failure, and ends with the code of the last one.
+pub fn rm(args: RmArgs, target: &Target) -> Outcome {
+    let remove = |program: &String| {
+        if args.force {
+            let stopped = stop::halt(program, Duration::from_secs(stop::GRACE_SECONDS.into()), target);
+            stopped.or_else(|failed| (failed.code == exit::NOT_THERE).then_some(()).ok_or(failed))?;
+        }
+        let (program, with_data) = (program.clone(), args.volumes);
+        match ask(ProgramRequest::Remove { program, with_data }, target)? {
+            Reply::Done => Ok(()),
+            other => Err(exit::unexpected(other)),
+        }
+    };
+    let mut code = 0;
+    for failed in args.programs.iter().filter_map(|it| remove(it).err()) {
+        if !args.force || failed.code != exit::NOT_THERE {
+            exit::say(&failed.message);
+            code = failed.code;
+        }
+    }
+    Ok(code)
+}
+
+/// Scripts rely on the names.
+fn json_program(it: &Inspection) -> Value {
+    let run = it.run.as_ref();
+    let limits = run.and_then(|it| it.quota).map(|it| it.limits).unwrap_or_default();
+    let volumes = it.volumes.iter();
+    json!({
+        "name": it.name,
+        "state": match (&it.node, it.service) {
+            (Some(_), _) => "running",
+            (None, Some(_)) => "waiting",
+            (None, None) => "ended",
+        },
+        "pid": run.map(|it| it.pid),
+        "node": it.node,
+        "user": run.map(|it| &it.user),
+        "command": run.map(|it| &it.command),
+        "started_ms": run.map(|it| it.started_ms),
+        "exit": run.filter(|_| it.node.is_none()).map(json_exit),
+        "restart": it.service.map(|(when, _)| match when {
+            Restart::OnFailure => "on-failure",
+            Restart::Always => "always",
+        }),
+        "restarts": it.service.map(|it| it.1),
+        "stop_signal": run.map(|it| signals::name(it.stop_signal.unwrap_or(signals::TERM))),
+        "limits": {"cpus": limits.cpu_percent.map(|it| f64::from(it) / 100.0), "memory_bytes": limits.memory_bytes},
+        "argv": it.argv,
+        "env": it.env,
+        "cwd": it.cwd,
+        "volumes": Vec::from_iter(volumes.map(|it| json!({"path": it.path, "at": it.point, "read_only": it.is_read_only}))),
+        "container": it.container.as_ref().map(json_container),
+    })
+}
+
+fn json_container(it: &ContainerRow) -> Value {
+    json!({
+        "directory": it.id.directory(),
+        "image": it.image,
+        "image_names": it.image_names,
+        "uid": it.owner.0,
+        "gid": it.owner.1,
+        "tmpfs": it.tmpfs,
+        "own_volumes": it.own_volumes,
+        "ports": it.ports,
+        "health": it.health.as_ref().map(|health| json!({
+            "state": match health.state {
+                HealthState::Starting => "starting",
+                HealthState::Healthy => "healthy",
+                HealthState::Unhealthy => "unhealthy",
+            },
+            "failures": health.failures,
+            "fault": health.fault,
+        })),
+    })
+}

@@ -1,0 +1,146 @@
+//! The options of `dunlin run` that need a later daemon than that of release 0.2.0.
+
+use super::mounts;
+use crate::exit::{self, FAILED, Failed, USAGE};
+use crate::{Target, signals};
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use dunlin_proto::control::{FailureKind, ProgramRequest, Reply, Request, RunOptions, Tmpfs};
+use dunlin_proto::peer::Starter;
+use std::process::Command;
+
+#[derive(Debug, Default, Args)]
+pub struct OptionArgs {
+    /// Run it as this user, by name or number; only root may name another [default: the caller, or the image's user]
+    #[arg(short, long, value_name = "USER[:GROUP]", value_parser = NonEmptyStringValueParser::new())]
+    user: Option<String>,
+    /// Replace the image's entry point and command by a program, or by a JSON array of words; '' leaves only CMD
+    #[arg(long, value_name = "PROGRAM", requires = "image", value_parser = entry_point)]
+    entrypoint: Option<Words>,
+    /// Give the container a directory that is empty at each start. It is on the disk, so that it can move (repeatable)
+    #[arg(long, value_name = "PATH[:OPTIONS]", requires = "image", value_parser = mounts::tmpfs)]
+    tmpfs: Vec<Tmpfs>,
+    /// End it by this signal in `dunlin stop`, `dunlin restart` and a shutdown [default: the image's, or TERM]
+    #[arg(long, value_name = "SIGNAL", value_parser = stop_signal)]
+    stop_signal: Option<i32>,
+    /// Do not run the image's health check
+    #[arg(long, requires = "image")]
+    no_healthcheck: bool,
+    /// End the program that has this --name, and take over its volumes; if the start fails, a service runs again as it was
+    #[arg(long, requires_all = ["name", "detach"])]
+    replace: bool,
+}
+
+/// Under this name, clap does not take it for a repeatable option.
+type Words = Vec<String>;
+
+fn entry_point(text: &str) -> Result<Words, String> {
+    match text {
+        "" => Ok(Vec::new()),
+        _ if text.starts_with('[') => {
+            serde_json::from_str(text).map_err(|why| format!("it is no JSON array of strings: {why}"))
+        }
+        _ => Ok(vec![text.into()]),
+    }
+}
+
+fn stop_signal(text: &str) -> Result<i32, String> {
+    Some(signals::parse(text)?)
+        .filter(|it| *it > 0)
+        .ok_or("signal 0 ends no program".into())
+}
+
+impl OptionArgs {
+    /// Those of `dunlin exec`.
+    pub fn of_user(user: Option<String>) -> OptionArgs {
+        OptionArgs {
+            user,
+            ..OptionArgs::default()
+        }
+    }
+
+    /// Also returns the variables that tell a plain program who its user is.
+    pub fn resolve(self, is_container: bool) -> Result<(RunOptions, Vec<Vec<u8>>), Failed> {
+        let (user, of_machine) = if is_container {
+            (self.user, None)
+        } else {
+            (None, self.user)
+        };
+        let (starter, variables) = of_machine.map(|it| account(&it)).transpose()?.unzip();
+        let options = RunOptions {
+            stop_signal: self.stop_signal,
+            starter,
+            replaces: self.replace,
+            user,
+            entry_point: self.entrypoint,
+            read_only: Default::default(),
+            tmpfs: self.tmpfs,
+            skips_health_check: self.no_healthcheck,
+        };
+        Ok((options, variables.unwrap_or_default()))
+    }
+}
+
+/// Fails by name if a daemon would drop one of these options.
+pub fn check(options: &RunOptions, target: &Target) -> Result<(), Failed> {
+    let flags = options.flags();
+    if flags.is_empty() {
+        return Ok(());
+    }
+    match target.ask(&Request::Programs(ProgramRequest::CheckOptions(flags.clone())))? {
+        Reply::Done => Ok(()),
+        // It does not understand the request.
+        Reply::Error(failure) if failure.kind == FailureKind::Invalid => {
+            let flags = flags.join(" and ");
+            let hint = "restart the daemon with this version of dunlin";
+            Err(Failed::new(
+                FAILED,
+                format!("the daemon is of an earlier dunlin, which lacks {flags}\nhint: {hint}"),
+            ))
+        }
+        other => Err(exit::unexpected(other)),
+    }
+}
+
+/// Finds `USER[:GROUP]` on this machine. getent(1) and id(1) also know the users of a directory service.
+fn account(wanted: &str) -> Result<(Starter, Vec<Vec<u8>>), Failed> {
+    let (user, group) = wanted.split_once(':').unwrap_or((wanted, ""));
+    let entry = |database: &str, key: &str| -> Result<(Vec<String>, u32), Failed> {
+        let line = if key.is_empty() {
+            String::new()
+        } else {
+            output(&["getent", "--", database, key])?
+        };
+        let fields = Vec::from_iter(line.trim_end().split(':').map(String::from));
+        let number = key.parse().ok().or_else(|| fields.get(2)?.parse().ok());
+        let unknown =
+            || format!("--user {wanted}: this machine has no {key:?} in its {database}\nhint: give a name or a number");
+        Ok((fields, number.ok_or_else(|| Failed::new(USAGE, unknown()))?))
+    };
+    let (fields, uid) = entry("passwd", user)?;
+    let (mut gid, mut groups, mut variables) = (uid, Vec::new(), Vec::new());
+    if let [name, _, _, primary, _, home, ..] = &fields[..] {
+        gid = primary.parse().unwrap_or(gid);
+        let all = output(&["id", "-G", "--", name])?;
+        groups.extend(all.split_whitespace().filter_map(|it| it.parse::<u32>().ok()));
+        variables.extend(
+            [
+                format!("HOME={home}"),
+                format!("USER={name}"),
+                format!("LOGNAME={name}"),
+            ]
+            .map(Vec::from),
+        );
+    }
+    if !group.is_empty() {
+        (gid, groups) = (entry("group", group)?.1, Vec::new());
+    }
+    Ok((Starter { uid, gid, groups }, variables))
+}
+
+/// It is empty if the tool finds nothing.
+fn output(words: &[&str]) -> Result<String, Failed> {
+    let done = Command::new(words[0]).args(&words[1..]).output();
+    let done = done.map_err(|error| Failed::new(FAILED, format!("--user needs {}: {error}", words[0])))?;
+    Ok(String::from_utf8_lossy(&done.stdout).into())
+}

@@ -1,0 +1,288 @@
+//! `dunlin restart` and `dunlin run --replace`: both end a program, and start its successor.
+//!
+//! The daemon does both steps, so that an interrupted command leaves no service stopped.
+
+use super::programs::{Program, in_place, warn};
+use super::{bounds, start};
+use crate::containers::permit;
+use crate::launcher::{Launch, start_failure};
+use crate::node::Node;
+use dunlin_cluster::services::{Fate, is_open};
+use dunlin_peers::failure::{failure, invalid};
+use dunlin_peers::timers;
+use dunlin_proto::containers::{Container, ContainerId};
+use dunlin_proto::control::{Failure, FailureKind, Limits, Reply, RunRow, RunSpec};
+use dunlin_proto::frame;
+use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::peer::{Caller, Starter};
+use dunlin_proto::problem::Problem;
+use dunlin_proto::register::{Restart, Service};
+use dunlin_runs::locator::Place;
+use dunlin_runs::signals::{self, Sent};
+use rustix::process::Signal;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long a program that is replaced may take to end, as with `dunlin stop`.
+const GRACE: Duration = Duration::from_secs(10);
+const KILLED_WITHIN: Duration = Duration::from_secs(30);
+/// Longer than the longest back-off.
+const RESTARTED_WITHIN: Duration = Duration::from_secs(90);
+
+/// Ends a service or a container, unless it has ended, and starts it again. Returns its new PID.
+pub fn restart(
+    node: &Arc<Node>,
+    user: &Starter,
+    word: &str,
+    grace: Duration,
+    stream: &UnixStream,
+) -> Result<Pid, Failure> {
+    let caller = Caller::user(user.uid);
+    let program = Program::find(node, caller, word)?;
+    program.check_complete()?;
+    if let Some((name, service)) = &program.service {
+        // Its warden then takes even the exit code 0 for a failure, and makes no pause.
+        node.runs.catalog.interrupt(program.running().cloned());
+        end(node, caller, program.running(), grace, stream)?;
+        return await_successor(node, name, service, program.running());
+    }
+    let (launch, place) = next_launch(node, user, &program, stream)?;
+    end(node, caller, program.running(), grace, stream)?;
+    start_detached(node, launch, place)
+}
+
+fn await_successor(node: &Node, name: &str, service: &Service, last: Option<&RunRow>) -> Result<Pid, Failure> {
+    let look = || {
+        let table = node.tasks.peers.members.table();
+        let mut all = table.register.services.values();
+        let Some(now) = all.find(|it| it.instance.service == service.instance.service) else {
+            return invalid(format!("{name} was stopped meanwhile"), "start it again");
+        };
+        let fate = node.policy.supervisor.inquire(&[now.instance], &table).ok();
+        Ok(match fate.and_then(|mut all| all.pop()?) {
+            Some(Fate::Runs(run)) if last.is_none_or(|it| it.run != run.run) => Some(run.pid),
+            Some(Fate::Over(run)) if now.instance != service.instance => Some(run.pid),
+            Some(Fate::Runs(_) | Fate::Over(_) | Fate::Unstarted | Fate::Unstartable) | None => None,
+        })
+    };
+    let found = timers::retry(RESTARTED_WITHIN, 2 * LOOK_EVERY, look, |it| matches!(it, Ok(None)))?;
+    let (message, hint) = (
+        format!("{name} has not started yet"),
+        "`dunlin status` tells what it waits for",
+    );
+    found.ok_or_else(|| failure(FailureKind::Other, message, Some(hint)))
+}
+
+/// How a container that is no service starts again, and where.
+fn next_launch(node: &Node, user: &Starter, program: &Program, stream: &UnixStream) -> Result<(Launch, Slot), Failure> {
+    let word = &program.word;
+    let Some((id, row)) = program.container(node).zip(program.runs.last()) else {
+        return invalid(
+            format!("{word} is no service, and has no container"),
+            "dunlin keeps the options only of those; repeat its `dunlin run`, with --replace while it runs",
+        );
+    };
+    permit(user)?;
+    if program.is_running && !row.is_detached {
+        return invalid(
+            format!("{word} runs in the foreground"),
+            "end it, and repeat its `dunlin run`",
+        );
+    }
+    let users = node.storage.volumes.list(user.uid).0.into_iter();
+    let mut users = users.filter(|it| it.path == id.directory()).flat_map(|it| it.programs);
+    if let Some(other) = users.find(|pid| *pid != row.pid) {
+        return invalid(
+            format!("the container of {word} runs as process {other}"),
+            "name that process",
+        );
+    }
+    let mut spec = node.policy.containers.read(id)?.next_run();
+    spec.labels = row.labels.clone();
+    let (limits, tasks) = (row.quota.map(|it| it.limits).unwrap_or_default(), None);
+    spec.limits = Limits { tasks, ..limits };
+    // Release 0.2.0 has not stored when a service starts again.
+    spec.restart = spec.restart.or(row.instance.map(|_| Restart::OnFailure));
+    let table = node.tasks.peers.members.table();
+    let owner = table.register.volumes.get(&id.directory()).map(|it| it.owner);
+    let place = owner.filter(|it| is_open(&table, *it)).unwrap_or(node.slot());
+    check_place(node, place)?;
+    let (starter, bounds) = (
+        user.clone(),
+        bounds::of_caller(stream, user.uid).map_err(|e| bounds::unreadable(&e))?,
+    );
+    Ok((Launch { starter, bounds, spec }, place))
+}
+
+fn check_place(node: &Node, place: Slot) -> Result<(), Failure> {
+    // No drained node is chosen among the others.
+    match place == node.slot() {
+        true => node.policy.launcher.check_open(),
+        false => Ok(()),
+    }
+}
+
+/// Sends the stop signal, and SIGKILL after `grace`. Returns when the name of the run is free.
+fn end(node: &Node, caller: Caller, run: Option<&RunRow>, grace: Duration, stream: &UnixStream) -> Result<(), Failure> {
+    let Some(&RunRow { pid, stop_signal, .. }) = run else {
+        return Ok(());
+    };
+    let send = |signal| match signals::send(&node.runs.signals, pid, Sent::bare(signal, caller)) {
+        Err(failure) if failure.kind == FailureKind::NoProcess => Ok(()),
+        sent => sent,
+    };
+    let has_ended = || matches!(node.runs.locator.find(pid), Ok(Place::Ended { .. } | Place::Nowhere));
+    send(stop_signal.unwrap_or(Signal::TERM.as_raw()))?;
+    send(Signal::CONT.as_raw())?;
+    if !timers::wait_until(grace, LOOK_EVERY, has_ended) {
+        let seconds = grace.as_secs();
+        warn(
+            stream,
+            format!("process {pid} has not ended within {seconds} s, and is killed").into(),
+        );
+        send(Signal::KILL.as_raw())?;
+        if !timers::wait_until(KILLED_WITHIN, LOOK_EVERY, has_ended) {
+            let message = format!("process {pid} has got SIGKILL, and has not ended");
+            return Err(failure(
+                FailureKind::Other,
+                message,
+                Some("it may wait for a disk or a node"),
+            ));
+        }
+    }
+    timers::wait_until(GRACE, LOOK_EVERY, || !node.runs.locator.labels().contains_key(&pid));
+    Ok(())
+}
+
+/// A start on another node tells its result only to the connection. So this one gets a connection of its own.
+fn start_detached(node: &Arc<Node>, launch: Launch, place: Slot) -> Result<Pid, Failure> {
+    let (ours, mut theirs) = UnixStream::pair().map_err(|error| start_failure(&error))?;
+    start(node, launch, place, &ours)?;
+    drop(ours);
+    loop {
+        match frame::read(&mut theirs).map_err(|error| start_failure(&error))? {
+            Reply::Started { pid } => return Ok(pid),
+            Reply::Error(failure) => return Err(failure),
+            _ => {}
+        }
+    }
+}
+
+/// The program whose place a new run takes.
+pub struct Predecessor {
+    program: Program,
+    container: Option<ContainerId>,
+    /// Who has given the command.
+    user: Starter,
+}
+
+impl Predecessor {
+    /// Finds the program with the name of a run, and adds its volumes to that run. `uid` is the run's user.
+    pub fn of(node: &Node, user: &Starter, uid: u32, spec: &mut RunSpec) -> Result<Option<Predecessor>, Failure> {
+        let Some(name) = spec
+            .labels
+            .name
+            .as_ref()
+            .filter(|it| spec.detach && it.starts_with(char::is_alphabetic))
+        else {
+            return invalid("--replace needs a name and a detached run", "add -d and --name");
+        };
+        let program = Program::search(node, Caller::user(user.uid), name);
+        let is_own = program.runs.last().is_some_and(|it| it.uid == uid);
+        if !program.is_running && program.service.is_none() && !is_own {
+            return Ok(None);
+        }
+        program.check_complete()?;
+        let container = program.container(node);
+        let volumes = match container {
+            Some(id) => node.policy.containers.read(id)?.volumes(),
+            None => program.volumes(node).into_iter().map(in_place).collect(),
+        };
+        let named = spec.volumes.clone();
+        for old in volumes.into_iter().filter(|it| !named.contains(&it.path)) {
+            if let Some(Container::New { points, .. }) = &mut spec.container {
+                if points.contains(&old.point) || spec.options.tmpfs.iter().any(|it| it.point == old.point) {
+                    continue;
+                }
+                spec.options
+                    .read_only
+                    .extend(old.is_read_only.then(|| old.point.clone()));
+                points.push(old.point);
+            }
+            spec.volumes.push(old.path);
+        }
+        let user = user.clone();
+        Ok(Some(Predecessor {
+            program,
+            container,
+            user,
+        }))
+    }
+
+    /// Ends it, and starts the new run. If that fails, a service or a container runs again as it was.
+    pub fn replace(self, node: &Arc<Node>, launch: Launch, place: Slot, stream: &UnixStream) -> Result<Pid, Failure> {
+        let (caller, containers) = (Caller::user(self.user.uid), &node.policy.containers);
+        check_place(node, place)?;
+        let successor = match launch.spec.container {
+            Some(Container::New { id, .. }) => Some(id),
+            Some(Container::Of(_)) | None => None,
+        };
+        let attempt = || {
+            let mut running = self.program.running().cloned();
+            if let Some((name, _)) = &self.program.service {
+                // It may have started again since it was found.
+                let pid = node.policy.supervisor.remove(name, caller)?;
+                running = pid.and_then(|pid| Program::search(node, caller, &pid.to_string()).running().cloned());
+            }
+            end(node, caller, running.as_ref(), GRACE, stream)?;
+            let left = self
+                .container
+                .map(|old| containers.pass_data(old, successor))
+                .transpose()?;
+            Ok((start_detached(node, launch, place)?, left.flatten()))
+        };
+        let (pid, left) = attempt().map_err(|failure| self.reinstate(node, failure, stream))?;
+        let removed = match (self.container, left) {
+            (_, Some(why)) => Err(why),
+            (Some(old), None) => containers
+                .remove(Some(old), &[], true, &self.user)
+                .map(drop)
+                .map_err(|it| it.message),
+            (None, None) => Ok(()),
+        };
+        if let Err(why) = removed {
+            warn(
+                stream,
+                Problem::new(
+                    why,
+                    "`dunlin images prune --volumes` deletes the files of all ended containers",
+                ),
+            );
+        }
+        Ok(pid)
+    }
+
+    /// Starts it again as far as that is possible, and adds the result to the failure of its successor.
+    fn reinstate(&self, node: &Arc<Node>, mut failure: Failure, stream: &UnixStream) -> Failure {
+        let (word, table) = (&self.program.word, node.tasks.peers.members.table());
+        let now = Program::search(node, Caller::user(self.user.uid), word);
+        let again = match &self.program.service {
+            Some((name, _)) if table.register.services.contains_key(name) => return failure,
+            Some((name, service)) => node.policy.supervisor.reinstate(name, service),
+            None if !self.program.is_running || now.is_running => return failure,
+            None => next_launch(node, &self.user, &self.program, stream)
+                .and_then(|(launch, place)| start_detached(node, launch, place))
+                .map(drop),
+        };
+        failure.message += &match again {
+            Ok(()) => format!("; {word} starts again as it was"),
+            Err(why) => format!(
+                "; the earlier {word} has ended, and does not start again: {}",
+                why.message
+            ),
+        };
+        failure
+    }
+}

@@ -1,0 +1,177 @@
+//! The options of a run that release 0.2.0 lacks, and the commands about a program as a whole.
+
+use super::RunRow;
+use crate::containers::ContainerId;
+use crate::ids::Pid;
+use crate::register::Restart;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A daemon of release 0.2.0 would skip these. So [`ProgramRequest::CheckOptions`] comes before a run that has any.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunOptions {
+    /// What ends it, in place of the image's signal or SIGTERM.
+    pub stop_signal: Option<i32>,
+    /// Whose run it is, in place of the caller's. Only root may name another user.
+    pub starter: Option<Starter>,
+    /// Whether it takes the place and the volumes of the program that has its name.
+    pub replaces: bool,
+    /// `USER[:GROUP]` in its container, by names or numbers.
+    pub user: Option<String>,
+    /// Replaces the entry point and the command of its image.
+    pub entry_point: Option<Vec<String>>,
+    /// The mount points of the volumes that its container cannot write.
+    pub read_only: BTreeSet<String>,
+    /// The directories of its container that are empty at each start.
+    pub tmpfs: Vec<Tmpfs>,
+    /// Whether the health check of its image is left out.
+    pub skips_health_check: bool,
+}
+
+impl RunOptions {
+    /// The options that are set, as users write them.
+    pub fn flags(&self) -> Vec<String> {
+        let all = [
+            (self.stop_signal.is_some(), "--stop-signal"),
+            (self.starter.is_some() || self.user.is_some(), "--user"),
+            (self.replaces, "--replace"),
+            (self.entry_point.is_some(), "--entrypoint"),
+            (!self.read_only.is_empty(), ":ro"),
+            (!self.tmpfs.is_empty(), "--tmpfs"),
+            (self.skips_health_check, "--no-healthcheck"),
+        ];
+        all.into_iter().filter(|it| it.0).map(|it| it.1.into()).collect()
+    }
+}
+
+/// The user for whom a program is started.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Starter {
+    /// The effective user ID.
+    pub uid: u32,
+    /// The effective group ID.
+    pub gid: u32,
+    /// The supplementary groups.
+    pub groups: Vec<u32>,
+}
+
+/// A directory of `--tmpfs`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tmpfs {
+    /// Its path in the container.
+    pub point: String,
+    /// Its permissions.
+    pub mode: u32,
+    /// Its user and its group.
+    pub owner: (u32, u32),
+    /// Whether programs in it can be executed.
+    pub allows_programs: bool,
+}
+
+/// A program is named by its name, or by the PID of its first process. It may have ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProgramRequest {
+    /// Fails if a node that answers lacks these [flags](RunOptions::flags). The answer is `Done`.
+    CheckOptions(Vec<String>),
+    /// The answer is `StopSignal`.
+    StopSignal(Pid),
+    /// The answer is `Inspected`.
+    Inspect(String),
+    /// Ends a service or a container, and starts it again. The answers are `Warning`…, and then `Restarted`.
+    Restart {
+        /// The program.
+        program: String,
+        /// How long it may take to end before it is killed.
+        grace_seconds: u32,
+    },
+    /// Removes what a program has left. The answers are `Warning`…, and then `Done`.
+    Remove {
+        /// The program.
+        program: String,
+        /// Whether the data in the `VOLUME`s of its image goes too.
+        with_data: bool,
+    },
+    /// Removes the files of all ended containers. The answers are `Warning`…, and then `Directories`.
+    Prune {
+        /// Whether the data in the `VOLUME`s of their images goes too.
+        with_data: bool,
+    },
+}
+
+/// What `dunlin inspect` shows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inspection {
+    /// Its name.
+    pub name: Option<String>,
+    /// Its last start, unless that is forgotten.
+    pub run: Option<RunRow>,
+    /// The name of the node that has its first process. `None` if it does not run.
+    pub node: Option<String>,
+    /// When a service starts again, and how often it has.
+    pub service: Option<(Restart, u64)>,
+    /// Its arguments. Like the environment and the directory, they are kept only for a service or a container.
+    pub argv: Option<Vec<String>>,
+    /// Its environment.
+    pub env: Option<Vec<String>>,
+    /// Its working directory.
+    pub cwd: Option<String>,
+    /// Those of `--volume`.
+    pub volumes: Vec<VolumeUse>,
+    /// `None` for a plain program, or if the container's files are removed.
+    pub container: Option<ContainerRow>,
+}
+
+/// A volume, as one program has it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeUse {
+    /// Its path in the nest.
+    pub path: String,
+    /// Its path for the program.
+    pub point: String,
+    /// Whether the program cannot write it.
+    pub is_read_only: bool,
+}
+
+/// The part of an [`Inspection`] that only a container has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerRow {
+    /// Its name.
+    pub id: ContainerId,
+    /// The id of its image.
+    pub image: String,
+    /// The names that the image had when the container was made.
+    pub image_names: BTreeSet<String>,
+    /// The user and the group of its first process.
+    pub owner: (u32, u32),
+    /// The mount points of `--tmpfs`.
+    pub tmpfs: Vec<String>,
+    /// The `VOLUME`s of its image that are among its own files.
+    pub own_volumes: Vec<String>,
+    /// The ports that its image exposes, such as `80/tcp`.
+    pub ports: Vec<String>,
+    /// `None` unless it runs and has a health check.
+    pub health: Option<Health>,
+}
+
+/// The results of a container's health checks on its present node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Health {
+    /// What follows from them.
+    pub state: HealthState,
+    /// How many have failed in a row.
+    pub failures: u32,
+    /// Why the last one has failed, with the end of its output.
+    pub fault: Option<String>,
+}
+
+/// Whether a container passes its health check.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HealthState {
+    /// It has neither passed one, nor failed too many.
+    #[default]
+    Starting,
+    /// It has passed one, and has not failed too many since.
+    Healthy,
+    /// It has failed as many in a row as its image allows.
+    Unhealthy,
+}
