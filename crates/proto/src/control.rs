@@ -4,23 +4,24 @@
 //! After a `Run`, the client may also send [`RunInput`] frames at any time. The daemon identifies its client by
 //! `SO_PEERCRED` (unix(7)), never by the content of a message.
 
+mod failures;
 mod limits;
 mod moves;
 mod network;
 mod programs;
 mod runs;
 mod segments;
+mod spec;
 
 use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
 use crate::load::{Balancing, CpuLoad, NodeRow, Verdict};
 use crate::problem::Problem;
-use crate::register::Restart;
 use crate::volumes::{VolumeRequest, VolumeRow};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+pub use failures::{Failure, FailureKind, Obstacle};
 pub use limits::{Limits, Quota};
 pub use moves::{
     MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, PauseForecast, Quantiles, Side, Step, WaitFor, Waits,
@@ -31,6 +32,7 @@ pub use programs::{
 };
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
 pub use segments::{SegmentRow, SegmentTraffic};
+pub use spec::{Labels, Placement, RunSpec, WindowSize};
 
 /// A command of a user.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -197,76 +199,6 @@ pub enum Request {
     Leave,
 }
 
-/// A program to start, and its surroundings.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct RunSpec {
-    /// The program and its arguments; not empty. The program is looked up in the `PATH` of `env`.
-    pub argv: Vec<Vec<u8>>,
-    /// The whole environment, as `KEY=VALUE`.
-    pub env: Vec<Vec<u8>>,
-    /// The path in the nest.
-    pub cwd: Vec<u8>,
-    /// The file mode creation mask, see umask(2).
-    pub umask: u32,
-    /// Write the output to a log, and read the input from `/dev/null` unless it has a terminal.
-    pub detach: bool,
-    /// The size of a new pseudo-terminal, which becomes the program's controlling terminal. `None` for pipes.
-    pub tty: Option<WindowSize>,
-    /// Where it starts.
-    #[serde(default)]
-    pub placement: Placement,
-    /// The most that it may use on each node.
-    #[serde(default)]
-    pub limits: Limits,
-    /// What is to be remembered of it.
-    #[serde(default)]
-    pub labels: Labels,
-    /// Whether it has the files of the node that is asked, wherever it starts.
-    #[serde(default)]
-    pub takes_files: bool,
-    /// The absolute paths of the directories that move with it.
-    #[serde(default)]
-    pub volumes: Vec<String>,
-    /// Makes it a service.
-    #[serde(default)]
-    pub restart: Option<Restart>,
-    /// Where it has its files and namespaces, in place of the nest.
-    #[serde(default)]
-    pub container: Option<crate::containers::Container>,
-    /// What release 0.2.0 lacks.
-    #[serde(default)]
-    pub options: RunOptions,
-}
-
-/// Where a new program starts.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Placement {
-    /// On the node that is asked.
-    #[default]
-    Here,
-    /// On the least loaded node if the cluster balances itself and the files follow, else on the node that is asked.
-    Automatic,
-    /// On the least loaded of these nodes, by their names; of all nodes if there are none.
-    Best(Vec<String>),
-    /// On a node that keeps [`RunOptions::stop_signal`]. The register has this for such a service, because release 0.2.0 then
-    /// fails to start it, and names this variant.
-    NeedsStopSignal,
-}
-
-/// What a user has said about a program when he started it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Labels {
-    /// A name for it, which commands take in place of its PID.
-    #[serde(default)]
-    pub name: Option<String>,
-    /// It moves only by command.
-    #[serde(default)]
-    pub stays: bool,
-    /// The group of programs that should run on different nodes.
-    #[serde(default)]
-    pub apart: Option<String>,
-}
-
 impl From<MoveRequest> for Request {
     fn from(request: MoveRequest) -> Request {
         match request.max_pause_ms {
@@ -274,15 +206,6 @@ impl From<MoveRequest> for Request {
             None => Request::Move(request),
         }
     }
-}
-
-/// Rows and columns of a terminal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WindowSize {
-    /// Rows.
-    pub rows: u16,
-    /// Columns.
-    pub cols: u16,
 }
 
 /// The most input bytes that the client of a run may send before the daemon takes any ([`Reply::InputTaken`]).
@@ -524,83 +447,6 @@ impl Reply {
             | Reply::Token { .. }
             | Reply::Error(_) => true,
         }
-    }
-}
-
-/// Why a request failed, for people.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
-    /// The kind of failure, for clients that act on it.
-    pub kind: FailureKind,
-    /// What failed, with the name of the object. In lower case.
-    pub message: String,
-    /// What the user can do about it.
-    pub hint: Option<String>,
-    /// The cause is temporary: the same request may succeed later.
-    #[serde(default)]
-    pub is_passing: bool,
-}
-
-impl From<Problem> for Failure {
-    fn from(Problem { what, hint }: Problem) -> Failure {
-        Failure {
-            kind: FailureKind::Other,
-            message: what,
-            hint,
-            is_passing: false,
-        }
-    }
-}
-
-/// The kinds of failures that clients treat differently.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FailureKind {
-    /// The cluster has no such process.
-    NoProcess,
-    /// The cluster has no such node.
-    NoNode,
-    /// A node that is needed does not answer.
-    Unreachable,
-    /// The user lacks the permission.
-    Forbidden,
-    /// The program to run was not found.
-    NotFound,
-    /// The program to run exists but cannot be executed.
-    NotExecutable,
-    /// The request contradicts itself or has a bad value.
-    Invalid,
-    /// The move failed after it was accepted. The message says where the process runs.
-    MoveFailed,
-    /// Any other failure.
-    Other,
-}
-
-/// A reason why a process cannot move.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Obstacle {
-    /// The process that has the obstacle. A tree has several. It is 0 for an object that a drained node has.
-    pub pid: Pid,
-    /// One word that scripts can rely on: `descriptor`, `mapping`, `file`, `cpu`, `kernel`, `thread`, `memory`,
-    /// `permission`…
-    pub kind: String,
-    /// The object that prevents the move, such as `fd 5 (socket:[123])` or `mapping 7f00…-7f01… /path`.
-    pub object: String,
-    /// Why it prevents the move.
-    pub why: String,
-    /// What the user can do about it.
-    pub hint: String,
-    /// What the source of a move puts in place of the hint, if the user has asked for a tree.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tree_hint: Option<String>,
-    /// The cause is temporary: the next attempt may not find it.
-    #[serde(default)]
-    pub is_passing: bool,
-}
-
-/// The object and the reason, in one line.
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}: {}", self.kind, self.object, self.why)
     }
 }
 
