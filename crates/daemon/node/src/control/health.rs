@@ -201,17 +201,12 @@ fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
         let fate = fates.as_ref().map(|all| all[at].as_ref());
         let (text, hint) = match (fate, crate::supervisor::Supervisor::awaited_owner(service, &table)) {
             (Ok(Some(Fate::Runs(run))), _) => {
-                let runs = format!("{name} runs as process {}", run.pid);
-                let Some(health) = health.remove(&run.pid).filter(|it| it.state == HealthState::Unhealthy) else {
-                    return row("services", runs, None);
-                };
-                (
-                    format!(
-                        "{runs}, and fails its health check: {}",
-                        health.fault.unwrap_or_default()
-                    ),
-                    format!("see `dunlin logs {name}`; `dunlin restart {name}` starts it anew"),
-                )
+                let mut text = format!("{name} runs as process {}", run.pid);
+                // This is no fault: scripts rely on the exit code 0 while all services run.
+                if let Some(health) = health.remove(&run.pid).filter(|it| it.state == HealthState::Unhealthy) {
+                    text += &format!(", and fails its health check: {}", health.fault.unwrap_or_default());
+                }
+                return row("services", text, None);
             }
             (Err(why), _) => (
                 format!("of {name}, nothing is known: {}", why.message),
