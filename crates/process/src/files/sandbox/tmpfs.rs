@@ -43,9 +43,9 @@ fn read_one(top: &OwnedFd, path: &[u8], left: &mut Vec<Vec<u8>>) -> io::Result<T
             relative(path),
             OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::NOATIME,
         )?;
-        match fs::flistxattr(&file, &mut [0u8; 0][..])? {
-            0 => Ok(file),
-            _ => Err(io::Error::other("it has extended attributes")),
+        match has_attributes(&file)? {
+            false => Ok(file),
+            true => Err(io::Error::other("it has an ACL or extended attributes")),
         }
     };
     match FileType::from_raw_mode(stat.st_mode) {
@@ -76,6 +76,19 @@ fn read_one(top: &OwnedFd, path: &[u8], left: &mut Vec<Vec<u8>>) -> io::Result<T
         modified,
         content,
     })
+}
+
+/// A label of SELinux or Smack does not count, because the destination gives its own.
+fn has_attributes(file: &OwnedFd) -> io::Result<bool> {
+    let is_label = |name: &[u8]| name == b"security.selinux" || name.starts_with(b"security.SMACK64");
+    let mut names = [0u8; 256];
+    match fs::flistxattr(file, &mut names[..]) {
+        Ok(length) => Ok(names[..length]
+            .split(|byte| *byte == 0)
+            .any(|name| !name.is_empty() && !is_label(name))),
+        Err(rustix::io::Errno::RANGE) => Ok(true),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// /dev/tty is the caller's own terminal.
@@ -168,4 +181,23 @@ fn place<'a>(top: &OwnedFd, file: &'a TmpfsFile) -> io::Result<(OwnedFd, &'a OsS
 
 fn kind_of(file: &TmpfsFile) -> FileType {
     FileType::from_raw_mode(file.mode)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_with_an_attribute_is_not_copied() {
+        let directory = std::env::temp_dir().join(format!("dunlin-tmpfs-{}", std::process::id()));
+        std::fs::create_dir(&directory).unwrap();
+        let file = File::create(directory.join("file")).unwrap();
+        let top = OwnedFd::from(File::open(&directory).unwrap());
+        let before = read(&top).map(|all| all.len());
+        fs::fsetxattr(&file, "user.colour", b"grey", fs::XattrFlags::empty()).unwrap();
+        let after = read(&top).map(|all| all.len());
+        std::fs::remove_dir_all(&directory).unwrap();
+        assert_eq!(before.unwrap(), 2);
+        assert!(after.unwrap_err().to_string().contains("extended attributes"));
+    }
 }
