@@ -27,12 +27,10 @@ pub use moves::{
     MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, PauseForecast, Quantiles, Side, Step, WaitFor, Waits,
 };
 pub use network::{OutsideRequest, PathRow};
-pub use programs::{
-    ContainerRow, Health, HealthState, Inspection, ProgramRequest, RunOptions, Starter, Tmpfs, VolumeUse,
-};
+pub use programs::{ContainerRow, Health, HealthState, Inspection, ProgramRequest, VolumeUse};
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
 pub use segments::{SegmentRow, SegmentTraffic};
-pub use spec::{Labels, Placement, RunSpec, WindowSize};
+pub use spec::{Labels, Placement, RunOptions, RunSpec, Starter, Tmpfs, WindowSize};
 
 /// A command of a user.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! The options of a run that release 0.2.0 lacks, and the commands about a program as a whole.
+//! The commands about a program as a whole, and their answers.
 
 use super::RunRow;
 use crate::containers::ContainerId;
@@ -7,71 +7,10 @@ use crate::register::Restart;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A daemon of release 0.2.0 would skip these. So [`ProgramRequest::CheckOptions`] comes before a run that has any.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunOptions {
-    /// What ends it, in place of the image's signal or SIGTERM.
-    pub stop_signal: Option<i32>,
-    /// Whose run it is, in place of the caller's. Only root may name another user.
-    pub starter: Option<Starter>,
-    /// Whether it takes the place and the volumes of the program that has its name.
-    pub replaces: bool,
-    /// `USER[:GROUP]` in its container, by names or numbers.
-    pub user: Option<String>,
-    /// Replaces the entry point and the command of its image.
-    pub entry_point: Option<Vec<String>>,
-    /// The mount points of the volumes that its container cannot write.
-    pub read_only: BTreeSet<String>,
-    /// The directories of its container that are empty at each start.
-    pub tmpfs: Vec<Tmpfs>,
-    /// Whether the health check of its image is left out.
-    pub skips_health_check: bool,
-}
-
-impl RunOptions {
-    /// The options that are set, as users write them.
-    pub fn flags(&self) -> Vec<String> {
-        let all = [
-            (self.stop_signal.is_some(), "--stop-signal"),
-            (self.starter.is_some() || self.user.is_some(), "--user"),
-            (self.replaces, "--replace"),
-            (self.entry_point.is_some(), "--entrypoint"),
-            (!self.read_only.is_empty(), ":ro"),
-            (!self.tmpfs.is_empty(), "--tmpfs"),
-            (self.skips_health_check, "--no-healthcheck"),
-        ];
-        all.into_iter().filter(|it| it.0).map(|it| it.1.into()).collect()
-    }
-}
-
-/// The user for whom a program is started.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Starter {
-    /// The effective user ID.
-    pub uid: u32,
-    /// The effective group ID.
-    pub gid: u32,
-    /// The supplementary groups.
-    pub groups: Vec<u32>,
-}
-
-/// A directory of `--tmpfs`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tmpfs {
-    /// Its path in the container.
-    pub point: String,
-    /// Its permissions.
-    pub mode: u32,
-    /// Its user and its group.
-    pub owner: (u32, u32),
-    /// Whether programs in it can be executed.
-    pub allows_programs: bool,
-}
-
 /// A program is named by its name, or by the PID of its first process. It may have ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProgramRequest {
-    /// Fails if a node that answers lacks these [flags](RunOptions::flags). The answer is `Done`.
+    /// Fails if a node that answers lacks these [flags](super::RunOptions::flags). The answer is `Done`.
     CheckOptions(Vec<String>),
     /// The answer is `StopSignal`.
     StopSignal(Pid),
