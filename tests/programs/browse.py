@@ -127,10 +127,11 @@ try:
     subprocess.run([dunlin, "--lab", lab, "lab", "off", "n3"], check=True, capture_output=True)
     until("n3 is dead", lambda: find('.node[data-node="n3"] .state').text == "dead")
 
-    # A drain's warning.
+    # A good drain gives no warning.
     subprocess.run([dunlin, "--lab", lab, "--node", "n2", "run", "-d", "--cwd", "/", "sleep", "1000"], check=True, capture_output=True)
     browser.execute_script("window.confirm = () => true; arguments[0].click()", find('.node[data-node="n2"] .drain'))
-    until("the warning", lambda: "each node has files of its own" in find("#log li.bad").get_attribute("textContent"))
+    until("the end of the drain", lambda: "n2 is empty" in find("#log").get_attribute("textContent"))
+    assert "warning" not in find("#log").get_attribute("textContent")
 finally:
     browser.quit()
 print("done")
