@@ -52,6 +52,8 @@ const LIFE_CHECK: Duration = Duration::from_secs(1);
 const TIDY_AFTER: Duration = Duration::from_millis(500);
 /// It then releases one image in this time.
 const TIDY_EVERY: Duration = Duration::from_millis(10);
+/// How often the progress of those who share memory is published. Each page of it changes the figures of all of them.
+const PUBLISH_EVERY: Duration = Duration::from_millis(20);
 
 /// The holder of one image, as the family uses it.
 pub(super) struct Holder {
@@ -107,6 +109,8 @@ pub(super) struct Family {
     rested_at: Option<Instant>,
     /// See [`TIDY_AFTER`]. `None` once that has passed.
     tidy_at: Option<Instant>,
+    /// See [`PUBLISH_EVERY`]. `None` if their figures are up to date.
+    publish_at: Option<Instant>,
     /// Whether complete address spaces wait for the next turn.
     is_finishing: bool,
     last_life_check: Instant,
@@ -154,7 +158,8 @@ impl Family {
         for holder in self.holders.values() {
             timeout = timeout.into_iter().chain(holder.bulk_delay(now)).min();
         }
-        let due = self.post_copy_at.into_iter().chain(self.tidy_at).chain(self.rested_at);
+        let due = [self.post_copy_at, self.tidy_at, self.rested_at, self.publish_at];
+        let due = due.into_iter().flatten();
         timeout = due.map(|at| at.saturating_duration_since(now)).chain(timeout).min();
         if busy {
             timeout = Some(Duration::ZERO);
@@ -282,8 +287,14 @@ impl Family {
         }
         let mut has_finished_one = false;
         self.is_finishing = false;
+        let now = Instant::now();
+        let is_due = self.publish_at.take_if(|at| *at <= now).is_some();
         for index in (0..self.spaces.len()).rev() {
             let space = &mut self.spaces[index];
+            if self.is_shared_away && space.map.has_windows() && !is_due {
+                self.publish_at.get_or_insert(now + PUBLISH_EVERY);
+                continue;
+            }
             let away = away(&space.map, &shared);
             if away.is_empty() && !space.has_waiting() && space.ahead.is_none() {
                 // Those that share memory are complete at the same moment. The others' faults must not wait for all of them.

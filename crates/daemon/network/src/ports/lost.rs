@@ -65,6 +65,8 @@ impl Ports {
             Vec::new()
         });
         let mut deaf = BTreeMap::<Pid, BTreeMap<String, String>>::new();
+        // Each answer costs the other node a search of all its processes, and each worker of a moving server has its port.
+        let mut answers = BTreeMap::new();
         for (port, program) in owners.iter().cloned() {
             let (name, node) = (format!("{} port {}", port.proto, port.port), nodes[&port]);
             let is_known = known.get(&program.pid).is_some_and(|ports| ports.contains_key(&name));
@@ -73,8 +75,9 @@ impl Ports {
             if ports.insert(name.clone(), self.peers.name(node)).is_some() || is_known {
                 continue;
             }
-            match self.peers.ask(node, &GetOwner { port }) {
-                Ok(Some(mut by)) if !owners.iter().any(|(its, owner)| *its == port && owner.pid == by.pid) => {
+            let ask = || self.peers.ask(node, &GetOwner { port }).ok().flatten();
+            match answers.entry(port).or_insert_with(ask).clone() {
+                Some(mut by) if !owners.iter().any(|(its, owner)| *its == port && owner.pid == by.pid) => {
                     // The user of the deaf program reads this event, and must not learn what others run.
                     if by.uid != program.uid {
                         by.name.clear();

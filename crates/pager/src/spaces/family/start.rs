@@ -131,6 +131,7 @@ impl Family {
             client: founders.client,
             tidy_at: (founders.spaces.len() > 1).then(|| Instant::now() + TIDY_AFTER),
             rested_at: None,
+            publish_at: None,
             spaces: founders.spaces,
             holders: BTreeMap::new(),
             postponed: VecDeque::new(),
