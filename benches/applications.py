@@ -127,8 +127,10 @@ def await_port(cluster: Cluster) -> str:
     return address
 
 
-def store(point: str, lab: Lab, quick: bool, start: Callable[[Cluster], int], peer: Callable[[], int]) -> Iterator[Row]:
-    """A server for store_client.py. `start` returns the number of connections that it is to get."""
+def store(
+    point: str, builds: tuple[str, str | None], quick: bool, start: Callable[[Cluster], int], peer: Callable[[], int]
+) -> Iterator[Row]:
+    """A server for store_client.py, with this build and a baseline. `start` returns the number of connections that it is to get."""
 
     def drained(dunlin: str) -> Drain:
         with Cluster(dunlin) as cluster:
@@ -138,8 +140,8 @@ def store(point: str, lab: Lab, quick: bool, start: Callable[[Cluster], int], pe
                 drain: Drain = cluster.drain()
                 return drain.note(json.loads(asker.communicate(timeout=120)[0]))
 
-    own = [drained(lab.dunlin) for _ in samples(quick)]
-    yield from compared(point, own, [drained(lab.baseline) for _ in samples(quick) if lab.baseline], {})
+    own, old = ([drained(build) for _ in samples(quick) if build] for build in builds)
+    yield from compared(point, own, old, {})
     yield slowest(point, own, **goal("the freeze + 10 ms", median(one.freeze_ms for one in own) + 10, 1))
     yield slowest(point, own, **goal("CRIU", peer(), 0.01))
 
@@ -159,11 +161,11 @@ def redis(lab: Lab, quick: bool) -> Iterator[Row]:
         client(cluster, "sh", "-ec", f"{ask} --pipe <{commands}; {rewritten}")
         return 50
 
-    yield from store("redis", lab, quick, start, lambda: criu.move_redis("copy", commands)[1])
+    yield from store("redis", (lab.dunlin, lab.baseline), quick, start, lambda: criu.move_redis("copy", commands)[1])
 
 
 def java(lab: Lab, quick: bool) -> Iterator[Row]:
-    """The JVM has its default settings, so its statistics in /tmp follow it."""
+    """The JVM has its default settings, so its statistics in /tmp follow it. Release 0.2.0 refuses that drain."""
     source, command = WORKLOADS / "Store.java", "java"
 
     def start(cluster: Cluster) -> int:
@@ -172,7 +174,8 @@ def java(lab: Lab, quick: bool) -> Iterator[Row]:
         return 200
 
     alive = f"rm keys-{KEYS}; sleep 2; ls keys-{KEYS}"
-    yield from store("java", lab, quick, start, lambda: criu.move("copy", f"{command} {source} {KEYS}", alive, alive)[1])
+    program = f"{command} {source} {KEYS}"
+    yield from store("java", (lab.dunlin, None), quick, start, lambda: criu.move("copy", program, alive, alive)[1])
 
 
 def owner(lab: Lab, quick: bool) -> Iterator[Row]:
