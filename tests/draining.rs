@@ -74,7 +74,7 @@ fn a_tree_that_no_node_takes_is_tried_once_for_each_node() {
     assert_eq!(last.matches("file /opt/only-here").count(), 4, "{said}");
     let log = std::fs::read_to_string(lab.layout().daemon_log("n1")).unwrap();
     for node in ["n2", "n3"] {
-        let attempt = format!("the tree of {root} does not go to {node}: ");
+        let attempt = format!("the group of {root} does not go to {node}: ");
         assert_eq!(log.matches(&attempt).count(), 1, "{log}");
     }
 }

@@ -15,6 +15,7 @@ mod copies;
 mod databases;
 mod deaths;
 mod dependencies;
+mod drain_groups;
 mod draining;
 mod entry_at_home;
 mod escorts;

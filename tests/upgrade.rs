@@ -28,15 +28,20 @@ fn a_program_moves_while_the_nodes_are_upgraded_from_the_last_release() {
 }
 
 #[test]
-fn the_last_release_refuses_a_limit_of_the_pause() {
+fn the_last_release_refuses_the_options_that_it_lacks() {
     let lab = Lab::up("upgrade-pause", &Options::new(other_build("DUNLIN_RELEASED_BIN")));
     let pid = start(&lab, "n1", &[], "exec sleep 1000").to_string();
     lab.upgrade_daemon("n2", &binary_under_test());
     for asked in ["n1", "n2"] {
-        for words in [&["move", &pid, "n2"][..], &["drain", "n1"]] {
+        for words in [
+            &["move", &pid, "n2", "--max-pause", "9999"][..],
+            &["drain", "n1", "--max-pause", "9999"],
+            &["drain", "n1", "--timeout", "9999"],
+            &["drain", "n1", "--dry-run"],
+        ] {
             let mut command = Command::new(binary_under_test());
             command.arg("--socket").arg(lab.layout().control_socket(asked));
-            let output = command.args(words).args(["--max-pause", "9999"]).output().unwrap();
+            let output = command.args(words).output().unwrap();
             let names_version = String::from_utf8_lossy(&output.stderr).contains("version");
             assert!(!output.status.success() && names_version, "{output:?}");
         }

@@ -1,10 +1,44 @@
 //! `dunlin drain`, and the same request for `top` and the web page.
 
+mod plan;
+
 use crate::Target;
 use crate::exit::{self, Failed, Outcome};
+use crate::mode::Mode;
 use crate::moving::refused;
 use crate::text::{plain, plain_message, plain_problem};
-use dunlin_proto::control::{MoveMode, Reply, Request};
+use clap::Args;
+use dunlin_proto::control::{DrainRequest, Reply, Request};
+
+/// The arguments of `dunlin drain`.
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// The node
+    #[arg(value_name = "NODE")]
+    name: String,
+    /// Let it take programs in again
+    #[arg(long)]
+    undo: bool,
+    /// When the memory of the programs is sent
+    #[arg(long, value_enum, default_value_t = Mode::Auto, conflicts_with = "undo")]
+    mode: Mode,
+    /// Also send away the programs that have written files which cannot follow them; those files stay on the node
+    #[arg(long, conflicts_with = "undo")]
+    leave_files: bool,
+    /// Leave the programs on the node whose pause is forecast to be longer than so many milliseconds
+    #[arg(long, value_name = "MS", conflicts_with = "undo")]
+    max_pause: Option<u32>,
+    /// End after so many seconds, and name what is left; a move that has begun goes on
+    #[arg(long, value_name = "SECONDS", conflicts_with = "undo", value_parser = clap::value_parser!(u32).range(1..))]
+    timeout: Option<u32>,
+    /// Only show which programs would go where, and what would be in the way
+    #[arg(long, conflicts_with_all = ["undo", "timeout"])]
+    dry_run: bool,
+    /// The plan as JSON: {groups: [{pid, name, processes, to, memory_bytes, volume_bytes, pause_ms}], obstacles: [{pid, kind,
+    /// object, why, hint}]}
+    #[arg(long, requires = "dry_run")]
+    json: bool,
+}
 
 /// What happens before a drain ends, in words.
 pub enum Step {
@@ -16,20 +50,21 @@ pub enum Step {
     Warning(String),
 }
 
-/// How the programs leave.
-#[derive(Default)]
-pub struct Manner {
-    /// When their pages travel.
-    pub mode: Option<MoveMode>,
-    /// Whether those go too that have written files which stay.
-    pub leaves_files: bool,
-    /// Those stay whose pause is forecast to be longer.
-    pub max_pause_ms: Option<u32>,
-}
-
 /// Sends the programs of a node to others, or lets it take programs in again.
-pub fn drain(node: &str, undo: bool, manner: Manner, target: &Target) -> Outcome {
-    let last = follow(node, undo, manner, target, |step| match step {
+pub fn main(args: DrainArgs, target: &Target) -> Outcome {
+    let (node, undo) = (&args.name, args.undo);
+    let request = DrainRequest {
+        node: node.clone(),
+        mode: args.mode.fixed(),
+        leaves_files: args.leave_files,
+        max_pause_ms: args.max_pause,
+        timeout_s: args.timeout,
+        is_dry_run: args.dry_run,
+    };
+    if args.dry_run {
+        return plan::show(request, args.json, target);
+    }
+    let last = ask(request, undo, target, |step| match step {
         Step::Left(text) => exit::print(&format!("{text}\n")).map(drop),
         Step::Note(text) | Step::Warning(text) => {
             exit::say(&text);
@@ -47,32 +82,36 @@ pub fn drain(node: &str, undo: bool, manner: Manner, target: &Target) -> Outcome
     }
 }
 
-/// Makes the request, and returns its last reply.
+/// Asks for a drain with default options, or for its end. Returns the last reply.
 pub fn follow(
     node: &str,
     undo: bool,
-    Manner {
-        mode,
-        leaves_files,
-        max_pause_ms,
-    }: Manner,
+    target: &Target,
+    each: impl FnMut(Step) -> Result<(), Failed>,
+) -> Result<Reply, Failed> {
+    let request = DrainRequest {
+        node: node.into(),
+        ..DrainRequest::default()
+    };
+    ask(request, undo, target, each)
+}
+
+fn ask(
+    drain: DrainRequest,
+    undo: bool,
     target: &Target,
     mut each: impl FnMut(Step) -> Result<(), Failed>,
 ) -> Result<Reply, Failed> {
-    let request = match max_pause_ms {
-        Some(max_pause_ms) => Request::DrainWithin {
-            node: node.into(),
-            mode,
-            leaves_files,
-            max_pause_ms,
-        },
+    let node = drain.node.clone();
+    let request = match drain.max_pause_ms.or(drain.timeout_s) {
+        Some(_) => Request::DrainWithin(drain),
         None => Request::Drain {
-            node: node.into(),
+            node: drain.node,
             undo,
-            mode,
+            mode: drain.mode,
             takes_notes: true,
             takes_warnings: true,
-            leaves_files,
+            leaves_files: drain.leaves_files,
         },
     };
     target.follow(&request, |reply| match reply {

@@ -48,6 +48,7 @@ dunlin kill -s HUP web
 dunlin move job n2
 dunlin move --tree --max-pause 200 db n2
 dunlin can-move --tree db n2
+dunlin drain n1 --dry-run
 dunlin drain n1
 dunlin drain n1 --undo
 dunlin balance advise

@@ -214,23 +214,7 @@ enum Command {
     ///
     /// Ends with 0 only when nothing depends on the node any more: its memory, names, logs and the gateway have left too. What
     /// cannot go is named, and the exit code is 4. The node takes no programs in until --undo, even after a reboot.
-    Drain {
-        /// The node
-        #[arg(value_name = "NODE")]
-        name: String,
-        /// Let it take programs in again
-        #[arg(long)]
-        undo: bool,
-        /// When the memory of the programs is sent
-        #[arg(long, value_enum, default_value_t = Mode::Auto, conflicts_with = "undo")]
-        mode: Mode,
-        /// Also send away the programs that have written files which cannot follow them; those files stay on the node
-        #[arg(long, conflicts_with = "undo")]
-        leave_files: bool,
-        /// Leave the programs on the node whose pause is forecast to be longer than so many milliseconds
-        #[arg(long, value_name = "MS", conflicts_with = "undo")]
-        max_pause: Option<u32>,
-    },
+    Drain(drain::DrainArgs),
     /// Show or set whether nodes send programs away by themselves
     Balance {
         /// The new setting, for the whole cluster
@@ -467,20 +451,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Shell { name } => run::shell(name, target),
         Command::Attach { process } => attach::attach(&process, target),
         Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),
-        Command::Drain {
-            name,
-            undo,
-            mode,
-            leave_files,
-            max_pause,
-        } => {
-            let manner = drain::Manner {
-                mode: mode.fixed(),
-                leaves_files: leave_files,
-                max_pause_ms: max_pause,
-            };
-            drain::drain(&name, undo, manner, target)
-        }
+        Command::Drain(args) => drain::main(args, target),
         Command::Balance { mode } => balance::balance(mode, target),
         Command::Why { about, json } => balance::why(&about, json, target),
         Command::Cluster(command) => membership::cluster(command, target),

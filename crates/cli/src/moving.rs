@@ -82,8 +82,9 @@ struct JsonPart<'a> {
     ms: f64,
 }
 
+/// An obstacle in the form of `--json`.
 #[derive(Debug, Serialize)]
-struct JsonObstacle<'a> {
+pub struct JsonObstacle<'a> {
     pid: i32,
     kind: &'a str,
     object: &'a str,
@@ -307,20 +308,24 @@ fn json_step(step: &Step) -> JsonStep<'_> {
     }
 }
 
+/// Leaves out what only dunlin itself uses.
+pub fn json_obstacle(obstacle: &Obstacle) -> JsonObstacle<'_> {
+    JsonObstacle {
+        pid: obstacle.pid.0,
+        kind: &obstacle.kind,
+        object: &obstacle.object,
+        why: &obstacle.why,
+        hint: &obstacle.hint,
+    }
+}
+
 /// The verdict in the form of `--json`.
 pub fn json_verdict<'a>(pid: Pid, to: Option<&'a str>, obstacles: &'a [Obstacle]) -> JsonVerdict<'a> {
-    let json = |o: &'a Obstacle| JsonObstacle {
-        pid: o.pid.0,
-        kind: &o.kind,
-        object: &o.object,
-        why: &o.why,
-        hint: &o.hint,
-    };
     JsonVerdict {
         pid: pid.0,
         to,
         movable: obstacles.is_empty(),
-        obstacles: obstacles.iter().map(json).collect(),
+        obstacles: obstacles.iter().map(json_obstacle).collect(),
         notes: None,
         depends_on: None,
         forecast: None,

@@ -4,6 +4,7 @@
 //! After a `Run`, the client may also send [`RunInput`] frames at any time. The daemon identifies its client by
 //! `SO_PEERCRED` (unix(7)), never by the content of a message.
 
+mod drains;
 mod failures;
 mod limits;
 mod moves;
@@ -21,6 +22,7 @@ use crate::volumes::{VolumeRequest, VolumeRow};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use drains::{DrainRequest, PlannedGroup};
 pub use failures::{Failure, FailureKind, Obstacle};
 pub use limits::{Limits, Quota};
 pub use moves::{
@@ -102,16 +104,7 @@ pub enum Request {
     /// `Move` with [`MoveRequest::max_pause_ms`]. A daemon of release 0.2.0 would skip that field, but refuses this request.
     MoveWithin(MoveRequest),
     /// The same for `Drain`. The caller takes `Note` and `Warning`.
-    DrainWithin {
-        /// The name of the node.
-        node: String,
-        /// When the pages travel. Without it, the node chooses for each program.
-        mode: Option<MoveMode>,
-        /// Whether a program also goes if it has written files that stay.
-        leaves_files: bool,
-        /// A program stays if the forecast of its pause is longer.
-        max_pause_ms: u32,
-    },
+    DrainWithin(DrainRequest),
     /// Checks whether a process can move. The answer is `Verdict`.
     CanMove {
         /// The process to check.
@@ -298,6 +291,8 @@ pub enum Reply {
         #[serde(default)]
         mode: MoveMode,
     },
+    /// What a drain would do with some processes.
+    Planned(PlannedGroup),
     /// The nodes, ordered by name.
     Nodes {
         /// One row for each node that has answered.
@@ -417,6 +412,7 @@ impl Reply {
             | Reply::Progress(_)
             | Reply::Note(_)
             | Reply::Warning(_)
+            | Reply::Planned(_)
             | Reply::Left { .. } => false,
             Reply::Exited(_)
             | Reply::Processes { .. }

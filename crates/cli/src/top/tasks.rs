@@ -93,7 +93,7 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
         },
         Task::Drain { node, undo } => {
             let mut warnings = Vec::new();
-            let last = drain::follow(&node, undo, drain::Manner::default(), target, |step| {
+            let last = drain::follow(&node, undo, target, |step| {
                 match step {
                     Step::Left(text) | Step::Note(text) => drop(news.send(News::Said(text))),
                     Step::Warning(text) => warnings.push(text),

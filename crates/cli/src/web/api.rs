@@ -302,7 +302,7 @@ async fn drain(State(shared): State<Arc<Shared>>, Query(drained): Query<Drained>
     let Drained { node, undo } = drained;
     let done = shared.ask(move |target| {
         let mut warnings = Vec::new();
-        let last = drain::follow(&node, undo, drain::Manner::default(), target, |step| {
+        let last = drain::follow(&node, undo, target, |step| {
             if let Step::Warning(text) = step {
                 warnings.push(text);
             }

@@ -18,8 +18,11 @@ pub enum Asker {
     },
     /// The balancer.
     Balancer,
-    /// `dunlin drain`.
-    Drain,
+    /// `dunlin drain`, or a shutdown.
+    Drain {
+        /// Whether the files that cannot follow a program stay behind, and are no obstacle.
+        leaves_files: bool,
+    },
 }
 
 impl Asker {
@@ -38,7 +41,7 @@ impl Asker {
         match self {
             Asker::User { leaves_files, .. } => !leaves_files,
             Asker::Balancer => true,
-            Asker::Drain => lasts,
+            Asker::Drain { .. } => lasts,
         }
     }
 
@@ -54,7 +57,7 @@ impl Asker {
     pub(crate) fn permit_users(self, users: impl Iterator<Item = (Pid, [u32; 4])>) -> Result<(), Vec<Obstacle>> {
         let uid = match self {
             Asker::User { caller, .. } if !caller.privileged => caller.uid,
-            Asker::User { .. } | Asker::Balancer | Asker::Drain => return Ok(()),
+            Asker::User { .. } | Asker::Balancer | Asker::Drain { .. } => return Ok(()),
         };
         let others = users.filter(|(_, [real, _, saved, _])| *real != uid || *saved != uid);
         let obstacles: Vec<Obstacle> = others.map(|(pid, _)| of_another_user(pid)).collect();

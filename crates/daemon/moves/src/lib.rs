@@ -47,7 +47,7 @@ pub use files::SharedFiles;
 pub use lifecycle::MovesSubsystem;
 pub use outcome::{MoveOutcome, Report, Reporter};
 pub use own_files::OwnFiles;
-pub use preflight::Preflight;
+pub use preflight::{Group, Preflight};
 pub use router::Router;
 pub use source::Mover;
 pub(crate) use upkeep::TICK;

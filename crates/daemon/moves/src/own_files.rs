@@ -39,7 +39,6 @@ use places::{Place, Places};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -57,8 +56,6 @@ pub struct OwnFiles {
     catalog: Arc<Catalog>,
     files: Arc<SharedFiles>,
     left: LeftFiles,
-    /// Whether the files that cannot follow stay behind, and are no obstacle.
-    is_lenient: AtomicBool,
     /// The moves to this node.
     receivers: Mutex<BTreeMap<MoveId, Arc<Mutex<Receiver>>>>,
     /// The move that has files of each run here. An attempt waits until those of the last one are removed.
@@ -95,7 +92,6 @@ impl OwnFiles {
             roots,
             catalog,
             files,
-            is_lenient: AtomicBool::new(false),
             receivers: Mutex::default(),
             arriving: Mutex::default(),
             unsynced: Mutex::default(),
@@ -114,13 +110,8 @@ impl OwnFiles {
         recorded.inspect_err(tell).unwrap_or_default()
     }
 
-    /// Decides for the next moves of a drain whether a program leaves without the files that cannot follow it.
-    pub fn set_lenient(&self, is_lenient: bool) {
-        self.is_lenient.store(is_lenient, Ordering::Relaxed);
-    }
-
     /// All processes of the run of this one, by its PID on the machine, if the run has files that would follow.
-    pub fn tied_to(&self, host: i32) -> Vec<Pid> {
+    pub(crate) fn tied_to(&self, host: i32) -> Vec<Pid> {
         let run = task(host).map(|it| it.session).filter(|_| !self.roots.shares_all());
         let written = run.and_then(|session| {
             let run = self.tasks.nest.founder_of(session).ok()?.unwrap_or(session);

@@ -10,6 +10,7 @@ mod sessions;
 mod sharing;
 
 pub(super) use discovery::Purpose;
+pub use partners::Group;
 
 use crate::Needs;
 use crate::files::SharedFiles;

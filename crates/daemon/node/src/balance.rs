@@ -18,7 +18,7 @@ mod verdicts;
 
 pub use driver::MoveTerms;
 pub use loads::decisive;
-pub use units::{Unit, first_of};
+pub use units::first_of;
 
 use dunlin_cluster::balance::Balancer;
 use dunlin_moves::{Mover, Preflight};

@@ -2,12 +2,13 @@
 //!
 //! It moves the [`programs`], with a [`recall`] of those that share objects with them. All else leaves by the
 //! [`evacuation`] of the subsystems, which it knows only as [`Subsystem`]s. Then it reports what is [`remaining`], and
-//! the [`dependencies`] of other nodes' processes. The [`mark`] keeps the node closed.
+//! the [`dependencies`] of other nodes' processes. The [`mark`] keeps the node closed. A dry run only tells the [`plan`].
 
 mod dependencies;
+mod destinations;
 mod evacuation;
-mod families;
 pub mod mark;
+mod plan;
 mod programs;
 mod recall;
 mod remaining;
@@ -15,17 +16,19 @@ mod remaining;
 use crate::balance::{Balance, MoveTerms};
 use dunlin_moves::MovesSubsystem;
 use dunlin_peers::events::What;
-use dunlin_peers::failure::log;
+use dunlin_peers::failure::nest_failure;
 use dunlin_peers::timers;
-use dunlin_proto::control::{Failure, MoveMode, Obstacle};
+use dunlin_process::obstacle::obstacle;
+use dunlin_proto::control::{DrainRequest, Failure, MoveMode, Obstacle, PlannedGroup};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::problem::Problem;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::lifecycle::{Phase, Subsystem};
-use programs::Scope;
+use programs::{Scope, Stuck};
 use recall::Recalled;
 use remaining::SEGMENT_LINGERS;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -53,6 +56,8 @@ pub struct Leaver {
 pub enum Progress {
     /// A program has left.
     Left(Leaver),
+    /// What a dry run has found.
+    Planned(PlannedGroup),
     /// A sentence for people.
     Note(String),
     /// What matters to whoever switches the node off.
@@ -85,61 +90,100 @@ impl Drain {
         }))
     }
 
-    /// `dunlin drain`. Returns the obstacles of what stays, or still depends on this node.
+    /// `dunlin drain`. Returns the obstacles of what stays, or still depends on this node. `tell` returns whether the caller
+    /// listens. The node is emptied even if it does not.
     pub fn on_request(
-        &self,
-        terms: MoveTerms,
-        leaves_files: bool,
-        tell: &mut dyn FnMut(Progress),
+        self: &Arc<Self>,
+        request: &DrainRequest,
+        tell: &mut dyn FnMut(Progress) -> bool,
     ) -> Result<Vec<Obstacle>, Failure> {
-        self.set_mark(true)?;
-        self.moves.own_files.set_lenient(leaves_files);
-        let (written, recorded) = (&self.moves.written, self.moves.written.recorded());
-        let files_left = |pid| (!leaves_files).then(|| written.files_left(pid, &recorded))?;
+        let (mode, max_pause_ms, leaves_files) = (request.mode, request.max_pause_ms, request.leaves_files);
+        let within = request.timeout_s.map(|seconds| Duration::from_secs(seconds.into()));
         let scope = Scope {
-            terms,
-            keeps_tree: Some(&files_left),
-            ..Scope::default()
+            terms: MoveTerms { mode, max_pause_ms },
+            leaves_files,
+            deadline: within.map(|within| Instant::now() + within),
+            is_shutdown: false,
         };
-        let mut warning = (!leaves_files && written.is_guessing(&recorded)).then(|| {
+        if request.is_dry_run {
+            return self.plan(scope, tell);
+        }
+        self.set_mark(true)?;
+        let written = &self.moves.written;
+        let mut warning = (!leaves_files && written.is_guessing(&written.recorded())).then(|| {
             let name = &self.tasks.config.name;
             Problem::new(
                 format!("{name} does not record what programs write, so they leave their closed files behind"),
                 "keep their data in a volume (`run --volume`), or on a shared file system",
             )
         });
-        self.run(scope, &mut |progress| {
+        let stuck = Arc::<Stuck>::default();
+        let ended = self.run_until_deadline(scope, &stuck, &mut |progress| {
             if let Some(warning) = warning.take_if(|_| matches!(progress, Progress::Left(_))) {
                 tell(Progress::Warning(warning));
             }
             tell(progress);
-        })
+        });
+        ended.unwrap_or_else(|| self.out_of_time(&stuck))
     }
 
     /// The same for a closed node that shuts down. It leaves no mark. Returns no obstacles if the time is over; a move
     /// that is under way then goes on.
     pub fn on_shutdown(self: &Arc<Self>) -> Vec<Obstacle> {
         self.moves.preflight.volumes.hurry();
-        self.moves.own_files.set_lenient(true);
         let seconds = self.tasks.config.drain_seconds;
         let within = seconds.map_or(SHUTDOWN_WITHIN, |seconds| Duration::from_secs(seconds.into()));
-        let (this, (tell, result)) = (self.clone(), mpsc::channel());
-        let work = move || {
-            let scope = Scope {
-                terms: MoveTerms::default(),
-                deadline: Some(Instant::now() + within),
-                keeps: Some(&|pid| this.moves.written.loses_files(pid)),
-                keeps_tree: None,
-            };
-            let _ = tell.send(this.run(scope, &mut log_progress));
+        let scope = Scope {
+            terms: MoveTerms::default(),
+            leaves_files: true,
+            deadline: Some(Instant::now() + within),
+            is_shutdown: true,
         };
-        log("draining the node", timers::spawn("drain", work));
-        match result.recv_timeout(within) {
-            Ok(Ok(obstacles)) => return obstacles,
-            Ok(Err(why)) => tracing::warn!(why = why.message, "this node is not drained"),
-            Err(_) => tracing::warn!("this node is not drained within {within:?}"),
+        match self.run_until_deadline(scope, &Arc::default(), &mut log_progress) {
+            Some(Ok(obstacles)) => return obstacles,
+            Some(Err(why)) => tracing::warn!(why = why.message, "this node is not drained"),
+            None => tracing::warn!("this node is not drained within {within:?}"),
         }
         Vec::new()
+    }
+
+    /// `None` if the deadline comes first. The drain then ends after its present step.
+    fn run_until_deadline(
+        self: &Arc<Self>,
+        scope: Scope,
+        stuck: &Arc<Stuck>,
+        tell: &mut dyn FnMut(Progress),
+    ) -> Option<Result<Vec<Obstacle>, Failure>> {
+        let Some(deadline) = scope.deadline else {
+            return Some(self.run(scope, stuck, tell));
+        };
+        let (this, stuck, (send, news)) = (self.clone(), stuck.clone(), mpsc::channel());
+        let work = move || {
+            let result = this.run(scope, &stuck, &mut |it| drop(send.send(ControlFlow::Continue(it))));
+            let _ = send.send(ControlFlow::Break(result));
+        };
+        if let Err(error) = timers::spawn("drain", work) {
+            return Some(Err(nest_failure(error)));
+        }
+        loop {
+            match news
+                .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+                .ok()?
+            {
+                ControlFlow::Continue(progress) => tell(progress),
+                ControlFlow::Break(result) => return Some(result),
+            }
+        }
+    }
+
+    /// The result of a drain at its `--timeout`.
+    fn out_of_time(&self, stuck: &Stuck) -> Result<Vec<Obstacle>, Failure> {
+        let (name, why) = (
+            &self.tasks.config.name,
+            "its time is over; a move or a copy that has begun goes on",
+        );
+        let late = obstacle(Pid(0), "drain", format!("of {name}"), why, "drain the node again");
+        Ok([self.staying(stuck, true)?, vec![late]].concat())
     }
 
     /// Hands over what is left after a shutdown has ended the programs that stayed.
@@ -148,7 +192,7 @@ impl Drain {
         self.evacuate(&WITHOUT_PROGRAMS, deadline, &mut log_progress).map(drop)
     }
 
-    fn run(&self, scope: Scope<'_>, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
+    fn run(&self, scope: Scope, stuck: &Stuck, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
         if let Err(why) = self.publish_mark() {
             let name = &self.tasks.config.name;
             tell(Progress::Note(format!(
@@ -156,7 +200,7 @@ impl Drain {
                 why.message
             )));
         }
-        if scope.deadline.is_none() {
+        if !scope.is_shutdown {
             self.evacuate(&[Phase::BeforePrograms], None, tell)?;
         }
         let left = || scope.deadline.map(|at| at.saturating_duration_since(Instant::now()));
@@ -164,11 +208,15 @@ impl Drain {
         let halfway = left().map(|left| Instant::now() + left / 2);
         let recalled = Recalled::for_relays(self, scope.terms, left().map(|left| left / 8), tell);
         let deadline = if recalled.is_empty() { scope.deadline } else { halfway };
-        let staying = self.move_programs(Scope { deadline, ..scope }, tell);
+        let staying = self.move_programs(Scope { deadline, ..scope }, stuck, tell);
         recalled.send_back(self, tell);
         let mut staying = staying?;
         if !staying.is_empty() && deadline != scope.deadline {
-            staying = self.move_programs(scope, tell)?;
+            staying = self.move_programs(scope, stuck, tell)?;
+        }
+        // The caller may have opened the node again since.
+        if scope.is_late() && !scope.is_shutdown {
+            return self.out_of_time(stuck);
         }
         staying.extend(self.evacuate(&[Phase::AfterPrograms], scope.deadline, tell)?);
         if !staying.is_empty() {
@@ -203,7 +251,7 @@ impl Drain {
 
 fn log_progress(progress: Progress) {
     match progress {
-        Progress::Left(_) => {}
+        Progress::Left(_) | Progress::Planned(_) => {}
         Progress::Note(note) => tracing::info!("{note}"),
         Progress::Warning(warning) => tracing::info!("warning: {warning}"),
     }

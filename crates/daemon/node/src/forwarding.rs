@@ -21,11 +21,20 @@ pub struct KnowsMaxPause;
 
 request!(KnowsMaxPause, "--max-pause", ());
 
+/// The same for the other new options of `drain`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KnowsDrainPlans;
+
+request!(KnowsDrainPlans, "--dry-run and --timeout", ());
+
 /// Passes a command on to another node, and its replies back.
 pub fn pass_on(peers: &Peers, to: Slot, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
-    if matches!(request, Request::MoveWithin(_) | Request::DrainWithin { .. }) {
-        peers.ask(to, &KnowsMaxPause).map_err(|e| unreachable(&e))?;
-    }
+    let known = match request {
+        Request::DrainWithin(drain) if drain.max_pause_ms.is_none() => peers.ask(to, &KnowsDrainPlans),
+        Request::MoveWithin(_) | Request::DrainWithin(_) => peers.ask(to, &KnowsMaxPause),
+        _ => Ok(()),
+    };
+    known.map_err(|e| unreachable(&e))?;
     let mut stream = peers.open(to, Purpose::Command(caller)).map_err(|e| unreachable(&e))?;
     let mut exchange = || -> io::Result<Reply> {
         frame::write(&mut stream, request)?;

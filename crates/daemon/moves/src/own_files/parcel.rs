@@ -23,7 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How many files of a move get an obstacle each.
@@ -85,7 +84,10 @@ struct Claim {
 impl Parcel {
     /// `None` unless the processes leave the files of this node in a drain.
     pub(crate) fn of(own: &Arc<OwnFiles>, sources: &[&Source], asker: Asker, is_tree: bool) -> Option<Parcel> {
-        (asker == Asker::Drain && !own.roots.shares_all()).then_some(())?;
+        let Asker::Drain { leaves_files } = asker else {
+            return None;
+        };
+        (!own.roots.shares_all()).then_some(())?;
         let (inside, outside) = sources
             .iter()
             .partition::<Vec<&Source>, _>(|it| own.roots.has_own_files(it.pid));
@@ -103,7 +105,7 @@ impl Parcel {
             runs: runs.collect(),
             outside: outside.iter().map(|it| it.pid).collect(),
             is_tree,
-            is_lenient: own.is_lenient.load(Ordering::Relaxed),
+            is_lenient: leaves_files,
         })
     }
 

@@ -83,7 +83,7 @@ impl Preflight {
 
     /// Fails if there are too many processes for one move. The limit of open files is checked before any process is
     /// touched, because the move itself opens some.
-    pub(crate) fn has_room_for(&self, process_set: &[(Pid, i32)]) -> Result<(), Failure> {
+    pub fn has_room_for(&self, process_set: &[(Pid, i32)]) -> Result<(), Failure> {
         let (root, size) = (process_set.first().map_or(Pid(0), |(pid, _)| *pid), process_set.len());
         if size > MAX_MEMBERS {
             let message =

@@ -2,6 +2,10 @@
 //!
 //! A partner is another tree of this node that is tied to it by its run, a connection, a pipe, a terminal, memory or files. See docs/reference/moving.md.
 
+mod groups;
+
+pub use groups::Group;
+
 use crate::asker::Asker;
 use crate::own_files::OwnFiles;
 use crate::parts::streams::StreamsPart;
@@ -11,7 +15,7 @@ use dunlin_nest::tasks::{children_of, has_ended, orphans_of, task};
 use dunlin_process::files::identify;
 use dunlin_process::surroundings::OpenFiles;
 use dunlin_process::terminal::numbers::End;
-use dunlin_proto::ids::{LAST_OWN_PID, Pid};
+use dunlin_proto::ids::{LAST_OWN_PID, Pid, Slot};
 use dunlin_runs::catalog::Catalog;
 use dunlin_shm::SharedMemory;
 use dunlin_sys::foothold::take_descriptor;
@@ -69,6 +73,7 @@ impl Ties {
 
 /// Tells which processes of this node belong together.
 pub struct Partners {
+    here: Slot,
     nest: Nest,
     hidden: Arc<HiddenTasks>,
     catalog: Arc<Catalog>,
@@ -81,6 +86,7 @@ pub struct Partners {
 impl Partners {
     pub(super) fn new(tasks: &Tasks, needs: &Needs, open_files: Arc<OpenFiles>) -> Partners {
         Partners {
+            here: Slot(tasks.config.slot),
             nest: tasks.nest.clone(),
             hidden: tasks.hidden.clone(),
             catalog: needs.catalog.clone(),
@@ -105,41 +111,35 @@ impl Partners {
         process_set
     }
 
-    /// Appends the partners of a tree, and theirs. A drain takes all that it must not separate. A user gets only daemons.
-    pub(super) fn add_to(&self, mut process_set: Vec<Member>, asker: Asker) -> io::Result<Vec<Member>> {
-        let daemons = match asker {
-            Asker::Balancer => return Ok(process_set),
-            Asker::User { .. } => Some(self.daemons_outside(&process_set)),
-            Asker::Drain => None,
-        };
-        if daemons.as_ref().is_some_and(Vec::is_empty) {
+    /// Appends the partners of a tree, and theirs. A drain takes the whole [`Group`]. A user gets only daemons.
+    pub(super) fn add_to(&self, process_set: Vec<Member>, asker: Asker) -> io::Result<Vec<Member>> {
+        match asker {
+            Asker::Balancer => Ok(process_set),
+            Asker::User { .. } => self.add_daemons(process_set),
+            Asker::Drain { .. } => self.group_of(process_set, &mut self.census()),
+        }
+    }
+
+    fn add_daemons(&self, mut process_set: Vec<Member>) -> io::Result<Vec<Member>> {
+        let daemons = self.daemons_outside(&process_set);
+        if daemons.is_empty() {
             return Ok(process_set);
         }
         let (ties, is_run) = (self.ties()?, self.catalog.bound(process_set[0].0).is_some());
         let (mut known, mut done) = (BTreeSet::from_iter(process_set.iter().copied()), 0);
         while done < process_set.len() {
-            let tied = match &daemons {
-                Some(daemons) => {
-                    let mut tied = tied_to_user(&ties, &process_set[done..], is_run);
-                    tied.extend(self.at_terminals_of(&process_set[done..], daemons));
-                    tied.extend(
-                        daemons
-                            .iter()
-                            .filter(|it| done == 0 && self.founder_of(it.1) == Some(process_set[0].0)),
-                    );
-                    tied
-                }
-                None => self.tied_in_drain(&ties, &process_set[done..]),
-            };
+            let mut tied = tied_to_user(&ties, &process_set[done..], is_run);
+            tied.extend(self.at_terminals_of(&process_set[done..], &daemons));
+            let is_of_run = |it: &&Member| done == 0 && self.founder_of(it.1) == Some(process_set[0].0);
+            tied.extend(daemons.iter().filter(is_of_run));
             done = process_set.len();
             for process in tied {
                 let Some(head) = (!known.contains(&process)).then(|| self.head_of(process)) else {
                     continue;
                 };
                 let family = self.families(vec![head]);
-                let is_wanted = daemons.as_ref().is_none_or(|all| all.contains(&head));
                 // A part of a tree does not take the whole along.
-                if is_wanted && family.iter().all(|it| !known.contains(it)) {
+                if daemons.contains(&head) && family.iter().all(|it| !known.contains(it)) {
                     known.extend(&family);
                     process_set.extend(family);
                 }
@@ -248,36 +248,6 @@ impl Partners {
         let numbers = BTreeSet::from_iter(masters.map(|end| end.number));
         let is_tied = |daemon: &Member| !numbers.is_empty() && ends(daemon).any(|end| numbers.contains(&end.number));
         daemons.iter().copied().filter(is_tied).collect()
-    }
-
-    fn tied_in_drain(&self, ties: &Ties, members: &[Member]) -> BTreeSet<Member> {
-        let mut tied = holders_of(ties, members, |(device, inode), (host, number)| {
-            if device == ties.sockets {
-                return [
-                    Some(inode),
-                    ties.loopback
-                        .get(&inode)
-                        .copied()
-                        .or_else(|| ties.unix_peer(inode, (host, number))),
-                ];
-            }
-            // Each node can have the streams of a run.
-            let is_stream = take_descriptor(host, number).is_ok_and(|fd| self.streams.identify(fd.as_fd()).is_some());
-            [(!is_stream).then_some(inode), None]
-        });
-        let sharers = self
-            .segments
-            .candidates(members, false)
-            .into_iter()
-            .flat_map(|memory| memory.staying);
-        let sessions = BTreeMap::from_iter(
-            members
-                .iter()
-                .filter_map(|(_, host)| Some((task(*host)?.session, *host))),
-        );
-        let mates = BTreeSet::from_iter(sessions.into_values().flat_map(|host| self.own_files.tied_to(host)));
-        tied.extend(sharers.chain(mates).filter_map(|pid| self.find(pid)));
-        tied
     }
 }
 

@@ -46,6 +46,18 @@ impl Mover {
         Some(self.forecaster.freeze(&Extent::of(&processes, is_ahead), link))
     }
 
+    /// The obstacle that the pause of this move would be longer than the request allows.
+    pub fn too_long(&self, request: &MoveRequest, asker: Asker) -> Vec<Obstacle> {
+        let mut request = request.clone();
+        if request.is_auto && request.max_pause_ms.is_some() {
+            request.mode = self.choose_mode(&request, asker).map_or(request.mode, |it| it.mode);
+        }
+        match self.admit(&request, asker, false) {
+            Err(MoveOutcome::Refused(obstacles)) => obstacles,
+            Ok(()) | Err(_) => Vec::new(),
+        }
+    }
+
     /// Refuses an attempt before it begins. With `is_held`, it would stop the processes before it examines them.
     pub(super) fn admit(&self, request: &MoveRequest, asker: Asker, is_held: bool) -> Result<(), MoveOutcome> {
         if request.max_pause_ms.is_none() {

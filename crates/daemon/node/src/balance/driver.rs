@@ -3,7 +3,7 @@
 use super::units::{History, KNOWN_FOR, Past, Unit, first_of, past_of};
 use super::{Balance, verdicts};
 use dunlin_cluster::balance::{Action, FULL, Offer, OfferReply, Reason, SHORT};
-use dunlin_moves::{MoveOutcome, Report};
+use dunlin_moves::{Asker, MoveOutcome, Report};
 use dunlin_peers::failure::nest_failure;
 use dunlin_peers::timers::Timer;
 use dunlin_peers::{RequestHandlers, request};
@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 
 const EVERY: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// The kind of the obstacle that stands for a move which has failed without one.
+const FAILED: &str = "move";
 
 /// Asks a node whether a program may come. The reply is `None` if the node takes nobody.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,6 +54,23 @@ pub struct MoveTerms {
     pub mode: Option<MoveMode>,
     /// See [`MoveRequest::max_pause_ms`].
     pub max_pause_ms: Option<u32>,
+}
+
+impl MoveTerms {
+    /// The request for a move that is over when the program runs on the other node.
+    pub fn request(self, pid: Pid, tree: bool, to: &str) -> MoveRequest {
+        MoveRequest {
+            pid,
+            to: to.into(),
+            tree,
+            mode: self.mode.unwrap_or_default(),
+            is_auto: self.mode.is_none(),
+            wait: WaitFor::Resumed,
+            verify: false,
+            leaves_files: false,
+            max_pause_ms: self.max_pause_ms,
+        }
+    }
 }
 
 impl Balance {
@@ -204,30 +223,33 @@ impl Balance {
         self.settle(to, pid, has_gone);
     }
 
-    /// Moves a process, or its tree if it is known that it cannot go alone. Returns when it runs on the other node. After a
-    /// refusal, [`Balance::unit_of`] tells more.
-    pub fn move_unit(&self, pid: Pid, to: &str, terms: MoveTerms) -> Result<MoveReport, Vec<Obstacle>> {
-        let MoveTerms { mode, max_pause_ms } = terms;
+    /// Moves a process, or its tree if it is known that it cannot go alone. After a refusal, [`Balance::unit_of`] tells more.
+    fn move_unit(&self, pid: Pid, to: &str, terms: MoveTerms) -> Result<MoveReport, Vec<Obstacle>> {
         let (pid, tree) = match self.unit_of(pid) {
             Unit::Alone => (pid, false),
             Unit::Tree(root) => (root, true),
             Unit::Stuck(obstacles) => return Err(obstacles),
         };
-        let request = MoveRequest {
-            pid,
-            to: to.into(),
-            tree,
-            mode: mode.unwrap_or_default(),
-            is_auto: mode.is_none(),
-            wait: WaitFor::Resumed,
-            verify: false,
-            leaves_files: false,
-            max_pause_ms,
-        };
+        let moved = self.move_process(pid, tree, to, terms, self.asker());
+        if moved.as_ref().is_err_and(|all| all.iter().any(|it| it.kind != FAILED)) {
+            self.note_refusal(pid);
+        }
+        moved.map(|mut reports| reports.swap_remove(0))
+    }
+
+    /// Returns a report for each moved process, when they run on the other node.
+    pub fn move_process(
+        &self,
+        pid: Pid,
+        tree: bool,
+        to: &str,
+        terms: MoveTerms,
+        asker: Asker,
+    ) -> Result<Vec<MoveReport>, Vec<Obstacle>> {
         let failed = |why: String, hint: Option<String>| {
             vec![Obstacle {
                 pid,
-                kind: "move".into(),
+                kind: FAILED.into(),
                 object: format!("to {to}"),
                 why,
                 hint: hint.unwrap_or_else(|| "try again".into()),
@@ -237,19 +259,14 @@ impl Balance {
         };
         let reports = self
             .mover
-            .move_out(request, self.asker())
+            .move_out(terms.request(pid, tree, to), asker)
             .map_err(|e| failed(e.to_string(), None))?;
         for report in reports {
             match report {
                 Report::Progress(_) => {}
-                Report::Outcome(MoveOutcome::Moved(reports)) => match reports.into_iter().next() {
-                    Some(report) => return Ok(report),
-                    None => break,
-                },
-                Report::Outcome(MoveOutcome::Refused(obstacles)) => {
-                    self.note_refusal(pid);
-                    return Err(obstacles);
-                }
+                Report::Outcome(MoveOutcome::Moved(reports)) if reports.is_empty() => break,
+                Report::Outcome(MoveOutcome::Moved(reports)) => return Ok(reports),
+                Report::Outcome(MoveOutcome::Refused(obstacles)) => return Err(obstacles),
                 Report::Outcome(MoveOutcome::Failed(why)) => return Err(failed(why.message, why.hint)),
             }
         }

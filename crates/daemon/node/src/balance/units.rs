@@ -6,7 +6,8 @@
 use super::Balance;
 use dunlin_cluster::balance::Program;
 use dunlin_moves::Asker;
-use dunlin_proto::control::Obstacle;
+use dunlin_peers::failure::failure;
+use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::CpuLoad;
 use dunlin_sys::mutex::lock;
@@ -31,7 +32,7 @@ const MAX_DEPTH: usize = 1000;
 
 /// What moves as one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Unit {
+pub(super) enum Unit {
     /// The process alone.
     Alone,
     /// The tree of this process.
@@ -68,16 +69,16 @@ pub(super) struct History {
 
 impl Balance {
     /// A drained node is about to be switched off, so its programs must not take its files along.
-    pub fn asker(&self) -> Asker {
+    pub(super) fn asker(&self) -> Asker {
         if self.tasks.intake.is_closed() {
-            Asker::Drain
+            Asker::Drain { leaves_files: false }
         } else {
             Asker::Balancer
         }
     }
 
     /// What moves with this process. It moves alone until that was refused.
-    pub fn unit_of(&self, pid: Pid) -> Unit {
+    pub(super) fn unit_of(&self, pid: Pid) -> Unit {
         let known = lock(&self.units).refused.get(&pid).map(|(_, unit)| unit.clone());
         known.unwrap_or(Unit::Alone)
     }
@@ -90,46 +91,27 @@ impl Balance {
         }
     }
 
-    /// Has a process move with its tree during `attempt`, unless more is known of it.
-    pub fn as_tree<T>(&self, root: Pid, attempt: impl FnOnce() -> T) -> T {
-        let assumed = (Instant::now(), Unit::Tree(root));
-        let is_assumed = *lock(&self.units).refused.entry(root).or_insert(assumed.clone()) == assumed;
-        let result = attempt();
-        if is_assumed {
-            lock(&self.units).refused.remove(&root);
-        }
-        result
-    }
-
     /// Has each process examined anew.
     pub fn forget_refusals(&self) {
         lock(&self.units).refused.clear();
     }
 
-    /// Has those processes examined anew whose obstacles may all have passed.
-    pub fn forget_passing(&self) {
-        let may_pass = |unit: &Unit| matches!(unit, Unit::Stuck(all) if all.iter().all(|it| it.is_passing));
-        lock(&self.units).refused.retain(|_, (_, unit)| !may_pass(unit));
+    /// The obstacles for a move of a process or its tree, with those at the destination if there is one. It fails if the
+    /// process has ended, is being moved, or stalls.
+    pub fn examine(&self, pid: Pid, tree: bool, to: Option<Slot>, asker: Asker) -> Result<Vec<Obstacle>, Failure> {
+        let user = self.proc.users(pid).ok().flatten().map_or(u32::MAX, |(real, _)| real);
+        let preflight = self.preflight.clone();
+        let examine = move || preflight.examine_here(pid, to, tree, asker, &mut BTreeSet::new());
+        let examined = EXAMINE.run(Subject::OfUser(user, pid.0 as u64), examine);
+        examined.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
+            let message = format!("process {pid} cannot be examined: {error}");
+            failure(FailureKind::Other, message, None)
+        })?
     }
 
     /// Notes that a process was refused. Finds out whether the process cannot leave alone, and whether its tree can.
     pub(super) fn note_refusal(&self, pid: Pid) {
-        let user = self.proc.users(pid).ok().flatten().map_or(u32::MAX, |(real, _)| real);
-        let examine = |pid: Pid, tree: bool| {
-            let (preflight, asker) = (self.preflight.clone(), self.asker());
-            let examine = move || {
-                preflight
-                    .examine_here(pid, None, tree, asker, &mut BTreeSet::new())
-                    .ok()?
-                    .ok()
-            };
-            // There is no result if it has ended, is being moved, or stalls.
-            EXAMINE
-                .run(Subject::OfUser(user, pid.0 as u64), examine)
-                .ok()
-                .flatten()
-                .unwrap_or_default()
-        };
+        let examine = |pid, tree| self.examine(pid, tree, None, self.asker()).unwrap_or_default();
         let obstacles = examine(pid, false);
         if obstacles.is_empty() {
             // The destination has refused it. Another one may take it.

@@ -1,11 +1,10 @@
 //! `dunlin balance`, `dunlin why` and `dunlin drain`.
 
-use crate::balance::MoveTerms;
 use crate::drain::Progress;
 use crate::forwarding::{Tell, pass_on};
 use crate::node::Node;
 use dunlin_peers::failure::{failure, named_node, no_process};
-use dunlin_proto::control::{Failure, FailureKind, Reply, Request};
+use dunlin_proto::control::{DrainRequest, Failure, FailureKind, Reply, Request};
 use dunlin_proto::peer::Caller;
 use dunlin_runs::locator::Place;
 
@@ -35,7 +34,7 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
         },
         Request::WhyNode { node: name }
         | Request::Drain { node: name, .. }
-        | Request::DrainWithin { node: name, .. } => {
+        | Request::DrainWithin(DrainRequest { node: name, .. }) => {
             let slot = named_node(&node.tasks.peers, name)?;
             match slot == node.slot() {
                 true => here(node, caller, request, tell),
@@ -70,35 +69,27 @@ pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> R
             leaves_files,
             ..
         } => {
-            let terms = MoveTerms {
+            let request = DrainRequest {
                 mode,
-                max_pause_ms: None,
+                leaves_files,
+                ..DrainRequest::default()
             };
-            drain(node, caller, terms, leaves_files, &mut |reply| match reply {
+            drain(node, caller, &request, &mut |reply| match reply {
                 Reply::Warning(_) if takes_warnings => tell(reply),
                 Reply::Warning(_) | Reply::Note(_) if !takes_notes => Ok(()),
                 Reply::Warning(warning) => tell(Reply::Note(format!("warning: {warning:#}"))),
                 _ => tell(reply),
             })
         }
-        &Request::DrainWithin {
-            mode,
-            leaves_files,
-            max_pause_ms,
-            ..
-        } => {
-            let max_pause_ms = Some(max_pause_ms);
-            drain(node, caller, MoveTerms { mode, max_pause_ms }, leaves_files, tell)
-        }
+        Request::DrainWithin(request) => drain(node, caller, request, tell),
         _ => Err(failure(FailureKind::Invalid, "not about this node", None)),
     }
 }
 
-fn drain(node: &Node, caller: Caller, terms: MoveTerms, leaves_files: bool, tell: Tell<'_>) -> Result<Reply, Failure> {
+fn drain(node: &Node, caller: Caller, request: &DrainRequest, tell: Tell<'_>) -> Result<Reply, Failure> {
     only_root(caller, FOR_ALL)?;
-    let obstacles = node.drain.on_request(terms, leaves_files, &mut |progress| {
-        // The node is emptied even if the caller goes away.
-        let _ = tell(match progress {
+    let obstacles = node.drain.on_request(request, &mut |progress| {
+        let told = tell(match progress {
             Progress::Left(leaver) => Reply::Left {
                 pid: leaver.pid,
                 to: leaver.to,
@@ -107,7 +98,9 @@ fn drain(node: &Node, caller: Caller, terms: MoveTerms, leaves_files: bool, tell
             },
             Progress::Warning(warning) => Reply::Warning(warning),
             Progress::Note(note) => Reply::Note(note),
+            Progress::Planned(group) => Reply::Planned(group),
         });
+        told.is_ok()
     })?;
     Ok(match obstacles.is_empty() {
         true => Reply::Done,

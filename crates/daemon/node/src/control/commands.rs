@@ -7,7 +7,7 @@ use crate::control::balancing;
 use crate::control::membership;
 use crate::control::moving;
 use crate::control::{gateway, health, typing};
-use crate::forwarding::{KnowsMaxPause, Tell, move_out, pass_on};
+use crate::forwarding::{KnowsDrainPlans, KnowsMaxPause, Tell, move_out, pass_on};
 use crate::node::Node;
 use dunlin_cluster::views::voters;
 use dunlin_moves::{Asker, of_another_user};
@@ -106,7 +106,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         | Request::WhyProcess { .. }
         | Request::WhyNode { .. }
         | Request::Drain { .. }
-        | Request::DrainWithin { .. } => balancing::local(node, caller, request, tell),
+        | Request::DrainWithin(_) => balancing::local(node, caller, request, tell),
         Request::Token | Request::RenewKey | Request::RemoveNodes { .. } | Request::Leave => {
             membership::local(node, caller, request, tell)
         }
@@ -125,7 +125,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
             move_here(node, caller, request, tell)
         }
         Request::Gateway => gateway::table(node),
-        Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain { .. } | Request::DrainWithin { .. } => {
+        Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain { .. } | Request::DrainWithin(_) => {
             balancing::here(node, caller, request, tell)
         }
         Request::Balance { .. }
@@ -276,6 +276,7 @@ enum Waited {
 pub fn serve_peers(node: &Arc<Node>, handlers: &mut RequestHandlers) {
     handlers.add(node, |node, _, Wait { pid, by }| wait_here(node, pid, by));
     handlers.add(node, |_, _, KnowsMaxPause| Ok(()));
+    handlers.add(node, |_, _, KnowsDrainPlans| Ok(()));
     typing::serve_peers(node, handlers);
 }
 

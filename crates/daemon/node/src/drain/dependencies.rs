@@ -58,7 +58,8 @@ impl Drain {
             if Instant::now() > deadline {
                 objects.clear();
             }
-            for (origin, what) in self.used_by(row.pid, Inquiry::Listing, &objects).unwrap_or_default() {
+            let used = self.used_by(row.pid, Inquiry::Listing, &objects).unwrap_or_default();
+            for (origin, what) in used.into_iter().filter(|it| it.0 != self.tasks.peers.own()) {
                 let words = row.depends_on.entry(self.tasks.peers.name(origin)).or_default();
                 words.insert(what.word().into());
             }
@@ -81,6 +82,15 @@ impl Drain {
     pub(super) fn rules_out(&self, dependency: Dependency, within: Duration) -> io::Result<bool> {
         let mut all = self.subsystems.iter();
         all.try_fold(false, |is_known, it| Ok(is_known || it.rules_out(dependency, within)?))
+    }
+
+    /// The programs here with a connection at this node's own address.
+    pub(super) fn connected_here(&self) -> BTreeSet<Pid> {
+        let dependents = self.dependents_of(self.tasks.peers.own()).unwrap_or_default();
+        let all = dependents
+            .into_iter()
+            .filter(|it| it.what == Dependency::Connections.word());
+        all.map(|it| it.pid).collect()
     }
 
     fn dependents_of(&self, node: Slot) -> io::Result<Vec<Dependent>> {
@@ -108,7 +118,6 @@ impl Drain {
             let open = host.into_iter().flat_map(dunlin_sys::holders::descriptors).take(most);
             used.extend(open.filter_map(|it| objects.get(&OpenObject::of(&it))));
         }
-        used.retain(|(origin, _)| *origin != self.tasks.peers.own());
         Ok(used)
     }
 

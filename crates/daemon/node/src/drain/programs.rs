@@ -1,18 +1,22 @@
-//! Sends the programs of a closed node to the others.
+//! Sends the programs of a closed node to the others, one [group](Group) at a time.
 
+use super::destinations::{Survey, no_node};
 use super::{Drain, Leaver, Progress};
-use crate::balance::{MoveTerms, Unit, decisive, first_of};
+use crate::balance::{MoveTerms, first_of};
+use dunlin_moves::{Asker, Group};
 use dunlin_peers::failure::nest_failure;
-use dunlin_process::obstacle::obstacle;
+use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_proto::control::{Failure, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
-use dunlin_proto::load::NodeRow;
+use dunlin_sys::mutex::lock;
 use dunlin_tasks::processes::programs;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-/// How often the list of processes is gone through. Programs may start others meanwhile.
+/// How often the groups are found and tried. Programs may start others meanwhile, and obstacles may pass.
 const ROUNDS: usize = 4;
 
 /// After so long without news, the next refusal is told at once. The last ones are told at the end anyway.
@@ -21,155 +25,161 @@ const SILENT_FOR: Duration = Duration::from_secs(3);
 /// How often the copy of a volume is told of.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
-/// The loads of the nodes are used for so many times as long as it took to get them, which grows with their processes.
-const SURVEY_SHARE: u32 = 20;
-const SURVEY_LASTS: Duration = Duration::from_secs(1);
-/// A program that needs more changes the loads: memory in bytes, and the part of its age for which it has run, as a divisor.
+/// A process that needs more changes the loads: memory in bytes, and the part of its age for which it has run, as a divisor.
 const LIGHT: (u64, u32) = (16 << 20, 50);
 
-/// The nodes that take programs in, the least loaded first.
-struct Survey {
-    rows: Vec<NodeRow>,
-    good_until: Instant,
-}
-
-/// Why the trees of these processes did not go to these nodes. It counts until the round ends or something leaves.
-type Stayed = BTreeMap<(Pid, String), Vec<Obstacle>>;
+/// Why processes have stayed so far.
+pub(super) type Stuck = Mutex<BTreeMap<Pid, Vec<Obstacle>>>;
 
 /// How far a node is emptied.
 #[derive(Clone, Copy, Default)]
-pub struct Scope<'a> {
+pub(super) struct Scope {
     /// How each program is moved.
     pub terms: MoveTerms,
+    /// Whether a program leaves without the files that cannot follow it.
+    pub leaves_files: bool,
     /// No move begins after this.
     pub deadline: Option<Instant>,
-    /// Tells why a process is to stay, although it could move.
-    pub keeps: Option<Keeps<'a>>,
-    /// The same for a process with its descendants.
-    pub keeps_tree: Option<Keeps<'a>>,
+    /// Whether all that stays is ended afterwards.
+    pub is_shutdown: bool,
 }
 
-type Keeps<'a> = &'a (dyn Fn(Pid) -> Option<Obstacle> + Sync);
+impl Scope {
+    pub(super) fn asker(self) -> Asker {
+        Asker::Drain {
+            leaves_files: self.leaves_files,
+        }
+    }
+
+    pub(super) fn is_late(self) -> bool {
+        self.deadline.is_some_and(|at| at < Instant::now())
+    }
+}
+
+/// What the moves of one drain know of each other.
+struct Sender<'a> {
+    drain: &'a Drain,
+    scope: Scope,
+    stuck: &'a Stuck,
+    /// The device numbers of the mounts on which init records what runs write.
+    recorded: Vec<u64>,
+    survey: Option<Survey>,
+    /// A program that others may call on its own node. All go to the node of the first move then, the `meeting`.
+    server: Option<Pid>,
+    meeting: Option<String>,
+    remaining: u32,
+    told_at: Instant,
+}
 
 impl Drain {
     /// Sends everybody away from this node, which is closed. Returns the obstacles of those that stay; they run on. If nobody
     /// stays, it returns when the memory of all programs has left, too.
     pub(super) fn move_programs(
         &self,
-        scope: Scope<'_>,
+        scope: Scope,
+        stuck: &Stuck,
         tell: &mut dyn FnMut(Progress),
     ) -> Result<Vec<Obstacle>, Failure> {
-        // The user may have followed the hints of the last attempt.
-        self.balance.forget_refusals();
-        let here = || programs(&self.tasks.proc, &self.tasks.hidden).map_err(nest_failure);
-        let mut stuck: BTreeMap<Pid, Vec<Obstacle>> = BTreeMap::new();
-        let (mut left, is_late) = (Vec::new(), || scope.deadline.is_some_and(|at| at < Instant::now()));
-        let mut told_at = Instant::now();
-        let (server, mut meeting) = (
-            self.moves.preflight.partners.local_server().map_err(nest_failure)?,
-            None::<String>,
-        );
-        for round in 0..ROUNDS {
-            self.balance.forget_passing();
-            let mut found = here()?;
-            self.balance.note_wishes(&found).map_err(nest_failure)?;
-            let kept = BTreeMap::from_iter(found.iter().filter_map(|pid| Some((*pid, scope.keeps_tree?(*pid)?))));
-            let in_kept_tree = |pid| {
-                (!kept.is_empty()).then(|| self.balance.lineage(pid).filter_map(|it| kept.get(&it)).last().cloned())?
-            };
-            let scope = Scope {
-                keeps_tree: Some(&in_kept_tree),
-                ..scope
-            };
-            // Children first. If those of a pipeline cannot leave alone, they take their parent along; without it, they could
-            // not be moved together any more.
-            found.sort_by_cached_key(|pid| std::cmp::Reverse(self.balance.depth(*pid)));
-            let (mut remaining, mut survey, mut stayed) = (found.len() as u32, None, Stayed::new());
-            let families = if round == 0 { self.families(&found) } else { Vec::new() };
-            let turns = families
-                .iter()
-                .map(|it| (*it, true))
-                .chain(found.iter().map(|it| (*it, false)));
-            for (pid, is_family) in turns.take_while(|_| !is_late()) {
-                // It may have left with its tree.
-                if !self.balance.is_here(pid).map_err(nest_failure)? {
-                    continue;
-                }
-                let is_light = !is_family && self.is_light(pid);
-                survey.take_if(|it: &mut Survey| !is_light || it.good_until < Instant::now());
-                let kept = in_kept_tree(pid).or_else(|| scope.keeps?(pid));
-                let send = |note: &mut dyn FnMut(String)| {
-                    let refused = |to: &str, why: &[Obstacle]| {
-                        if told_at.elapsed() > SILENT_FOR {
-                            told_at = Instant::now();
-                            note(format!("{pid} has not gone to {to}: {}", first_of(why)));
-                        }
-                    };
-                    let send =
-                        || self.send_somewhere((pid, meeting.as_deref()), scope, &mut survey, &mut stayed, refused);
-                    if is_family {
-                        self.balance.as_tree(pid, send)
-                    } else {
-                        send()
-                    }
-                };
-                match kept.map_or_else(|| self.tell_of_copies(pid, send, tell), |why| Err(vec![why])) {
-                    Ok(moved) => {
-                        stuck.remove(&pid);
-                        stayed.clear();
-                        remaining = match is_light && self.balance.unit_of(pid) == Unit::Alone && remaining > 1 {
-                            true => remaining - 1,
-                            false => {
-                                survey = None;
-                                here()?.len() as u32
-                            }
-                        };
-                        if let Some(server) = server.filter(|_| remaining > 0 && meeting.is_none()) {
-                            let to = meeting.insert(moved.to.clone());
-                            tell(Progress::Note(format!(
-                                "all programs go to {to}, because {server} may have clients on its own node"
-                            )));
-                        }
-                        told_at = Instant::now();
-                        tell(Progress::Left(Leaver {
-                            pid,
-                            to: moved.to,
-                            remaining,
-                            mode: moved.mode,
-                        }));
-                    }
-                    Err(obstacles) => {
-                        survey = None;
-                        stuck.insert(pid, obstacles);
-                    }
-                }
-            }
-            left = here()?;
-            stuck.retain(|pid, _| left.contains(pid));
-            let may_pass = stuck.values().flatten().any(|obstacle| obstacle.is_passing);
-            if is_late() || !may_pass && left.iter().all(|pid| stuck.contains_key(pid)) {
+        lock(stuck).clear();
+        let mut sender = Sender {
+            drain: self,
+            scope,
+            stuck,
+            recorded: self.moves.written.recorded(),
+            survey: None,
+            server: self.moves.preflight.partners.local_server().map_err(nest_failure)?,
+            meeting: None,
+            remaining: 0,
+            told_at: Instant::now(),
+        };
+        for _ in 0..ROUNDS {
+            if !sender.round(tell)? || scope.is_late() {
                 break;
             }
         }
-        if left.is_empty() {
-            return self.wait_for_memory().map(|()| Vec::new());
+        match self.staying(stuck, scope.is_late())? {
+            staying if staying.is_empty() => self.wait_for_memory().map(|()| staying),
+            staying => Ok(staying),
         }
-        let obstacles = |pid| stuck.remove(&pid).unwrap_or_else(|| vec![untried(pid, is_late())]);
-        // Each process of a tree has the obstacles of the whole tree.
-        let mut told = BTreeSet::new();
-        let is_new = |obstacle: &Obstacle| told.insert((obstacle.pid, obstacle.to_string()));
-        Ok(left.into_iter().flat_map(obstacles).filter(is_new).collect())
     }
 
-    /// Passes on the notes of `send`, and tells meanwhile how far the volumes of a process's tree have gone ahead.
+    pub(super) fn programs_here(&self) -> Result<Vec<Pid>, Failure> {
+        programs(&self.tasks.proc, &self.tasks.hidden).map_err(nest_failure)
+    }
+
+    /// The obstacles of the programs that are still here.
+    pub(super) fn staying(&self, stuck: &Stuck, is_late: bool) -> Result<Vec<Obstacle>, Failure> {
+        let (here, stuck, mut told) = (self.programs_here()?, lock(stuck), BTreeSet::new());
+        let mut all = Vec::new();
+        for pid in here {
+            // A child that is younger than the last attempt stays for the reasons of its parent.
+            match self.balance.lineage(pid).find_map(|it| stuck.get(&it)) {
+                Some(obstacles) => all.extend(obstacles.iter().cloned()),
+                None => all.push(untried(pid, is_late)),
+            }
+        }
+        all.retain(|it| told.insert((it.pid, it.to_string())));
+        Ok(all)
+    }
+
+    /// The groups of this node, whose users' wishes are known afterwards.
+    pub(super) fn groups(&self) -> Result<Vec<Group>, Failure> {
+        // The user may have followed the hints of the last attempt.
+        self.balance.forget_refusals();
+        self.balance.note_wishes(&self.programs_here()?).map_err(nest_failure)?;
+        self.moves.preflight.partners.groups().map_err(nest_failure)
+    }
+
+    /// Why a group is to stay, although it might be able to move.
+    pub(super) fn kept(&self, group: &Group, scope: Scope, recorded: &[u64]) -> Vec<Obstacle> {
+        let mut all = group.members.iter();
+        Vec::from_iter(all.find_map(|(pid, _)| self.keeps(*pid, group.heads.contains(pid), scope, recorded)))
+    }
+
+    /// Adds an obstacle for each of these runs that stays only because of another.
+    pub(super) fn with_tied(&self, runs: &[Pid], mut obstacles: Vec<Obstacle>) -> Vec<Obstacle> {
+        let named = BTreeSet::from_iter(obstacles.iter().flat_map(|it| self.balance.lineage(it.pid)));
+        if let Some(first) = obstacles.first().filter(|_| runs.len() > 1).cloned() {
+            let why = "it cannot leave without that process, which stays";
+            let tied = |run: &Pid| obstacle(*run, "sharing", format!("process {}", first.pid), why, &*first.hint);
+            obstacles.extend(runs.iter().filter(|it| !named.contains(it)).map(tied).map(passing));
+        }
+        obstacles
+    }
+
+    /// The same for one process. Only a process that leads its move is known to have its volumes.
+    fn keeps(&self, pid: Pid, leads: bool, scope: Scope, recorded: &[u64]) -> Option<Obstacle> {
+        let written = &self.moves.written;
+        self.balance.wish_of(pid).or_else(|| match scope.is_shutdown {
+            true => leads.then(|| written.loses_files(pid))?,
+            false => (!scope.leaves_files).then(|| written.files_left(pid, recorded))?,
+        })
+    }
+
+    /// Whether no move may be able to hold a group, although each of its processes can move.
+    pub(super) fn may_exceed_a_move(&self, group: &Group) -> bool {
+        group.has_several_roots || self.moves.preflight.has_room_for(&group.members).is_err()
+    }
+
+    /// Whether one of these obstacles is of this node, so that no other destination would help.
+    pub(super) fn is_refused_here(&self, (pid, tree): (Pid, bool), scope: Scope, found: &[Obstacle]) -> bool {
+        let is_same = |one: &Obstacle| {
+            let mut all = found.iter();
+            all.any(|it| (it.pid, &it.kind, &it.object) == (one.pid, &one.kind, &one.object))
+        };
+        let own = self.balance.examine(pid, tree, None, scope.asker());
+        own.is_ok_and(|all| all.iter().any(is_same))
+    }
+
+    /// Passes on the notes of `send`, and tells meanwhile how far the volumes of these processes have gone ahead.
     fn tell_of_copies(
         &self,
-        pid: Pid,
-        send: impl FnOnce(&mut dyn FnMut(String)) -> Result<MoveReport, Vec<Obstacle>> + Send,
+        members: &[Pid],
+        send: impl FnOnce(&mut dyn FnMut(String)) -> Result<Vec<MoveReport>, Vec<Obstacle>> + Send,
         tell: &mut dyn FnMut(Progress),
-    ) -> Result<MoveReport, Vec<Obstacle>> {
+    ) -> Result<Vec<MoveReport>, Vec<Obstacle>> {
         let (volumes, mut note) = (&self.moves.preflight.volumes, |note| tell(Progress::Note(note)));
-        let following = BTreeSet::from_iter(self.balance.lineage(pid).flat_map(|it| volumes.following(it)));
+        let following = BTreeSet::from_iter(members.iter().flat_map(|it| volumes.following(*it)));
         if following.is_empty() {
             return send(&mut note);
         }
@@ -178,7 +188,7 @@ impl Drain {
             let sending =
                 std::thread::Builder::new().spawn_scoped(scope, move || send(&mut |it| drop(sender.send(it))));
             let sending =
-                sending.map_err(|why| vec![obstacle(pid, "move", "a thread", why.to_string(), "try again")])?;
+                sending.map_err(|why| vec![obstacle(members[0], "move", "a thread", why.to_string(), "try again")])?;
             loop {
                 match notes.recv_timeout(TELL_EVERY) {
                     Ok(text) => note(text),
@@ -197,108 +207,128 @@ impl Drain {
         let life = self.tasks.proc.life(pid).ok().flatten();
         life.is_some_and(|life| life.memory_bytes < LIGHT.0 && life.used * LIGHT.1 <= life.age)
     }
+}
 
-    fn survey(&self) -> Survey {
-        let began = Instant::now();
-        let (mut rows, _) = self.balance.other_rows();
-        rows.retain(|row| !row.is_drained);
-        rows.sort_by_cached_key(|row| {
-            let load = decisive(row);
-            (load.pressure().max(load.fullness()), row.name.clone())
-        });
-        let good_until = Instant::now() + SURVEY_LASTS.min(began.elapsed() * SURVEY_SHARE);
-        Survey { rows, good_until }
+impl Sender<'_> {
+    /// Tries each group once. Returns whether another round could move more.
+    fn round(&mut self, tell: &mut dyn FnMut(Progress)) -> Result<bool, Failure> {
+        let (drain, scope, mut pieces) = (self.drain, self.scope, Vec::new());
+        let groups = drain.groups()?;
+        self.remaining = drain.programs_here()?.len() as u32;
+        for group in groups.iter().take_while(|_| !scope.is_late()) {
+            let members = Vec::from_iter(group.members.iter().map(|it| it.0));
+            if !drain.balance.is_here(group.root()).map_err(nest_failure)? {
+                continue;
+            }
+            let kept = drain.kept(group, scope, &self.recorded);
+            let is_kept = !kept.is_empty();
+            let has_left = !self.is_settled(&members, |_| true) && self.attempt(&members, Some(group), kept, tell);
+            // A shutdown would end the whole group, so it saves what it can.
+            if !has_left && members.len() > 1 && (scope.is_shutdown || !is_kept && drain.may_exceed_a_move(group)) {
+                pieces.extend(members);
+            }
+        }
+        // Children go first, because a parent that has left could not take them along any more.
+        pieces.sort_by_cached_key(|pid| Reverse(drain.balance.depth(*pid)));
+        for pid in pieces.into_iter().take_while(|_| !scope.is_late()) {
+            if drain.balance.is_here(pid).map_err(nest_failure)? && !self.is_settled(&[pid], |it| it == pid) {
+                let kept = drain.keeps(pid, true, scope, &self.recorded);
+                self.attempt(&[pid], None, Vec::from_iter(kept), tell);
+            }
+        }
+        let is_open = |pid: &Pid| !self.is_settled(&Vec::from_iter(drain.balance.lineage(*pid)), |_| true);
+        Ok(drain.programs_here()?.iter().any(is_open))
     }
 
-    /// Moves a process to the `preferred` node, or to the least loaded one that takes it. Returns the report, or the obstacles
-    /// at the last node.
-    fn send_somewhere(
-        &self,
-        (pid, preferred): (Pid, Option<&str>),
-        scope: Scope<'_>,
-        survey: &mut Option<Survey>,
-        stayed: &mut Stayed,
-        mut refused: impl FnMut(&str, &[Obstacle]),
-    ) -> Result<MoveReport, Vec<Obstacle>> {
-        let survey = survey.get_or_insert_with(|| self.survey());
-        let mut obstacles = vec![Obstacle {
-            pid,
-            kind: "node".into(),
-            object: "every other node".into(),
-            why: "none answers and takes programs in".into(),
-            hint: "`dunlin nodes` shows them".into(),
-            tree_hint: None,
-            is_passing: false,
-        }];
-        survey.rows.sort_by_key(|row| Some(&*row.name) != preferred);
-        for row in &survey.rows {
-            let mut moved = self.send_to(pid, &row.name, scope, stayed);
-            if moved.is_err() && matches!(self.balance.unit_of(pid), Unit::Tree(_)) {
-                moved = self.send_to(pid, &row.name, scope, stayed);
+    /// Whether one of these processes has met an obstacle that does not pass by itself. The process that has that obstacle
+    /// must count, and must not have ended.
+    fn is_settled(&self, members: &[Pid], counts: impl Fn(Pid) -> bool) -> bool {
+        let (stuck, is_here) = (lock(self.stuck), |pid| self.drain.balance.is_here(pid).unwrap_or(true));
+        let mut obstacles = members.iter().filter_map(|pid| stuck.get(pid)).flatten();
+        obstacles.any(|it| !it.is_passing && counts(it.pid) && is_here(it.pid))
+    }
+
+    /// Moves the first of these processes, alone or with its group, unless it is `kept`. Returns whether it has left.
+    fn attempt(
+        &mut self,
+        members: &[Pid],
+        group: Option<&Group>,
+        kept: Vec<Obstacle>,
+        tell: &mut dyn FnMut(Progress),
+    ) -> bool {
+        let (drain, pid) = (self.drain, members[0]);
+        let is_light = members.len() == 1 && drain.is_light(pid);
+        self.survey.take_if(|it| !is_light || it.is_old());
+        let send = |note: &mut dyn FnMut(String)| self.send_somewhere(pid, group.is_some(), note);
+        let sent = match kept.is_empty() {
+            true => drain.tell_of_copies(members, send, tell),
+            false => Err(kept),
+        };
+        self.survey.take_if(|_| !is_light || sent.is_err());
+        let reports = match sent {
+            Ok(reports) => reports,
+            Err(obstacles) => {
+                let obstacles = drain.with_tied(group.map_or(&[], |it| &it.runs), obstacles);
+                let mut stuck = lock(self.stuck);
+                stuck.extend(members.iter().map(|pid| (*pid, obstacles.clone())));
+                return false;
             }
-            match moved {
-                Ok(report) => return Ok(report),
+        };
+        let (to, mode) = (reports[0].to.clone(), reports[0].mode);
+        self.remaining = match is_light && reports.len() == 1 && self.remaining > 1 {
+            true => self.remaining - 1,
+            false => drain.programs_here().map_or(0, |it| it.len() as u32),
+        };
+        if let Some(server) = self.server.filter(|_| self.remaining > 0 && self.meeting.is_none()) {
+            self.meeting = Some(to.clone());
+            tell(Progress::Note(format!(
+                "all programs go to {to}, because {server} may have clients on its own node"
+            )));
+        }
+        self.told_at = Instant::now();
+        tell(Progress::Left(Leaver {
+            pid,
+            to,
+            remaining: self.remaining,
+            mode,
+        }));
+        true
+    }
+
+    /// Moves a process to the first node that takes it. Returns the reports, or the obstacles at the last node.
+    fn send_somewhere(
+        &mut self,
+        pid: Pid,
+        tree: bool,
+        note: &mut dyn FnMut(String),
+    ) -> Result<Vec<MoveReport>, Vec<Obstacle>> {
+        let (drain, scope) = (self.drain, self.scope);
+        let survey = self.survey.get_or_insert_with(|| drain.survey());
+        let (mut obstacles, nodes) = (vec![no_node(pid)], survey.in_order(self.meeting.as_deref()));
+        for (tried, to) in nodes.iter().enumerate() {
+            if tried > 0 && (scope.is_late() || tried == 1 && drain.is_refused_here((pid, tree), scope, &obstacles)) {
+                break;
+            }
+            match drain.balance.move_process(pid, tree, to, scope.terms, scope.asker()) {
+                Ok(reports) => return Ok(reports),
                 Err(theirs) => obstacles = theirs,
             }
-            refused(&row.name, &obstacles);
+            let what = if tree { "the group of" } else { "process" };
+            tracing::info!("{what} {pid} does not go to {to}: {}", first_of(&obstacles));
+            if self.told_at.elapsed() > SILENT_FOR {
+                self.told_at = Instant::now();
+                note(format!("{pid} has not gone to {to}: {}", first_of(&obstacles)));
+            }
         }
         Err(obstacles)
     }
-
-    /// Moves the unit of a process to one node. A tree is tried only once for all its processes, because an attempt can take
-    /// seconds.
-    fn send_to(&self, pid: Pid, to: &str, scope: Scope<'_>, stayed: &mut Stayed) -> Result<MoveReport, Vec<Obstacle>> {
-        let Unit::Tree(root) = self.balance.unit_of(pid) else {
-            let tell = |why: &Vec<Obstacle>| tracing::info!("{pid} does not go to {to} alone: {}", first_of(why));
-            return self.balance.move_unit(pid, to, scope.terms).inspect_err(tell);
-        };
-        let attempt = (root, to.to_owned());
-        if let Some(why) = stayed.get(&attempt) {
-            return Err(why.clone());
-        }
-        let mut members = self
-            .moves
-            .preflight
-            .process_set(root, true, self.balance.asker())
-            .unwrap_or_default()
-            .into_iter();
-        // Only the first process of a run is known to have its volumes.
-        let kept = |member| scope.keeps.filter(|_| self.balance.depth(member) == 1)?(member);
-        if let Some(why) = members.find_map(|(member, _)| {
-            self.balance
-                .wish_of(member)
-                .or_else(|| kept(member))
-                .or_else(|| scope.keeps_tree?(member))
-        }) {
-            let tied = obstacle(
-                root,
-                "sharing",
-                format_args!("process {}", why.pid),
-                "it cannot leave without that process, which stays",
-                why.hint.clone(),
-            );
-            let all = Vec::from_iter((why.pid != root).then_some(tied).into_iter().chain([why]));
-            return Err(stayed.entry(attempt).or_insert(all).clone());
-        }
-        self.balance.move_unit(pid, to, scope.terms).inspect_err(|why| {
-            tracing::info!("the tree of {root} does not go to {to}: {}", first_of(why));
-            stayed.insert(attempt, why.clone());
-        })
-    }
 }
 
-/// The obstacle of a process that no round has tried to move.
+/// The obstacle of a process that no round has tried to move to the end.
 fn untried(pid: Pid, is_late: bool) -> Obstacle {
-    Obstacle {
-        pid,
-        kind: "process".into(),
-        object: pid.to_string(),
-        why: match is_late {
-            true => "the time for the drain is over".into(),
-            false => "it was started while the node was drained".into(),
-        },
-        hint: "drain the node again".into(),
-        tree_hint: None,
-        is_passing: true,
-    }
+    let why = match is_late {
+        true => "the time for the drain is over",
+        false => "it was started while the node was drained",
+    };
+    passing(obstacle(pid, "process", pid.to_string(), why, "drain the node again"))
 }

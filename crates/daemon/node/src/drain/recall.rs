@@ -159,22 +159,15 @@ fn users(drain: &Drain, kinds: &[Dependency], tell: &mut dyn FnMut(Progress)) ->
 
 impl Trip {
     /// Returns how many processes have moved: none if this one is there already, or has ended.
-    fn make(&self, drain: &Drain, MoveTerms { mode, max_pause_ms }: MoveTerms) -> Result<usize, String> {
+    fn make(&self, drain: &Drain, terms: MoveTerms) -> Result<usize, String> {
         let found = drain.balance.node_of(self.pid).map_err(|why| why.message)?;
         let Some(at) = found.filter(|at| *at != self.to) else {
             return Ok(0);
         };
         let (caller, leaves_files, quiet) = (Caller::SYSTEM, false, &mut |_| Ok(()));
         let request = MoveRequest {
-            pid: self.pid,
-            to: drain.tasks.peers.name(self.to),
-            tree: self.tree,
-            mode: mode.unwrap_or_default(),
-            is_auto: mode.is_none(),
             wait: WaitFor::Drained,
-            verify: false,
-            leaves_files,
-            max_pause_ms,
+            ..terms.request(self.pid, self.tree, &drain.tasks.peers.name(self.to))
         };
         let reply = match at == drain.tasks.peers.own() {
             true => move_out(

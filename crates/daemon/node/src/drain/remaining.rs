@@ -113,7 +113,7 @@ impl Drain {
         Ok(all)
     }
 
-    fn obstacle_of(&self, RemoteUser { pid, node, what }: RemoteUser) -> Obstacle {
+    pub(super) fn obstacle_of(&self, RemoteUser { pid, node, what }: RemoteUser) -> Obstacle {
         let (here, there) = (&self.tasks.config.name, self.tasks.peers.name(node));
         let return_it =
             format!("let it end; or `dunlin drain {here} --undo`, `dunlin move {pid} {here} --tree`, and drain again");

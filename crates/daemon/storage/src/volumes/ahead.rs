@@ -33,6 +33,19 @@ impl Volumes {
         self.catalog.bound(pid).map(|row| row.volumes).unwrap_or_default()
     }
 
+    /// At least so many bytes the files take in the volumes that would leave this node with these processes.
+    pub fn bytes_leaving_with(&self, members: &[Pid]) -> u64 {
+        let all = BTreeSet::from_iter(members.iter().flat_map(|pid| self.following(*pid)));
+        let measure = |id| match self.roots.tend(id, VolumeOrder::Measure) {
+            Ok(Fulfilled::Number(taken)) => taken,
+            _ => 0,
+        };
+        all.into_iter()
+            .filter(|id| self.leaves_with(*id, members))
+            .map(measure)
+            .sum()
+    }
+
     /// From now on, no move waits for a volume. A shutdown would end the programs that are still here at its deadline.
     pub fn hurry(&self) {
         self.is_hurried.store(true, Ordering::Relaxed);
