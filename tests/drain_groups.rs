@@ -59,27 +59,33 @@ fn a_shutdown_saves_the_processes_of_a_run_that_can_leave() {
 }
 
 #[test]
-fn a_run_with_two_sandboxes_leaves_in_parts() {
-    let lab = Lab::up("two-sandboxes", &Options::default());
-    let sandbox =
-        "bwrap --unshare-pid --ro-bind /usr /usr --symlink usr/lib /lib --symlink usr/lib64 /lib64 /usr/bin/sleep 600";
-    start(
-        &lab,
-        "n1",
-        &[],
-        &format!("setsid -f {sandbox}; setsid -f {sandbox}; exec sleep 700"),
+fn a_run_with_two_sandboxes_leaves_in_parts_if_all_of_them_can() {
+    let (lab, workshop) = (
+        Lab::up("two-sandboxes", &Options::default()),
+        Workshop::new("two-sandboxes"),
     );
-    lab.until("all sleep", |rows| {
+    let mut agent = Agent::start_detached(&lab, &workshop, "agent");
+    let mounts = "--ro-bind /usr /usr --symlink usr/lib /lib --symlink usr/lib64 /lib64";
+    let sandbox = format!("bwrap --unshare-pid {mounts} /usr/bin/sleep 600");
+    agent.ask(&format!(
+        "children = [__import__('subprocess').Popen('{sandbox}'.split()) for _ in 'ab']"
+    ));
+    lab.until("both sleep", |rows| {
         rows.iter()
             .filter(|it| it.command.starts_with("/usr/bin/sleep"))
             .count()
             == 2
     });
-    let before = lab.ps().len();
+    agent.ask("stuck = open('/proc/self/ns/time')");
+    assert_eq!(lab.dunlin(&["drain", "n1"]).status.code(), Some(4));
+    let before = lab.ps();
+    assert!(before.iter().all(|it| it.node == "n1"), "{before:?}");
+
+    agent.ask("stuck.close()");
     must(&lab, &["drain", "n1"]);
     let rows = lab.ps();
     assert!(
-        rows.len() == before && rows.iter().all(|it| it.node != "n1"),
+        rows.len() == before.len() && rows.iter().all(|it| it.node != "n1"),
         "{rows:?}"
     );
 }
@@ -146,7 +152,7 @@ fn a_dry_run_tells_the_groups_and_their_obstacles_and_changes_nothing() {
 }
 
 #[test]
-fn a_drain_ends_at_its_timeout_and_begins_no_move_afterwards() {
+fn a_drain_ends_at_its_timeout_and_tries_no_further_group() {
     // The volume needs half a minute on this link.
     let options = Options {
         rate_bits: Some(10_000_000),

@@ -92,9 +92,9 @@ impl Drain {
                 return Ok((to, slot));
             }
         }
-        if group.members.len() > 1 && self.may_exceed_a_move(group) {
-            let why = "one move may be unable to hold it, so a drain would then try its processes one by one";
-            let hint = "`dunlin can-move --leave-files` tells that for each of them";
+        if group.members.len() > 1 && self.can_go_in_parts(group, scope) {
+            let why = "one move cannot hold it, so a drain would move its processes one by one";
+            let hint = "start each sandbox as a run of its own; or drain, if they need no common files";
             obstacles.push(obstacle(pid, "process", "group", why, hint));
         }
         Err(obstacles)

@@ -12,8 +12,8 @@ use dunlin_sys::mutex::lock;
 use dunlin_tasks::processes::programs;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How often the groups are found and tried. Programs may start others meanwhile, and obstacles may pass.
@@ -28,8 +28,8 @@ const TELL_EVERY: Duration = Duration::from_secs(1);
 /// A process that needs more changes the loads: memory in bytes, and the part of its age for which it has run, as a divisor.
 const LIGHT: (u64, u32) = (16 << 20, 50);
 
-/// Why processes have stayed so far.
-pub(super) type Stuck = Mutex<BTreeMap<Pid, Vec<Obstacle>>>;
+/// Why processes have stayed so far. Those of a group share one list.
+pub(super) type Stuck = Mutex<BTreeMap<Pid, Arc<[Obstacle]>>>;
 
 /// How far a node is emptied.
 #[derive(Clone, Copy, Default)]
@@ -110,11 +110,12 @@ impl Drain {
     /// The obstacles of the programs that are still here.
     pub(super) fn staying(&self, stuck: &Stuck, is_late: bool) -> Result<Vec<Obstacle>, Failure> {
         let (here, stuck, mut told) = (self.programs_here()?, lock(stuck), BTreeSet::new());
-        let mut all = Vec::new();
+        let (mut all, mut lists) = (Vec::new(), BTreeSet::new());
         for pid in here {
             // A child that is younger than the last attempt stays for the reasons of its parent.
             match self.balance.lineage(pid).find_map(|it| stuck.get(&it)) {
-                Some(obstacles) => all.extend(obstacles.iter().cloned()),
+                Some(obstacles) if lists.insert(obstacles.as_ptr()) => all.extend(obstacles.iter().cloned()),
+                Some(_) => {}
                 None => all.push(untried(pid, is_late)),
             }
         }
@@ -136,6 +137,15 @@ impl Drain {
         Vec::from_iter(all.find_map(|(pid, _)| self.keeps(*pid, group.heads.contains(pid), scope, recorded)))
     }
 
+    /// The same for one process. Only a process that leads its move is known to have its volumes.
+    fn keeps(&self, pid: Pid, leads: bool, scope: Scope, recorded: &[u64]) -> Option<Obstacle> {
+        let written = &self.moves.written;
+        self.balance.wish_of(pid).or_else(|| match scope.is_shutdown {
+            true => leads.then(|| written.loses_files(pid))?,
+            false => (!scope.leaves_files).then(|| written.files_left(pid, recorded))?,
+        })
+    }
+
     /// Adds an obstacle for each of these runs that stays only because of another.
     pub(super) fn with_tied(&self, runs: &[Pid], mut obstacles: Vec<Obstacle>) -> Vec<Obstacle> {
         let named = BTreeSet::from_iter(obstacles.iter().flat_map(|it| self.balance.lineage(it.pid)));
@@ -147,18 +157,17 @@ impl Drain {
         obstacles
     }
 
-    /// The same for one process. Only a process that leads its move is known to have its volumes.
-    fn keeps(&self, pid: Pid, leads: bool, scope: Scope, recorded: &[u64]) -> Option<Obstacle> {
-        let written = &self.moves.written;
-        self.balance.wish_of(pid).or_else(|| match scope.is_shutdown {
-            true => leads.then(|| written.loses_files(pid))?,
-            false => (!scope.leaves_files).then(|| written.files_left(pid, recorded))?,
-        })
-    }
-
-    /// Whether no move may be able to hold a group, although each of its processes can move.
-    pub(super) fn may_exceed_a_move(&self, group: &Group) -> bool {
-        group.has_several_roots || self.moves.preflight.has_room_for(&group.members).is_err()
+    /// Whether a refused group may only be too much for one move, because each of its processes could leave alone.
+    pub(super) fn can_go_in_parts(&self, group: &Group, scope: Scope) -> bool {
+        let preflight = &self.moves.preflight;
+        let is_enclosed = |pid| self.balance.lineage(pid).skip(1).any(|it| preflight.needs_tree(it));
+        let can_go = |pid| {
+            self.balance
+                .examine(pid, false, None, scope.asker())
+                .is_ok_and(|all| all.is_empty())
+        };
+        (group.has_several_roots || preflight.has_room_for(&group.members).is_err())
+            && group.members.iter().all(|(pid, _)| is_enclosed(*pid) || can_go(*pid))
     }
 
     /// Whether one of these obstacles is of this node, so that no other destination would help.
@@ -224,7 +233,8 @@ impl Sender<'_> {
             let is_kept = !kept.is_empty();
             let has_left = !self.is_settled(&members, |_| true) && self.attempt(&members, Some(group), kept, tell);
             // A shutdown would end the whole group, so it saves what it can.
-            if !has_left && members.len() > 1 && (scope.is_shutdown || !is_kept && drain.may_exceed_a_move(group)) {
+            if !has_left && members.len() > 1 && (scope.is_shutdown || !is_kept && drain.can_go_in_parts(group, scope))
+            {
                 pieces.extend(members);
             }
         }
@@ -244,7 +254,7 @@ impl Sender<'_> {
     /// must count, and must not have ended.
     fn is_settled(&self, members: &[Pid], counts: impl Fn(Pid) -> bool) -> bool {
         let (stuck, is_here) = (lock(self.stuck), |pid| self.drain.balance.is_here(pid).unwrap_or(true));
-        let mut obstacles = members.iter().filter_map(|pid| stuck.get(pid)).flatten();
+        let mut obstacles = members.iter().filter_map(|pid| stuck.get(pid)).flat_map(|it| it.iter());
         obstacles.any(|it| !it.is_passing && counts(it.pid) && is_here(it.pid))
     }
 
@@ -269,7 +279,7 @@ impl Sender<'_> {
             Ok(reports) => reports,
             Err(obstacles) => {
                 let obstacles = drain.with_tied(group.map_or(&[], |it| &it.runs), obstacles);
-                let mut stuck = lock(self.stuck);
+                let (mut stuck, obstacles) = (lock(self.stuck), Arc::<[Obstacle]>::from(obstacles));
                 stuck.extend(members.iter().map(|pid| (*pid, obstacles.clone())));
                 return false;
             }
