@@ -51,7 +51,7 @@ fn end(pid: Pid, grace: Duration, target: &Target) -> Result<(), Failed> {
     // A stopped process handles a signal only after SIGCONT. Another one may have ended already.
     let _ = send(signals::CONT);
     let ((tell, ended), asked) = (mpsc::channel(), target.clone());
-    std::thread::spawn(move || tell.send(asked.ask(&Request::Wait { pid })));
+    std::thread::spawn(move || drop(tell.send(asked.ask(&Request::Wait { pid }))));
     let reply = ended.recv_timeout(grace).or_else(|_| {
         exit::say(&format!(
             "process {pid} has not ended within {} s, and is killed",
