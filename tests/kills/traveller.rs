@@ -299,6 +299,17 @@ impl Traveller {
         }
     }
 
+    /// Waits until the nests have no tasks but the program's processes and their surrogates.
+    pub fn await_keepers(&self) {
+        let (pids, deadline) = (self.pids(), Instant::now() + PATIENCE);
+        for node in NODES {
+            while let Some(other) = nest_of(&self.lab, node).into_iter().find(|it| !pids.contains(it)) {
+                assert!(Instant::now() < deadline, "{node} keeps {other}");
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        }
+    }
+
     /// Moves the program and kills a daemon after `delay`, or at the end of the move if that comes first. Returns whether
     /// the move was still under way.
     pub fn move_and_kill_after(&self, to: &str, killed: &str, delay: Duration) -> bool {
