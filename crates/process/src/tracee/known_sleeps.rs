@@ -117,9 +117,15 @@ pub fn is_still_in(process: i32, tid: i32, ends_ns: u64) -> Whereabouts {
     }
 }
 
-/// Whether a thread was stopped in the recorded call that ends at `ends_ns`.
-pub fn is_remembered(tid: i32, again: &Registers, ends_ns: u64) -> bool {
-    known(tid, again).is_some_and(|known| known.number == again.rax as i64 && known.ends_ns == ends_ns)
+/// Whether a thread was stopped in the recorded call that ends at `ends_ns`. The next call of a loop has the same
+/// registers, so only the number of the thread's sleeps tells the two apart.
+pub fn is_stopped_in(process: i32, tid: i32, again: &Registers, ends_ns: u64) -> bool {
+    /// One in the call, and one in the stop.
+    const SLEEPS: u64 = 2;
+    known(tid, again)
+        .filter(|known| known.number == again.rax as i64 && known.ends_ns == ends_ns)
+        .and_then(|known| known.let_go)
+        .is_some_and(|(switches, _)| voluntary_switches(process, tid) == Some(switches + SLEEPS))
 }
 
 /// CLOCK_MONOTONIC of this process, in nanoseconds.

@@ -169,12 +169,17 @@ fn next() -> Due {
 
 /// Ends the call if the thread is still in it. Returns `false` if it must be tried again.
 fn end(due: &Due) -> Result<bool, TraceError> {
-    let Due { process, tid, .. } = *due;
-    match known_sleeps::is_still_in(process, tid, due.ends_ns) {
-        known_sleeps::Whereabouts::Elsewhere => return Ok(true),
-        known_sleeps::Whereabouts::OnItsWay => return Ok(false),
-        known_sleeps::Whereabouts::InIt => {}
+    match known_sleeps::is_still_in(due.process, due.tid, due.ends_ns) {
+        known_sleeps::Whereabouts::Elsewhere => Ok(true),
+        known_sleeps::Whereabouts::OnItsWay => Ok(false),
+        known_sleeps::Whereabouts::InIt => stop_and_end(due),
     }
+}
+
+/// The thread runs until it is stopped, so it may be in its next call by then.
+fn stop_and_end(due: &Due) -> Result<bool, TraceError> {
+    let Due { process, tid, .. } = *due;
+    let is_due = |again| known_sleeps::is_stopped_in(process, tid, &again, due.ends_ns);
     let running = match Running::seize_within(tid, Default::default(), ESCORT_PATIENCE) {
         Ok(running) => running,
         // Another tracer has the thread for a moment: the one that has just released it, an escort, or a debugger.
@@ -190,18 +195,73 @@ fn end(due: &Due) -> Result<bool, TraceError> {
         .filter(|_| stop == Stop::Interrupt && !ended::is_signalled(process, tid, own.mask, leader_mask));
     if let Some(again) = again {
         let mut registers = again;
-        if known_sleeps::is_remembered(tid, &again, due.ends_ns) {
+        if is_due(again) {
             registers = ended::interrupted(&again);
             registers.rax = ended::answer(again.rax as i64) as u64;
             registers.orig_rax = u64::MAX;
         }
         thread.own_mut().registers = registers;
-    } else if restart::again(&own.registers).is_some_and(|again| known_sleeps::is_remembered(tid, &again, due.ends_ns))
-    {
+    } else if restart::again(&own.registers).is_some_and(is_due) {
         thread.own_mut().registers = restart::timed_out(&own.registers);
     } else {
         woken::continue_write(&mut thread);
     }
     thread.release()?;
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Read, Write};
+    use std::process::{Command, Stdio};
+
+    /// It prints the result of each epoll_wait(2): 1 for a byte, and 0 for a timeout.
+    const WAITS: &str = "
+import ctypes, os, select
+watch, events = select.epoll(), ctypes.create_string_buffer(12)
+watch.register(0, select.EPOLLIN)
+while True:
+    ready = ctypes.CDLL(None).syscall(232, watch.fileno(), events, 1, 600000, 0, 0)
+    if ready and not os.read(0, 1): break
+    os.write(1, b'%d' % ready)
+";
+
+    #[test]
+    fn a_late_stop_does_not_end_the_next_call() {
+        for (is_late, results) in [(false, b"01"), (true, b"11")] {
+            let mut python = Command::new("/usr/bin/python3");
+            python.args(["-c", WAITS]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut child = python.spawn().unwrap();
+            let (tid, mut input) = (child.id() as i32, child.stdin.take().unwrap());
+            let switches = || known_sleeps::voluntary_switches(tid, tid).unwrap();
+            let await_call = |after: u64| {
+                while switches() <= after || !ProcDir::process(tid).text("syscall").unwrap().starts_with("232 ") {
+                    std::thread::sleep(RETRY_PAUSE);
+                }
+            };
+            await_call(0);
+            let running = Running::seize(tid, Default::default()).unwrap();
+            let mut thread = Borrowed::new(running.stop(Instant::now() + STOP_TIMEOUT).unwrap().0).unwrap();
+            let again = ended::made_again(&thread.own().registers).unwrap();
+            thread.own_mut().registers = again;
+            let (ends_ns, released) = (known_sleeps::monotonic_ns() + 600_000_000_000, switches());
+            known_sleeps::remember(tid, &again, again.rax as i64, ends_ns);
+            crate::tracee::sleep::let_go(tid, tid);
+            thread.release().unwrap();
+            await_call(released);
+            if is_late {
+                input.write_all(b"x").unwrap();
+                await_call(released + 1);
+            }
+            let due = *lock(&SCHEDULE).due.iter().find(|it| it.tid == tid).unwrap();
+            assert!(stop_and_end(&due).unwrap());
+            input.write_all(b"x").unwrap();
+            drop(input);
+            let mut printed = Vec::new();
+            child.stdout.take().unwrap().read_to_end(&mut printed).unwrap();
+            assert_eq!(printed, results);
+            assert!(child.wait().unwrap().success());
+        }
+    }
 }
