@@ -18,6 +18,7 @@ impl Lab {
     }
 
     /// Sends a signal to a node's daemon. After SIGKILL, waits until the daemon has ended and its descriptors are closed.
+    /// After SIGSTOP, waits until none of its threads runs.
     #[track_caller]
     pub fn signal_daemon(&self, node: &str, signal: i32) {
         let file = self.layout.node_dir(node).join("daemon.pid");
@@ -38,6 +39,8 @@ impl Lab {
         if signal == rustix::process::Signal::KILL {
             daemon.until_ended();
             closer.into_iter().for_each(Identity::until_ended);
+        } else if signal == rustix::process::Signal::STOP {
+            until_stopped(pid);
         }
     }
 
@@ -103,5 +106,21 @@ impl Lab {
         }
         // Reap the daemon when it ends.
         std::thread::spawn(move || child.wait());
+    }
+}
+
+/// One thread takes the signal, and the others run until that one has got a CPU. A thread that sleeps in the kernel by then
+/// stops before it returns.
+#[track_caller]
+fn until_stopped(pid: i32) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    loop {
+        let threads = ProcDir::process(pid).threads().unwrap_or_default().into_iter();
+        let states = String::from_iter(threads.filter_map(|tid| Some(ProcDir::thread(pid, tid).stat().ok()?.state)));
+        if states.contains(['T', 't']) && !states.contains('R') {
+            return;
+        }
+        assert!(Instant::now() < deadline, "daemon {pid} does not stop: {states}");
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
