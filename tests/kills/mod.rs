@@ -10,6 +10,7 @@ mod relatives;
 mod traveller;
 
 use crate::support::chance::kill_steps;
+use crate::support::fuse::await_keepers;
 use dunlin_lab::Lab;
 use dunlin_lab::harness::request;
 use dunlin_proto::control::{MoveRequest, WaitFor};
@@ -19,9 +20,6 @@ use traveller::{Outlived, Traveller};
 
 /// More steps than any move has.
 const LONGEST: u64 = 5_000;
-/// A killed daemon leaves keepers, which go only when its successor has lived for 5 s. Each one adds steps to the start of a
-/// daemon. A sweep with a smaller stride than this would never get past them, so it waits until they have gone.
-const FINE_STRIDE: u64 = 5;
 /// How long the end of an earlier, interrupted move may take.
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -86,9 +84,7 @@ fn sweep(mut traveller: Traveller, role: Role, stride: u64) {
         println!("{when}");
         let outlived = traveller.move_with_fuse(to, killed, steps, with_it);
         traveller.check(&when);
-        if stride < FINE_STRIDE {
-            traveller.await_keepers();
-        }
+        await_keepers(&traveller.lab, stride);
         if let Outlived::Refused(why) = outlived {
             assert_earlier_move_is_open(&format!("{why}: {when}"), deadline);
             continue;

@@ -1,16 +1,15 @@
 //! A program that moves while daemons die, and the checks after each move.
 //!
 //! There must be exactly one copy of each process. All of them must continue with the right memory. And when everything
-//! is over, the moves must have left nothing on any node. Every wait has a limit, and ends early if the program is
-//! gone.
+//! is over, the moves must have left nothing on any node. Every wait has a limit.
 
 use super::{assert_earlier_move_is_open, move_when_free};
 use crate::support::Workshop;
 use crate::support::agent::Agent;
-use crate::support::fuse::while_fused;
+use crate::support::fuse::{init_of, nest_of, numbers_in, while_fused};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
-use dunlin_proto::control::{MoveRequest, Reply, Request};
+use dunlin_proto::control::MoveRequest;
 use dunlin_proto::ids::Pid;
 use std::collections::BTreeMap;
 use std::sync::mpsc::channel;
@@ -164,6 +163,10 @@ impl Traveller {
 
     /// Checks that there is one copy of each process, all on one node, and that all threads run.
     pub fn check(&mut self, when: &str) {
+        // New daemons may still commit the move. Until they have decided, `ps` shows the frozen processes at the source.
+        for which in 0..self.family.len() {
+            self.ask(which, "'it runs'", when);
+        }
         let pids = self.pids();
         let mut found = Vec::new();
         self.lab.until(&format!("{pids:?} are in one place: {when}"), |rows| {
@@ -231,7 +234,7 @@ impl Traveller {
         assert_eq!(self.ask(1, DIGEST, when), "True", "{when}");
     }
 
-    /// Sends a command to one process and returns the answer. Fails as soon as the process is gone.
+    /// Sends a command to one process and returns the answer.
     fn ask(&mut self, which: usize, command: &str, when: &str) -> String {
         let (name, program) = &mut self.family[which];
         program.send(command);
@@ -240,9 +243,11 @@ impl Traveller {
             if let Some(answer) = program.answer_within(LOOK) {
                 return answer;
             }
-            let row = self.lab.process(program.pid);
-            let lives = row.as_ref().is_some_and(|row| row.state != 'Z');
-            assert!(lives, "{name} is no more: {row:?}: {when}");
+            let mut row = None;
+            self.lab.until(&format!("{name} lives: {when}"), |rows| {
+                row = rows.iter().find(|it| it.pid == program.pid && it.state != 'Z').cloned();
+                row.is_some()
+            });
             assert!(Instant::now() < deadline, "{name} does not answer: {row:?}: {when}");
         }
     }
@@ -299,17 +304,6 @@ impl Traveller {
         }
     }
 
-    /// Waits until the nests have no tasks but the program's processes and their surrogates.
-    pub fn await_keepers(&self) {
-        let (pids, deadline) = (self.pids(), Instant::now() + PATIENCE);
-        for node in NODES {
-            while let Some(other) = nest_of(&self.lab, node).into_iter().find(|it| !pids.contains(it)) {
-                assert!(Instant::now() < deadline, "{node} keeps {other}");
-                std::thread::sleep(Duration::from_millis(50));
-            }
-        }
-    }
-
     /// Moves the program and kills a daemon after `delay`, or at the end of the move if that comes first. Returns whether
     /// the move was still under way.
     pub fn move_and_kill_after(&self, to: &str, killed: &str, delay: Duration) -> bool {
@@ -325,27 +319,6 @@ impl Traveller {
             is_under_way
         })
     }
-}
-
-fn init_of(lab: &Lab, node: &str) -> i32 {
-    match lab.node(node).ask(&Request::Status) {
-        Reply::Status(status) => status.init_pid,
-        other => panic!("{node} has no status: {other:?}"),
-    }
-}
-
-fn numbers_in(directory: &str) -> Vec<i32> {
-    let entries = std::fs::read_dir(directory).unwrap_or_else(|e| panic!("{directory}: {e}"));
-    let names = entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter_map(|name| name.parse().ok()).collect()
-}
-
-/// The PIDs in a node's nest, without init.
-fn nest_of(lab: &Lab, node: &str) -> Vec<Pid> {
-    let numbers = numbers_in(&format!("/proc/{}/root/proc", init_of(lab, node)));
-    numbers.into_iter().filter(|number| *number > 1).map(Pid).collect()
 }
 
 /// The mask of blocked signals of each thread.

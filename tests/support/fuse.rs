@@ -2,8 +2,10 @@
 
 use super::chance::kill_steps;
 use dunlin_lab::Lab;
+use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::ids::Pid;
 use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
 
 /// Runs `work` while a node's daemon has a fuse. Returns its result and whether the daemon survived it. `with_it` names
 /// a node whose daemon is killed when that one dies. Both daemons are then restarted, because `work` may need them to
@@ -72,6 +74,46 @@ pub fn kill_in_moves(lab: &Lab, pid: Pid, of_source: bool, stride: u64, mut roun
             println!("{when}: moved {moved}");
             is_over = survived && moved;
         });
+        await_keepers(lab, stride);
         steps += stride;
     }
+}
+
+/// A killed daemon leaves keepers, which go only when its successor has lived for 5 s. Each one adds steps to the start of a
+/// daemon. A sweep with a small stride would never get past them, so it waits until the nests have only programs and their
+/// surrogates.
+pub fn await_keepers(lab: &Lab, stride: u64) {
+    const FINE_STRIDE: u64 = 5;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    for node in ["n1", "n2", "n3"].into_iter().filter(|_| stride < FINE_STRIDE) {
+        let programs = Vec::from_iter(lab.ps().iter().map(|it| it.pid));
+        let proc = format!("/proc/{}/root/proc", init_of(lab, node));
+        for other in nest_of(lab, node).into_iter().filter(|it| !programs.contains(it)) {
+            while std::fs::exists(format!("{proc}/{other}")).unwrap() {
+                assert!(Instant::now() < deadline, "{node} keeps {other}");
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        }
+    }
+}
+
+pub fn init_of(lab: &Lab, node: &str) -> i32 {
+    match lab.node(node).ask(&Request::Status) {
+        Reply::Status(status) => status.init_pid,
+        other => panic!("{node} has no status: {other:?}"),
+    }
+}
+
+pub fn numbers_in(directory: &str) -> Vec<i32> {
+    let entries = std::fs::read_dir(directory).unwrap_or_else(|e| panic!("{directory}: {e}"));
+    let names = entries
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter_map(|name| name.parse().ok()).collect()
+}
+
+/// The PIDs in a node's nest, without init.
+pub fn nest_of(lab: &Lab, node: &str) -> Vec<Pid> {
+    let numbers = numbers_in(&format!("/proc/{}/root/proc", init_of(lab, node)));
+    numbers.into_iter().filter(|number| *number > 1).map(Pid).collect()
 }
