@@ -143,7 +143,8 @@ fn lay_over(mount: &Mount, layer: &Path, target: &Path) -> Result<Option<File>, 
     }
     // Without xino, the files of each layer have a device number of their own, unlike those of any disk.
     // With an index, the kernel refuses a layer while the mounts of the last nest are still ending.
-    let mut data = b"xino=on,index=off".to_vec();
+    // A volume renames its directories, also those that the machine has brought.
+    let mut data = b"xino=on,index=off,redirect_dir=on".to_vec();
     for (option, path) in [
         (",lowerdir=", &mount.target),
         (",upperdir=", &upper),
