@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-const PROGRAMS: [&str; 3] = ["steer", "porter", "fields"];
+const PROGRAMS: [&str; 4] = ["steer", "porter", "fields", "localhost"];
 
 fn main() {
     println!("cargo::rerun-if-changed=bpf");

@@ -1,6 +1,6 @@
 /* Reads fields of open files that no system call shows, see src/bpf/fields.rs. The first argument of each raw tracepoint
  * program is a descriptor of its caller. */
-#include "bpf.h"
+#include "kernel.h"
 
 /* In the order of MEMBERS in fields.rs. */
 enum member {
@@ -49,27 +49,7 @@ enum verdict { UNLOCKED, LOCKED, UNKNOWN };
 /* The verifier follows each turn of a loop, so this bounds the time of the load. */
 #define MAX_LOCKS 16
 
-static __u64 (*const current_task)(void) = (void *)BPF_FUNC_get_current_task;
-static long (*const read_kernel)(void *to, __u32 length, __u64 from) = (void *)BPF_FUNC_probe_read_kernel;
 static long (*const seq_write)(void *seq, const void *from, __u32 length) = (void *)BPF_FUNC_seq_write;
-
-/* The loader replaces the constant by the member's offset in the running kernel. */
-#define OFFSET(member)                                                                                                 \
-  ({                                                                                                                   \
-    __u64 offset;                                                                                                      \
-    asm("%0 = %1" : "=r"(offset) : "i"(member));                                                                       \
-    offset;                                                                                                            \
-  })
-#define POINTER(base, member) read((base) + OFFSET(member), 8)
-#define NUMBER(base, member) read((base) + OFFSET(member), 4)
-
-/* A read that fails gives zero. */
-INLINE __u64 read(__u64 address, __u32 length)
-{
-  __u64 value = 0;
-  read_kernel(&value, length, address);
-  return value;
-}
 
 /* A program returns 32 bits. Files and inodes are larger than 128 bytes, so equal tags lie 512 GiB apart. */
 INLINE __u32 tag(__u64 address)

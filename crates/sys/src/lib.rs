@@ -35,6 +35,7 @@ pub mod ipc;
 pub mod leases;
 pub mod lending;
 pub mod links;
+pub mod localhost;
 pub mod mutex;
 pub mod namespace;
 pub mod nr;

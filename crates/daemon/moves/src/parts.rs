@@ -6,6 +6,7 @@
 mod adjustments;
 mod catalog;
 mod files;
+mod localhost;
 mod locks;
 mod own_files;
 mod relays;
@@ -44,6 +45,7 @@ impl Parts {
     ///
     /// - Files are written back before the others prepare, because that may take long.
     /// - Streams are settled before the packets of sockets are held, because that may wait for another node.
+    /// - Connections over loopback are held before the listeners empty their queues, and get routes before sockets connect.
     /// - Sockets follow the commit before locks, which may wait long for the other side.
     /// - Sockets are after streams and relays, so that they are checked while those are [captured](capture).
     pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs, router: &Arc<Router>) -> Parts {
@@ -54,6 +56,7 @@ impl Parts {
             Box::new(streams::StreamsPart::new(needs)),
             Box::new(terminals::TerminalsPart::new(tasks)),
             Box::new(relays::RelaysPart::new(needs)),
+            Box::new(localhost::LocalhostPart(needs.relays.clone())),
             Box::new(sockets::SocketsPart::new(tasks, needs)),
             Box::new(adjustments::AdjustmentsPart::new(tasks, needs)),
             Box::new(locks::LocksPart::new(tasks, router)),

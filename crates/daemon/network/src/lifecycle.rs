@@ -35,11 +35,16 @@ pub struct NetworkSubsystem {
     pub datapath: Datapath,
     /// `None` if the nest has no network.
     ports: Option<Arc<Ports>>,
+    before_listen: ports::notified::BeforeListen,
 }
 
 impl NetworkSubsystem {
     /// Begins to report the ports that programs have bound.
-    pub fn new(tasks: &Arc<Tasks>, datapath: Datapath) -> io::Result<Arc<NetworkSubsystem>> {
+    pub fn new(
+        tasks: &Arc<Tasks>,
+        datapath: Datapath,
+        before_listen: ports::notified::BeforeListen,
+    ) -> io::Result<Arc<NetworkSubsystem>> {
         let gateways = tasks.config.network.as_ref().map(|network| network.gateway.clone());
         let ports = Ports::start(
             tasks.peers.clone(),
@@ -50,7 +55,12 @@ impl NetworkSubsystem {
             tasks.lost_ports.clone(),
         )?;
         let tasks = tasks.clone();
-        Ok(Arc::new(NetworkSubsystem { tasks, datapath, ports }))
+        Ok(Arc::new(NetworkSubsystem {
+            tasks,
+            datapath,
+            ports,
+            before_listen,
+        }))
     }
 
     fn is_gateway(&self) -> bool {
@@ -92,7 +102,8 @@ impl NetworkSubsystem {
 
 impl Subsystem for NetworkSubsystem {
     fn call_handlers(&self) -> io::Result<Vec<Handler>> {
-        Ok(Vec::from_iter(self.ports.clone().map(ports::notified::handler)))
+        let handler = |it| ports::notified::handler(it, self.before_listen.clone());
+        Ok(Vec::from_iter(self.ports.clone().map(handler)))
     }
 
     fn serve(&self, handlers: &mut RequestHandlers) {

@@ -15,6 +15,7 @@ mod closes;
 mod enlarged;
 mod kinds;
 mod lifecycle;
+pub mod localhost;
 pub mod messages;
 mod named;
 mod openers;
@@ -80,6 +81,7 @@ pub struct Relays {
     openings: opening::Openings,
     passed_fds: passed_fds::PassedFdsTable,
     forwarders: named::forwarders::Forwarders,
+    localhost: localhost::Localhost,
     closes: closes::Closes,
     volume_openers: fifo::volumes::VolumeOpeners,
     nest: Nest,
@@ -107,12 +109,14 @@ impl Relays {
         let proxies = Proxy::restore_all(&tasks.nest)?;
         let openings = opening::Openings::new(tasks.nest.init_pid())?;
         let passed_fds = passed_fds::PassedFdsTable::restore(&tasks.nest)?;
+        let localhost = localhost::Localhost::restore(&tasks.nest)?;
         Ok(Arc::new_cyclic(|me| Relays {
             queues,
             roots,
             openings,
             passed_fds,
             forwarders: Default::default(),
+            localhost,
             closes: Default::default(),
             volume_openers: Default::default(),
             nest: tasks.nest.clone(),
@@ -132,6 +136,7 @@ impl Relays {
         let mut proxies = self.proxies(|_| true).into_iter();
         proxies.try_for_each(|proxy| self.start(proxy))?;
         socket_calls::serve(self);
+        localhost::resume(self);
         Ok(())
     }
 
@@ -145,6 +150,7 @@ impl Relays {
         fifo::origin::serve(self, handlers);
         fifo::unread::serve(self, handlers);
         fifo::volumes::serve(self, handlers);
+        localhost::serve(self, handlers);
         passing::serve(self, handlers);
         handlers.add(self, move |relays, from, OpenRelay { id, original, courier }| {
             RelayExport::open(relays, id, from, &original, courier).map_err(failed)

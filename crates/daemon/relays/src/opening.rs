@@ -15,7 +15,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
@@ -70,13 +70,18 @@ impl Openings {
         })??)
     }
 
-    /// `None` if the nest has no such socket.
-    pub(super) fn relations(&self, inode: u64) -> io::Result<Option<Relations>> {
+    /// Calls `ask` with the nest's socket of sock_diag(7).
+    pub(super) fn diagnose<T>(&self, ask: impl FnOnce(BorrowedFd<'_>) -> io::Result<T>) -> io::Result<T> {
         let mut kept = lock(&self.diagnosis);
         let diagnosis = kept
             .take()
             .map_or_else(|| in_network(self.network.as_fd(), unix::diagnosis)?, Ok)?;
-        match unix::relations(OwnedFd::as_fd(kept.insert(diagnosis)), inode) {
+        ask(OwnedFd::as_fd(kept.insert(diagnosis)))
+    }
+
+    /// `None` if the nest has no such socket.
+    pub(super) fn relations(&self, inode: u64) -> io::Result<Option<Relations>> {
+        match self.diagnose(|it| unix::relations(it, inode)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             found => found.map(Some),
         }

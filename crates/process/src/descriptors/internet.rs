@@ -298,7 +298,11 @@ pub(super) fn address_refused(
 }
 
 /// The obstacles for loopback connections of which only one end moves.
-pub fn parted<'a>(sockets: impl Iterator<Item = (Pid, i32, &'a Socket)>) -> Vec<Obstacle> {
+/// `needs_no_peer` is asked about each such connection of TCP.
+pub fn parted<'a>(
+    sockets: impl Iterator<Item = (Pid, i32, &'a Socket)>,
+    mut needs_no_peer: impl FnMut(Pid, i32, &Socket) -> bool,
+) -> Vec<Obstacle> {
     let ends = |socket: &Socket| Some((canonical(socket.local?), canonical(socket.remote?)));
     let over_loopback = |socket: &Socket| socket.local.is_some_and(|local| is_loopback(local.ip()));
     let mut all: Vec<(Pid, i32, &Socket)> = sockets.collect();
@@ -313,7 +317,14 @@ pub fn parted<'a>(sockets: impl Iterator<Item = (Pid, i32, &'a Socket)>) -> Vec<
     for (pid, number, socket) in &all {
         let Some((local, remote)) = ends(socket) else { continue };
         let there = connections.contains(&(socket.kind, (remote, local)));
-        if !there && (is_tcp(socket) || !ports.contains(&remote)) {
+        let mut is_whole = || {
+            if is_tcp(socket) {
+                needs_no_peer(*pid, *number, socket)
+            } else {
+                ports.contains(&remote)
+            }
+        };
+        if !there && !is_whole() {
             let found = obstacle::descriptor(
                 *pid,
                 *number,
@@ -329,7 +340,8 @@ pub fn parted<'a>(sockets: impl Iterator<Item = (Pid, i32, &'a Socket)>) -> Vec<
     obstacles
 }
 
-fn canonical(address: SocketAddr) -> SocketAddr {
+/// The same address, as one of IPv4 if it is mapped.
+pub fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
@@ -360,12 +372,15 @@ mod tests {
             connection("127.0.0.1:80", "127.0.0.1:4000"),
             connection("127.0.0.1:4000", "127.0.0.1:80"),
         );
-        assert_eq!(parted([(Pid(7), 3, &one), (Pid(8), 3, &other)].into_iter()), []);
-        let alone = parted([(Pid(7), 3, &one)].into_iter());
+        assert_eq!(
+            parted([(Pid(7), 3, &one), (Pid(8), 3, &other)].into_iter(), |_, _, _| false),
+            []
+        );
+        let alone = parted([(Pid(7), 3, &one)].into_iter(), |_, _, _| false);
         assert_eq!(alone.len(), 1);
         assert!(alone[0].object.contains("127.0.0.1:80 to 127.0.0.1:4000"));
         let outside = connection("10.0.0.1:80", "192.0.2.1:5");
-        assert_eq!(parted([(Pid(7), 3, &outside)].into_iter()), []);
+        assert_eq!(parted([(Pid(7), 3, &outside)].into_iter(), |_, _, _| false), []);
     }
 
     #[test]
@@ -377,7 +392,9 @@ mod tests {
                 listening: true,
                 ..connection(address, address)
             };
-            let found = parted([(Pid(7), 3, &caller), (Pid(7), 4, &listener)].into_iter());
+            let found = parted([(Pid(7), 3, &caller), (Pid(7), 4, &listener)].into_iter(), |_, _, _| {
+                false
+            });
             assert_eq!(Vec::from_iter(found.iter().map(|it| it.is_passing)), [is_passing]);
         }
     }

@@ -6,6 +6,7 @@
 use crate::descriptors::socket::{Socket, SocketOption};
 use crate::descriptors::{Look, Refusal};
 use crate::hint::Hint;
+use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::sockdiag::TcpEnd;
 use dunlin_sys::socket::tcp::{self, State};
 use dunlin_sys::socket::{self, options};
@@ -42,12 +43,31 @@ pub(super) fn refuse_other_end(look: &Look<'_>, socket: &Socket) -> io::Result<O
         return Ok(None);
     }
     match TcpEnd::find(look.around.diagnosis()?, remote, local)?.map_or(0, |end| end.socket.inode) {
-        0 if tcp::info(look.handle()?)?.state == State::CloseWait => {
-            Ok(look.refuse::<()>("its other end is closed", HINT)?.err())
-        }
         0 => Ok(None),
         inode => look.refuse_users(inode.into(), "its other end", HINT),
     }
+}
+
+/// Whether a connection has got all that its other end has sent, and no process has that end any more.
+pub fn has_closed_peer(socket: BorrowedFd<'_>) -> bool {
+    let is_closed = || {
+        let (local, remote) = ends_of(socket)?;
+        let other = TcpEnd::find(socket::unix::diagnosis_beside(socket).ok()?.as_fd(), remote, local).ok()?;
+        Some(other.is_none_or(|it| it.socket.inode == 0))
+    };
+    tcp::info(socket).is_ok_and(|it| it.state == State::CloseWait) && is_closed() == Some(true)
+}
+
+/// Whether a descriptor of a running process still is this connection, and cannot move without its other end.
+pub fn needs_peer(host: i32, number: i32, planned: &Socket) -> bool {
+    take_descriptor(host, number)
+        .is_ok_and(|fd| ends_of(fd.as_fd()) == planned.local.zip(planned.remote) && !has_closed_peer(fd.as_fd()))
+}
+
+/// `None` unless it is connected.
+fn ends_of(socket: BorrowedFd<'_>) -> Option<(SocketAddr, SocketAddr)> {
+    let remote = net::getpeername(socket).ok()??.try_into().ok()?;
+    Some((net::getsockname(socket).ok()?.try_into().ok()?, remote))
 }
 
 impl LoopbackEnd {

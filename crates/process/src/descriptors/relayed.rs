@@ -78,7 +78,7 @@ impl Relayed {
             Template::Terminal(_) => "its terminal is relayed: it hangs up if the node that has it goes down",
             Template::Listener(_) => "it gets no new connections while it is away from its shared listening socket",
             Template::Loopback(_) => {
-                "its connections over loopback are relayed, but new ones join only the programs of one node"
+                "its connections over loopback are relayed: they end if the node that has them goes down"
             }
         }
     }
@@ -140,7 +140,9 @@ impl Kind for Relayed {
         // A process needs the node of its file root anyway, and gets such connections without a user's decision.
         let is_of_root = look.around.files.follows() == Some(original.origin)
             && described.as_ref().is_ok_and(|(_, template)| template.is_named());
-        if !(may_relay(look) || is_of_root && !look.is_in_flight()) {
+        // Nor does a user decide on each connection to a moved server, so a drain takes those along.
+        let is_forwarded = original.role == Role::Loopback && look.around.may_leave_objects();
+        if !(may_relay(look) || (is_of_root || is_forwarded) && !look.is_in_flight()) {
             return look.refuse(
                 "it is relayed to another node",
                 "move the process by `dunlin move`, when the descriptor is not in flight",

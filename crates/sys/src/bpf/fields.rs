@@ -14,13 +14,13 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::LazyLock;
 
 static OBJECT: &[u8] = super::object!("/fields.bpf.o");
-static READERS: LazyLock<io::Result<Readers>> = LazyLock::new(Readers::load);
+static READERS: LazyLock<io::Result<Readers>> = LazyLock::new(|| with_types(Readers::fit));
 
 const TYPES: &str = "/sys/kernel/btf/vmlinux";
 /// BPF_TRACE_ITER.
 const ITERATOR: u32 = 28;
 /// The constant that stands for the first member's offset in a program.
-const FIRST_MEMBER: i32 = 0x7d11_0000;
+pub(crate) const FIRST_MEMBER: i32 = 0x7d11_0000;
 /// In the order of `enum member`. A second name is that of older kernels.
 const MEMBERS: [&str; 35] = [
     "task_struct.files",
@@ -113,17 +113,26 @@ struct Readers {
     unstored_references: u32,
 }
 
-impl Readers {
-    fn load() -> io::Result<Readers> {
-        let file = File::open(TYPES).map_err(|error| io::Error::other(format!("{TYPES}: {error}")))?;
-        match Mapped::new(file.as_fd(), file.metadata()?.len() as usize) {
-            // SAFETY: the mapping outlives the call, and the kernel's types never change.
-            Ok(it) => Readers::fit(unsafe { std::slice::from_raw_parts(it.0.cast(), it.1) }),
-            // Linux before 6.16 cannot map them.
-            Err(_) => Readers::fit(&std::fs::read(TYPES)?),
-        }
-    }
+/// The offsets of these members in the running kernel.
+pub(crate) fn offsets_of(members: &[&str]) -> io::Result<Vec<u32>> {
+    with_types(|bytes| {
+        let offsets = Types::parse(bytes).and_then(|types| members.iter().map(|it| types.offset(it)).collect());
+        offsets.ok_or_else(|| io::Error::other(format!("{TYPES} lacks one of {members:?}")))
+    })
+}
 
+/// Calls `read` with the types of the running kernel.
+fn with_types<T>(read: impl FnOnce(&[u8]) -> io::Result<T>) -> io::Result<T> {
+    let file = File::open(TYPES).map_err(|error| io::Error::other(format!("{TYPES}: {error}")))?;
+    match Mapped::new(file.as_fd(), file.metadata()?.len() as usize) {
+        // SAFETY: the mapping outlives the call, and the kernel's types never change.
+        Ok(it) => read(unsafe { std::slice::from_raw_parts(it.0.cast(), it.1) }),
+        // Linux before 6.16 cannot map them.
+        Err(_) => read(&std::fs::read(TYPES)?),
+    }
+}
+
+impl Readers {
     fn fit(types: &[u8]) -> io::Result<Readers> {
         const RAW_TRACEPOINT: u32 = 17;
         const TRACING: u32 = 26;

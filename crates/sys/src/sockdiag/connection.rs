@@ -38,6 +38,15 @@ pub struct TcpTotals {
 impl TcpEnd {
     /// `diagnosis` is a socket of sock_diag(7). `None` if its network namespace has no such connection.
     pub fn find(diagnosis: BorrowedFd<'_>, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<TcpEnd>> {
+        Ok(TcpEnd::look_up(diagnosis, local, remote)?.filter(|it| it.socket.state != LISTENING))
+    }
+
+    /// The listener that a connection to this address would reach.
+    pub fn listener(diagnosis: BorrowedFd<'_>, address: SocketAddr) -> io::Result<Option<InetSocket>> {
+        Ok(TcpEnd::look_up(diagnosis, address, SocketAddr::new(address.ip(), 0))?.map(|it| it.socket))
+    }
+
+    fn look_up(diagnosis: BorrowedFd<'_>, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<TcpEnd>> {
         send(
             diagnosis,
             &request_for_one((SOCK_DIAG_BY_FAMILY, REQUEST), local, remote),
@@ -49,7 +58,7 @@ impl TcpEnd {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             parsed => parsed?,
         };
-        Ok(found.pop().filter(|it| it.state != LISTENING).map(|socket| {
+        Ok(found.pop().map(|socket| {
             let body = &buffer[HEADER_BYTES..length];
             let locked = attribute(body, INFO).and_then(|info| {
                 let count = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));

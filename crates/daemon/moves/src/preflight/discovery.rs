@@ -14,10 +14,11 @@ use dunlin_peers::failure::{failure, nest_failure};
 use dunlin_peers::timers;
 use dunlin_process::confinement::tasks::limited_threads;
 use dunlin_process::descriptors::met::Met;
+use dunlin_process::descriptors::{internet, loopback};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Lineage, Relative};
-use dunlin_process::obstacle::obstacle;
-use dunlin_process::surroundings::Surroundings;
+use dunlin_process::obstacle::{obstacle, passing};
+use dunlin_process::surroundings::{Surroundings, is_younger};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{LAST_OWN_PID, MoveId, Pid};
 use dunlin_proto::relocation::MAX_MEMBERS;
@@ -40,10 +41,19 @@ pub(crate) enum Purpose {
     PreCopyMove(Asker),
 }
 
+impl Purpose {
+    fn asker(self) -> Asker {
+        let (Purpose::Examine(asker) | Purpose::Move(asker) | Purpose::PreCopyMove(asker)) = self;
+        asker
+    }
+}
+
 /// The nonce that stands for an examination, in place of a real move.
 pub(crate) const EXAMINATION: u64 = 0;
 /// How long the health check of a container may take to give way. It is an obstacle after that.
 const CHECK_ENDS_WITHIN: Duration = Duration::from_secs(10);
+/// Running processes are not examined at one moment, so a short connection between two can show only one end.
+const CONNECTION_ENDS_WITHIN: Duration = Duration::from_millis(200);
 
 impl Preflight {
     /// The processes that a move covers, if the asker may move all of them. They come with their PIDs on the machine,
@@ -51,10 +61,7 @@ impl Preflight {
     pub fn process_set(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
         let mut process_set = vec![self.find(pid)?];
         if tree {
-            process_set = self
-                .partners
-                .add_to(self.partners.families(process_set), asker)
-                .map_err(nest_failure)?;
+            process_set = self.partners.add_to(self.partners.families(process_set), asker).map_err(nest_failure)?;
         }
         asker.permit(&process_set).map_err(MoveOutcome::Refused)?;
         Ok(process_set)
@@ -120,6 +127,7 @@ impl Preflight {
         let identify = |fd: std::os::fd::BorrowedFd<'_>| self.streams.identify(fd);
         let around = self.surroundings(&identify, process_set, file_root, purpose);
         let watch = matches!(purpose, Purpose::PreCopyMove { .. });
+        let is_drain = matches!(purpose.asker(), Asker::Drain { .. });
         let mut sources: Vec<Source> = Vec::new();
         let mut obstacles = Vec::new();
         let root = process_set.first().copied();
@@ -134,6 +142,9 @@ impl Preflight {
             match prepared {
                 Ok(source) => sources.push(source),
                 Err(_) if is_gone && root != Some(*member) => ended.push(*member),
+                Err(CaptureError::Obstacles(more)) if is_drain && self.may_end_soon(*member) => {
+                    obstacles.extend(more.into_iter().map(passing));
+                }
                 Err(CaptureError::Obstacles(more)) => obstacles.extend(more),
                 Err(error) => {
                     sources.into_iter().for_each(Source::abandon);
@@ -185,7 +196,19 @@ impl Preflight {
         if knows_all_sockets {
             let each = sources.iter().map(|source| (source.pid, owner(source).sockets()));
             let each = each.flat_map(|(pid, sockets)| sockets.map(move |(_, number, _, socket)| (pid, number, socket)));
-            obstacles.extend(dunlin_process::descriptors::internet::parted(each));
+            let deadline = Instant::now() + CONNECTION_ENDS_WITHIN;
+            obstacles.extend(internet::parted(each, |pid, number, socket| {
+                let is_free = || {
+                    process_set
+                        .iter()
+                        .any(|it| it.0 == pid && !loopback::needs_peer(it.1, number, socket))
+                };
+                timers::wait_until(
+                    deadline.saturating_duration_since(Instant::now()),
+                    Duration::from_millis(1),
+                    is_free,
+                )
+            }));
         }
         if obstacles.is_empty() {
             if !matches!(purpose, Purpose::Examine { .. }) {
@@ -195,6 +218,11 @@ impl Preflight {
         }
         sources.into_iter().for_each(Source::abandon);
         Err(MoveOutcome::Refused(obstacles))
+    }
+
+    /// Whether a process may be a helper for one request, such as the sandbox in which sshd checks a login.
+    fn may_end_soon(&self, (pid, host): (Pid, i32)) -> bool {
+        self.catalog.bound(pid).is_none() && is_younger(host, Duration::from_secs(5))
     }
 
     /// What the capture engine must know of the other processes of the nest.
@@ -225,7 +253,7 @@ impl Preflight {
         }
         let moving = process_set.iter().map(|(_, host)| *host).collect();
         let files = self.files.in_root(file_root);
-        let (Purpose::Examine(asker) | Purpose::Move(asker) | Purpose::PreCopyMove(asker)) = purpose;
+        let asker = purpose.asker();
         let view = View {
             nest: self.tasks.nest.clone(),
             segments: self.segments.clone(),

@@ -24,14 +24,17 @@ const FIRST_UNPRIVILEGED: u16 = 1024;
 /// The sizes of `sockaddr_in` and `sockaddr_in6`.
 const ADDRESS_BYTES: [usize; 2] = [16, 28];
 
+/// Hears the address of each TCP socket that is about to listen, and whether it has IPV6_V6ONLY.
+pub type BeforeListen = Arc<dyn Fn(SocketAddr, bool) + Send + Sync>;
+
 /// The handler of the calls that take a port.
-pub fn handler(ports: Arc<Ports>) -> Handler {
-    Handler::of(Answerer::Ports, &ports, |ports, call| {
-        let ports = ports.clone();
+pub fn handler(ports: Arc<Ports>, before_listen: BeforeListen) -> Handler {
+    Handler::of(Answerer::Ports, &ports, move |ports, call| {
+        let (ports, before_listen) = (ports.clone(), before_listen.clone());
         // If the caller cannot be read, it was killed.
         let Ok(sender) = call.sender() else { return };
         call.pass_on(sender.who.uid, Response::Continue, move |call| {
-            let (tid, id, response) = (call.tid(), call.id(), decide(&ports, &call));
+            let (tid, id, response) = (call.tid(), call.id(), decide(&ports, &call, &before_listen));
             call.answer(response);
             ports.claimants.answered(tid, id);
             ports.look_soon();
@@ -39,10 +42,10 @@ pub fn handler(ports: Arc<Ports>) -> Handler {
     })
 }
 
-fn decide(ports: &Ports, call: &Call) -> Response {
+fn decide(ports: &Ports, call: &Call, before_listen: &BeforeListen) -> Response {
     let tid = call.tid();
     // A call that is not understood is left to the kernel.
-    let wanted = match wanted(call) {
+    let wanted = match wanted(call, before_listen) {
         Ok(Some(wanted)) => wanted,
         Ok(None) => return Response::Continue,
         Err(error) => {
@@ -73,7 +76,7 @@ struct Wanted {
     is_exclusive: bool,
 }
 
-fn wanted(call: &Call) -> io::Result<Option<Wanted>> {
+fn wanted(call: &Call, before_listen: &BeforeListen) -> io::Result<Option<Wanted>> {
     let Some(socket) = call.socket(0)? else {
         return Ok(None);
     };
@@ -93,6 +96,9 @@ fn wanted(call: &Call) -> io::Result<Option<Wanted>> {
         _ => bound_to(&socket)?,
     };
     let v6_only = six && sockopt::ipv6_v6only(&socket)?;
+    if call.nr == nr::LISTEN && proto == Proto::Tcp {
+        before_listen(address, v6_only);
+    }
     let ports = announce::answers_for(proto, address, v6_only);
     let may = address.port() >= FIRST_UNPRIVILEGED || call.may(Capability::NetBindService)?;
     let open = call.nr == nr::LISTEN || proto == Proto::Udp;

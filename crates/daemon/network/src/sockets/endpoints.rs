@@ -36,7 +36,8 @@ pub fn of_callers(all: impl Iterator<Item = (SocketAddr, SocketAddr)>) -> Vec<En
         .collect()
 }
 
-fn is_v6_only(socket: &Socket) -> bool {
+/// Whether it has IPV6_V6ONLY.
+pub fn is_v6_only(socket: &Socket) -> bool {
     const IPPROTO_IPV6: i32 = 41;
     const IPV6_V6ONLY: i32 = 26;
     let mut options = socket.options.iter();

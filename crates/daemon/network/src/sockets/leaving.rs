@@ -5,6 +5,7 @@
 
 mod closer;
 mod early;
+mod lone;
 mod sealed;
 
 use crate::datapath::{Datapath, EdgeError, Hold};
@@ -15,7 +16,6 @@ use crate::sockets::taken::{Taken, look_at};
 use closer::Closer;
 use dunlin_peers::timers;
 use dunlin_process::descriptors::glimpse::in_two;
-use dunlin_process::descriptors::internet::parted;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
 use dunlin_process::descriptors::{DescriptionKind, Files};
 use dunlin_process::obstacle;
@@ -112,9 +112,9 @@ impl Leaving {
     /// Holds the packets of the planned listening sockets, so that no new connections come in. Call it while the
     /// program still runs.
     ///
-    /// It then waits up to 100 ms until handshakes that are under way are done, because those cannot be read. If this
-    /// kernel cannot put connections into a queue again, it also waits until the program has accepted all. If the time
-    /// is not enough, [`Leaving::capture`] reports that.
+    /// It then waits up to 100 ms until handshakes that are under way are done, because those cannot be read. It also
+    /// waits until the program has accepted the connections that cannot be put into a queue again. If the time is not
+    /// enough, [`Leaving::capture`] reports that.
     pub fn hold_ports(&mut self, datapath: &Datapath, by: MoveId, planned: &[PlannedSocket]) -> Result<(), LeaveError> {
         let listening: Vec<_> = planned.iter().filter(|(.., socket)| socket.listening).collect();
         let Some((_, pid, host, number, _)) = listening.first() else {
@@ -130,16 +130,16 @@ impl Leaving {
             .iter()
             .filter_map(|(.., socket)| Some(socket.local?.port()))
             .collect();
-        let watched: Vec<OwnedFd> = match self.callers.can_be_taken() {
-            true => Vec::new(),
-            false => listening
-                .iter()
-                .filter_map(|(_, _, host, number, _)| Table::of(*host).ok()?.take(*number).ok())
-                .collect(),
+        let copy = |(_, _, host, number, socket): &&PlannedSocket| {
+            Some((Table::of(*host).ok()?.take(*number).ok()?, socket.local?.port()))
         };
-        let called = |fd: &OwnedFd| tcp::info(fd.as_fd()).is_ok_and(|info| info.waiting > 0);
+        let watched = Vec::from_iter(listening.iter().filter_map(copy));
         timers::wait_until(ACCEPT_WITHIN, ACCEPT_EVERY, || {
-            !watched.iter().any(called) && !matches!(self.callers.half_way(&ports, |_| false), Ok(Some(_)))
+            let must_accept = |(fd, port): &(OwnedFd, u16)| {
+                tcp::info(fd.as_fd()).is_ok_and(|info| info.waiting > 0)
+                    && (!self.callers.can_be_taken() || self.callers.over_loopback(*port).unwrap_or(false))
+            };
+            !watched.iter().any(must_accept) && !matches!(self.callers.half_way(&ports, |_| false), Ok(Some(_)))
         });
         Ok(())
     }
@@ -199,6 +199,7 @@ impl Leaving {
                 }
             }
             if !changed {
+                let closed_ends = lone::closed_ends(&self.taken, &frozen, &self.planned)?;
                 let mut portals = datapath.portals(&self.held)?;
                 let mut hints = datapath.hints(&self.held)?;
                 for (taken, frozen) in self.taken.iter().zip(&mut frozen) {
@@ -214,6 +215,7 @@ impl Leaving {
                     taken.check_waiting(&frozen.state)?;
                 }
                 datapath.mute(&self.muted, true)?;
+                frozen.extend(closed_ends);
                 return Ok(frozen);
             }
         }
@@ -279,14 +281,6 @@ impl Leaving {
                 }),
                 Err(obstacle) => obstacles.push(*obstacle),
             }
-        }
-        // Unchanged sockets were already checked when the plan was made.
-        if self.taken.iter().any(|taken| taken.look.changed.is_some()) {
-            let all = self.taken.iter().filter_map(|taken| {
-                let socket = taken.look.changed.as_ref().or(self.planned.get(&taken.key))?;
-                Some((taken.owner.0, taken.owner.1, socket))
-            });
-            obstacles.extend(parted(all));
         }
         match obstacles.is_empty() {
             true => Ok(()),

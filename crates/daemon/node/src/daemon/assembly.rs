@@ -64,7 +64,9 @@ pub(super) fn assemble(tasks: Arc<Tasks>, datapath: Datapath, exe: &Path) -> io:
     let shm = ShmSubsystem::new(&tasks, exe, relays.relays.barriers())?;
     let segments = shm.segments.clone();
     let ipc = IpcSubsystem::new(&tasks, &runs, queues, Box::new(move |ids| segments.attachments(ids)));
-    let network = NetworkSubsystem::new(&tasks, datapath)?;
+    let forwarder = relays.relays.clone();
+    let before_listen = Arc::new(move |address, v6_only| forwarder.yield_to_listener(address, v6_only));
+    let network = NetworkSubsystem::new(&tasks, datapath, before_listen)?;
     let moves = MovesSubsystem::new(&tasks, &runs, &storage, &relays, &shm, &ipc, &network);
     let policy = Policy::new(&tasks, &runs, &storage, &network, &moves)?;
 

@@ -13,7 +13,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::sockdiag::{InetSocket, TcpEnd, TcpTotals};
 use dunlin_sys::socket::{tcp, unix};
 use rustix::io::{Errno, ioctl_fionread};
-use rustix::net::sockopt::{set_socket_linger, socket_error, socket_linger};
+use rustix::net::sockopt::{set_socket_linger, socket_error, socket_linger, socket_reuseaddr};
 use rustix::net::{connect_unspec, getpeername, getsockname};
 use std::io;
 use std::net::{Shutdown, SocketAddr};
@@ -116,6 +116,8 @@ struct NearEnd {
     /// As it was when the end was last seen open.
     shutdown: (bool, bool),
     is_closed: bool,
+    /// Whether it has called a moved server. The kernel counts its SYN as a byte.
+    is_caller: bool,
 }
 
 impl NearEnd {
@@ -131,6 +133,8 @@ impl NearEnd {
             addresses: addresses(),
             shutdown: (false, false),
             is_closed: false,
+            // Only a far end that the daemon has accepted has this option.
+            is_caller: socket_reuseaddr(far)?,
         })
     }
 
@@ -145,7 +149,7 @@ impl NearEnd {
         Ok(self
             .count()?
             .and_then(|(_, totals)| totals)
-            .map_or(0, |totals| totals.written))
+            .map_or(0, |totals| totals.written.saturating_sub(self.is_caller.into())))
     }
 
     /// A closed end is reported once more, so that the origin hears of its last read. Unread bytes there would reset the peer.
@@ -155,7 +159,9 @@ impl NearEnd {
         delivered: u64,
         has_no_holder: impl FnOnce() -> bool,
     ) -> io::Result<Option<Near>> {
-        let Some((socket, totals)) = self.count()?.filter(|_| !self.is_closed) else {
+        // In the nest's network, a later connection can have the same addresses.
+        let is_it = |socket: &InetSocket| [0, proxy.near.number].contains(&socket.inode.into());
+        let Some((socket, totals)) = self.count()?.filter(|it| !self.is_closed && is_it(&it.0)) else {
             return Ok(None);
         };
         let unread = match totals {
