@@ -43,6 +43,9 @@ pub struct JsonReport<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     verified_pages: Option<u64>,
     phases_us: Vec<JsonStep<'a>>,
+    /// Present if a move of one process has taken others along.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    along: Vec<i32>,
 }
 
 #[derive(Debug, Serialize)]
@@ -115,7 +118,7 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
     });
     drop(line);
     match reply? {
-        Reply::Moved(reports) => moved(&reports, &args),
+        Reply::Moved(reports) => moved(pid, &reports, &args),
         Reply::Refused(obstacles) => {
             if args.json {
                 exit::print_json(&json_verdict(pid, Some(&args.to), &obstacles))?;
@@ -203,11 +206,39 @@ pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
     Ok(code)
 }
 
-fn moved(reports: &[MoveReport], args: &MoveArgs) -> Outcome {
-    match (args.json, args.tree, reports) {
-        (true, false, [report]) => exit::print_json(&json_report(report)),
-        (true, _, reports) => exit::print_json(&reports.iter().map(json_report).collect::<Vec<_>>()),
-        (false, _, reports) => exit::print(&reports.iter().map(sentence).collect::<String>()),
+fn moved(pid: Pid, reports: &[MoveReport], args: &MoveArgs) -> Outcome {
+    let asked = reports.iter().find(|it| it.pid == pid);
+    let others = Vec::from_iter(reports.iter().map(|it| it.pid).filter(|it| *it != pid));
+    if let Some(tie) = asked.and_then(|it| it.tie.as_ref()).filter(|_| !others.is_empty()) {
+        eprintln!(
+            "note: process {pid} shares {}, so {} moved along",
+            plain(tie),
+            some_of(&others)
+        );
+    }
+    if let Some(report) = asked.filter(|it| !it.left_behind.is_empty() && args.process != pid.to_string()) {
+        let (name, staying, from) = (plain(&args.process), some_of(&report.left_behind), &report.from);
+        let hint = if args.tree { "" } else { "; --tree moves a whole run" };
+        eprintln!("note: {staying} of {name} stayed on {from}{hint}");
+    }
+    match asked.filter(|it| !args.tree && (others.is_empty() || it.tie.is_some())) {
+        _ if !args.json => exit::print(&reports.iter().map(sentence).collect::<String>()),
+        Some(report) => exit::print_json(&JsonReport {
+            along: others.iter().map(|it| it.0).collect(),
+            ..json_report(report)
+        }),
+        None => exit::print_json(&reports.iter().map(json_report).collect::<Vec<_>>()),
+    }
+}
+
+/// Names the first few of some processes.
+fn some_of(all: &[Pid]) -> String {
+    const MOST: usize = 8;
+    let named = Vec::from_iter(all.iter().take(MOST).map(Pid::to_string)).join(", ");
+    match all.len() {
+        1 => format!("process {named}"),
+        0..=MOST => format!("processes {named}"),
+        count => format!("processes {named} and {} more", count - MOST),
     }
 }
 
@@ -265,6 +296,7 @@ fn ms(value: f64) -> String {
 /// The report in the form of `--json`.
 pub fn json_report(r: &MoveReport) -> JsonReport<'_> {
     JsonReport {
+        along: Vec::new(),
         pid: r.pid.0,
         from: &r.from,
         to: &r.to,

@@ -57,6 +57,8 @@ fn verdict(obstacles: Vec<Obstacle>) -> Reply {
 
 fn report(pid: i32) -> MoveReport {
     MoveReport {
+        tie: None,
+        left_behind: Vec::new(),
         pid: Pid(pid),
         from: "n1".into(),
         to: "n2".into(),

@@ -7,6 +7,7 @@
 pub mod allotment;
 pub mod balance;
 pub mod custody;
+pub mod groups;
 pub mod lease;
 pub mod names;
 pub mod page_map;

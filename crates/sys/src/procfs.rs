@@ -105,6 +105,16 @@ fn kib(value: &str) -> Option<u64> {
     value.strip_suffix(" kB")?.trim().parse().ok()
 }
 
+/// The inode and the name of each listener in `/proc/net/unix`. An abstract name begins with `@`.
+pub fn unix_listeners(table: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    table.split(|byte| *byte == b'\n').filter_map(|line| {
+        let mut fields = line.splitn(7, |byte| *byte == b' ');
+        (fields.nth(3)? == b"00010000").then_some(())?;
+        let mut rest = fields.nth(2)?.trim_ascii_start().splitn(2, |byte| *byte == b' ');
+        Some((str::from_utf8(rest.next()?).ok()?.parse().ok()?, rest.next()?))
+    })
+}
+
 /// The inode of the socket that a link in `fd` names. `None` for other files.
 pub fn socket_inode(link: &[u8]) -> Option<u32> {
     let number = link.strip_prefix(b"socket:[")?.strip_suffix(b"]")?;

@@ -10,7 +10,7 @@
 //! event.
 
 use crate::descriptors::glimpse::Glimpse;
-use crate::descriptors::kind::{Captured, Found, Kind, Making};
+use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::hint::Hint;
@@ -45,8 +45,18 @@ impl Kind for Watches {
     }
 
     /// The targets are looked up when all descriptors are known.
-    fn capture(_: &Look<'_>) -> Found<Captured<Self>> {
+    fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
+        Ok(look
+            .refuse_sharers()?
+            .map_or(Ok(Captured::State(Watches::default())), Err))
+    }
+
+    fn recapture(&self, _: &Look<'_>, _: &mut dyn Frozen) -> Found<Captured<Self>> {
         Ok(Ok(Captured::State(Watches::default())))
+    }
+
+    fn refuse_sharing(look: &Look<'_>) -> io::Result<Option<Refusal>> {
+        look.refuse_newcomers()
     }
 
     /// [`watches`](super::watches) fills the set when all descriptions exist.

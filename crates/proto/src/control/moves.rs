@@ -149,6 +149,12 @@ pub struct MoveReport {
     /// Why the source chose that mode. `None` if it was asked for, and could be used.
     #[serde(default)]
     pub mode_reason: Option<String>,
+    /// What it shares with the others, if it was asked for and has taken them along for that reason.
+    #[serde(default)]
+    pub tie: Option<String>,
+    /// The processes of its run that stay at the source, if it is the first process of a run with a name.
+    #[serde(default)]
+    pub left_behind: Vec<Pid>,
     /// The time from the stop of the first thread until all threads run again, by the source's clock.
     pub freeze_ms: f64,
     /// How long its threads have waited for pages between the resume and this report, in sum. `None` if that is not known.

@@ -61,7 +61,7 @@ impl Preflight {
     pub fn process_set(&self, pid: Pid, tree: bool, asker: Asker) -> Result<Vec<(Pid, i32)>, MoveOutcome> {
         let mut process_set = vec![self.find(pid)?];
         if tree {
-            process_set = self.partners.add_to(self.partners.families(process_set), asker).map_err(nest_failure)?;
+            process_set = self.partners.tree_of(process_set[0], asker).map_err(nest_failure)?;
         }
         asker.permit(&process_set).map_err(MoveOutcome::Refused)?;
         Ok(process_set)

@@ -2,11 +2,13 @@
 //!
 //! A partner is another tree of this node that is tied to it by its run, a connection, a pipe, a terminal, memory or files. See docs/reference/moving.md.
 
+mod callers;
+mod facts;
 mod groups;
+mod hard;
 
 pub use groups::Group;
 
-use crate::asker::Asker;
 use crate::own_files::OwnFiles;
 use crate::parts::streams::StreamsPart;
 use crate::{Needs, namespace};
@@ -14,8 +16,8 @@ use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, has_ended, orphans_of, task};
 use dunlin_process::files::identify;
 use dunlin_process::surroundings::OpenFiles;
-use dunlin_process::terminal::numbers::End;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, Slot};
+use dunlin_relays::Relays;
 use dunlin_runs::catalog::Catalog;
 use dunlin_shm::SharedMemory;
 use dunlin_sys::foothold::take_descriptor;
@@ -79,6 +81,7 @@ pub struct Partners {
     catalog: Arc<Catalog>,
     streams: StreamsPart,
     segments: Arc<SharedMemory>,
+    relays: Arc<Relays>,
     own_files: Arc<OwnFiles>,
     open_files: Arc<OpenFiles>,
 }
@@ -92,6 +95,7 @@ impl Partners {
             catalog: needs.catalog.clone(),
             streams: StreamsPart::new(needs),
             segments: needs.segments.clone(),
+            relays: needs.relays.clone(),
             own_files: needs.own_files.clone(),
             open_files,
         }
@@ -111,44 +115,7 @@ impl Partners {
         process_set
     }
 
-    /// Appends the partners of a tree, and theirs. A drain takes the whole [`Group`]. A user gets only daemons.
-    pub(super) fn add_to(&self, process_set: Vec<Member>, asker: Asker) -> io::Result<Vec<Member>> {
-        match asker {
-            Asker::Balancer => Ok(process_set),
-            Asker::User { .. } => self.add_daemons(process_set),
-            Asker::Drain { .. } => self.group_of(process_set, &mut self.census()),
-        }
-    }
-
-    fn add_daemons(&self, mut process_set: Vec<Member>) -> io::Result<Vec<Member>> {
-        let daemons = self.daemons_outside(&process_set);
-        if daemons.is_empty() {
-            return Ok(process_set);
-        }
-        let (ties, is_run) = (self.ties()?, self.catalog.bound(process_set[0].0).is_some());
-        let (mut known, mut done) = (BTreeSet::from_iter(process_set.iter().copied()), 0);
-        while done < process_set.len() {
-            let mut tied = tied_to_user(&ties, &process_set[done..], is_run);
-            tied.extend(self.at_terminals_of(&process_set[done..], &daemons));
-            let is_of_run = |it: &&Member| done == 0 && self.founder_of(it.1) == Some(process_set[0].0);
-            tied.extend(daemons.iter().filter(is_of_run));
-            done = process_set.len();
-            for process in tied {
-                let Some(head) = (!known.contains(&process)).then(|| self.head_of(process)) else {
-                    continue;
-                };
-                let family = self.families(vec![head]);
-                // A part of a tree does not take the whole along.
-                if daemons.contains(&head) && family.iter().all(|it| !known.contains(it)) {
-                    known.extend(&family);
-                    process_set.extend(family);
-                }
-            }
-        }
-        Ok(process_set)
-    }
-
-    /// A program that others may call by a unix socket or over loopback. Nothing shows which of them do.
+    /// A program that others may call by a unix socket or over loopback, also those that have not done so yet.
     pub fn local_server(&self) -> io::Result<Option<Pid>> {
         const TCP: u8 = 6;
         let mut ties = self.ties()?;
@@ -239,15 +206,6 @@ impl Partners {
             internet,
             diagnosis,
         })
-    }
-
-    /// The daemons that use a terminal whose master one of the members has. tmux(1) gets those of its clients.
-    fn at_terminals_of(&self, members: &[Member], daemons: &[Member]) -> Vec<Member> {
-        let ends = |(_, host): &Member| End::all(*host, self.nest.root()).map(|(end, _)| end);
-        let masters = members.iter().flat_map(ends).filter(|end| end.is_master);
-        let numbers = BTreeSet::from_iter(masters.map(|end| end.number));
-        let is_tied = |daemon: &Member| !numbers.is_empty() && ends(daemon).any(|end| numbers.contains(&end.number));
-        daemons.iter().copied().filter(is_tied).collect()
     }
 }
 

@@ -29,6 +29,8 @@ pub(crate) struct MoveHistory {
     asked: Instant,
     /// Why the mode was chosen, unless the user asked for it.
     pub(super) mode_reason: Option<String>,
+    /// What the process shares with others that it takes along unasked.
+    pub(super) tie: Option<&'static str>,
     /// How many attempts have begun to send memory ahead.
     pub(super) pre_copies: u32,
     /// Whether an attempt has found that no keeper can be made. `mode_reason` then says why.
@@ -52,6 +54,7 @@ impl MoveHistory {
             program,
             asked: Instant::now(),
             mode_reason: None,
+            tie: None,
             pre_copies: 0,
             copies: CopiesAhead::default(),
             is_keeperless: false,
@@ -171,7 +174,7 @@ impl<'a> Progress<'a> {
 
     /// Reports that the processes have moved, once. If their pages follow later, the log tells of the waits.
     pub(super) fn report_moved(&mut self, context: &Context, members: &[Pid]) {
-        let (reports, events) = (self.reports(context, members), &context.mover.tasks.events);
+        let (mut reports, events) = (self.reports(context, members), &context.mover.tasks.events);
         let (program, to) = (self.history.program.clone(), context.request.to.clone());
         let waits = self.drained.and_then(|_| Waits::longest(&reports));
         if std::mem::replace(&mut self.is_reported, true) {
@@ -186,6 +189,14 @@ impl<'a> Progress<'a> {
                 context.mover.forecaster.learn(extent, context.plan.destination, freeze);
             }
             events.record(&What::Moved(program, to, others.len(), freeze, waits));
+        }
+        let is_drain = context.mover.tasks.intake.is_closed();
+        if let Some(asked) = reports
+            .iter_mut()
+            .find(|it| it.pid == self.history.program.pid && !is_drain)
+        {
+            asked.left_behind = context.mover.preflight.partners.of_named_run(asked.pid);
+            asked.left_behind.retain(|it| !members.contains(it));
         }
         let _ = self.reporter.send(Report::Outcome(MoveOutcome::Moved(reports)));
     }
@@ -233,6 +244,12 @@ impl<'a> Progress<'a> {
             to: mover.tasks.peers.name(to),
             mode: context.request.mode,
             mode_reason: self.history.mode_reason.clone(),
+            tie: self
+                .history
+                .tie
+                .filter(|_| pid == self.history.program.pid)
+                .map(String::from),
+            left_behind: Vec::new(),
             freeze_ms: (millis(self.frozen, self.resumed) - told_after_ms).max(0.0),
             page_wait_ms: post_copy.and_then(|d| d.waited_ms),
             file_wait_ms: None,

@@ -63,12 +63,22 @@ impl Mover {
         Ok(receiver)
     }
 
+    /// Widens a user's request. The balancer and a drain have chosen their groups already.
+    fn add_hard_ties(&self, request: &mut MoveRequest, asker: Asker, history: &mut MoveHistory) {
+        if asker.may_split()
+            && let Some((root, shared)) = self.preflight.partners.hard_tie(request.pid, request.tree)
+        {
+            (request.pid, request.tree, history.tie) = (root, true, Some(shared));
+        }
+    }
+
     fn make_attempts(self: &Arc<Self>, mut request: MoveRequest, asker: Asker, is_trial: bool, sender: &Reporter) {
         request.tree |= self.preflight.needs_tree(request.pid);
         if let Some(to) = self.tasks.peers.slot_of(&request.to).filter(|_| !is_trial) {
             self.preflight.send_image(request.pid, to, asker);
         }
         let mut history = MoveHistory::new(program(&self.tasks.nest, request.pid), is_trial);
+        self.add_hard_ties(&mut request, asker, &mut history);
         if let Some(choice) = request.is_auto.then(|| self.choose_mode(&request, asker)).flatten() {
             (request.mode, history.mode_reason) = (choice.mode, Some(choice.reason));
             history.is_for_forks = choice.is_for_forks;
@@ -133,6 +143,18 @@ impl Mover {
                 }
                 attempts = Attempts::held(&request);
                 continue;
+            }
+            // A young child may have kept what it has inherited, or may always have a successor.
+            let is_tied = matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.tree_hint.is_some()));
+            if next.is_none() && is_tied && !request.tree && asker.may_split() {
+                self.add_hard_ties(&mut request, asker, &mut history);
+                if !request.tree && attempts.found_no_gap() {
+                    (request.tree, history.tie) = (true, Some("descriptors with ever new children"));
+                }
+                if request.tree {
+                    attempts = Attempts::new(true);
+                    continue;
+                }
             }
             let Some(pause) = next else {
                 let outcome = match outcome {

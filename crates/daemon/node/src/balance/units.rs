@@ -77,15 +77,23 @@ impl Balance {
         }
     }
 
-    /// What moves with this process. It moves alone until that was refused.
+    /// What moves with this process. Without a hard tie, it moves alone until that was refused.
     pub(super) fn unit_of(&self, pid: Pid) -> Unit {
-        let known = lock(&self.units).refused.get(&pid).map(|(_, unit)| unit.clone());
-        known.unwrap_or(Unit::Alone)
+        let tied = || Some(Unit::Tree(self.preflight.partners.hard_tie(pid, false)?.0));
+        let unit = self.known_unit(pid).or_else(tied).unwrap_or(Unit::Alone);
+        let Unit::Tree(root) = unit else { return unit };
+        let members = self.preflight.process_set(root, true, self.asker()).unwrap_or_default();
+        let wish = members.iter().find_map(|it| self.wish_of(it.0));
+        wish.map_or(unit, |wish| Unit::Stuck(vec![wish]))
+    }
+
+    fn known_unit(&self, pid: Pid) -> Option<Unit> {
+        lock(&self.units).refused.get(&pid).map(|(_, unit)| unit.clone())
     }
 
     /// The obstacle that the user wants a process to stay, as of the last [`Balance::note_wishes`].
     pub fn wish_of(&self, pid: Pid) -> Option<Obstacle> {
-        match self.unit_of(pid) {
+        match self.known_unit(pid)? {
             Unit::Stuck(all) => all.into_iter().find(|it| it.kind == WISH),
             Unit::Alone | Unit::Tree(_) => None,
         }
@@ -213,6 +221,9 @@ impl Balance {
             if talkers.contains(&pid) {
                 let why = "it exchanges messages with another program here all the time";
                 self.verdicts.add(Some(pid), "stays", why);
+                continue;
+            }
+            if ancestors(&lives, pid).any(|above| roots.get(&above) == Some(&true)) {
                 continue;
             }
             match self.unit_of(pid) {

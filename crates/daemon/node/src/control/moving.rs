@@ -10,8 +10,19 @@ use std::collections::BTreeSet;
 /// Checks whether a process on this node could move, with its descendants if `tree` is set.
 pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: bool) -> Result<Reply, Failure> {
     let (mut notes, tree) = (BTreeSet::new(), tree || node.moves.preflight.needs_tree(pid));
+    let tie = node.moves.preflight.partners.hard_tie(pid, tree);
+    let (asked, (pid, tree)) = (pid, tie.map_or((pid, tree), |(root, _)| (root, true)));
+    let along = tie.map(|(_, shared)| {
+        let all = node.moves.preflight.process_set(pid, true, asker).unwrap_or_default();
+        let others = Vec::from_iter(all.iter().filter(|it| it.0 != asked).map(|it| it.0.to_string()));
+        format!(
+            "it shares {shared}, so these processes move along: {}",
+            others.join(", ")
+        )
+    });
     let examined = node.moves.preflight.examine_here(pid, to, tree, asker, &mut notes);
     let obstacles = examined.map_err(|e| not_begun(pid, &e))??;
+    let along = along.filter(|_| obstacles.is_empty());
     Ok(Reply::Verdict {
         forecast: obstacles
             .is_empty()
@@ -25,6 +36,7 @@ pub fn can_move(node: &Node, asker: Asker, pid: Pid, to: Option<Slot>, tree: boo
             .into_iter()
             .chain(to.into_iter().flat_map(|to| node.moves.files.unshared_notes(to)))
             .chain(node.moves.preflight.sharing_notes(pid, to, tree, asker))
+            .chain(along)
             .chain(notes.into_iter().map(String::from))
             .collect(),
     })

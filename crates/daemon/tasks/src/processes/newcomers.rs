@@ -3,7 +3,7 @@
 //! A move is planned for certain processes. If one more is there in the freeze, or one less, the whole attempt is repeated.
 //! Many children end soon, such as the commands of a script or the maintenance workers of a database.
 
-use dunlin_nest::tasks::{children_of, descendants_of, has_ended, orphans};
+use dunlin_nest::tasks::{children_of, descendants_of, has_ended, orphans, task};
 use dunlin_peers::timers;
 use dunlin_process::surroundings::{is_young, is_younger};
 use dunlin_proto::ids::Pid;
@@ -40,6 +40,11 @@ pub fn patience(spent: Duration) -> Duration {
 pub fn has_young_child(members: &[(Pid, i32)]) -> bool {
     let mut children = members.iter().flat_map(|(_, host)| children_of(*host));
     children.any(|(_, host)| is_young(host) && !has_ended(host))
+}
+
+/// Whether the process with this PID on the machine is such a child.
+pub fn is_young_child_of(host: i32, members: &[(Pid, i32)]) -> bool {
+    is_young(host) && task(host).is_some_and(|task| members.iter().any(|it| it.0 == task.parent))
 }
 
 /// Waits for a moment without [such a child](has_young_child), and returns whether it has come. A process that keeps forking
