@@ -88,5 +88,16 @@ def pipelines(lab: Lab, quick: bool) -> Iterator[Row]:
     yield compared("pipelines", "300 pipelines of a shell", own, "outside", plain, 1.2)
 
 
+def records(lab: Lab, quick: bool) -> Iterator[Row]:
+    """What a drain needs to know: who calls a local server, and what a service opens at its start."""
+    own, plain = take_turns(quick, partial(in_nest, lab, "calls"), partial(outside, "calls"))
+    yield row("records", "50,000 unix connections", "ms", own, against="ms outside", reference=median(plain))
+    with Lab(lab.dunlin, 1, ["--own-files"]) as apart:
+        [before] = take_turns(quick, partial(in_nest, apart, "opens", "/srv"))
+        apart.call("run", "-d", "--cwd", "/", "--restart", "always", "--", "sleep", "86400")
+        [during] = take_turns(quick, partial(in_nest, apart, "opens", "/srv"))
+    yield row("records", "200,000 opens while a service starts", "ms", during, against="ms before", reference=median(before))
+
+
 if __name__ == "__main__":
-    main("staying", __doc__, [volume, queues, pipelines])
+    main("staying", __doc__, [volume, queues, pipelines, records])

@@ -65,6 +65,7 @@ mod runs;
 mod segments;
 mod self_checking;
 mod servers;
+mod service_files;
 mod services;
 mod shared_memory;
 mod sockets;

@@ -9,7 +9,7 @@ use std::path::Path;
 
 /// Waits for a process with this name, other than `old`.
 #[track_caller]
-fn next(lab: &Lab, name: &str, old: Pid) -> ProcessRow {
+pub fn next(lab: &Lab, name: &str, old: Pid) -> ProcessRow {
     let mut found = None;
     lab.until("the service runs again", |rows| {
         found = rows

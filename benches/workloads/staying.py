@@ -2,6 +2,7 @@
 import contextlib
 import multiprocessing
 import os
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -74,9 +75,32 @@ def pipelines() -> Iterator[Work]:
     yield lambda: subprocess.run(["sh", "-c", "for n in $(seq 300); do echo $n | cat >/dev/null; done"], check=True)
 
 
+def calls() -> Iterator[Work]:
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind("")
+        listener.listen()
+        name = listener.getsockname()
+
+        def work() -> None:
+            for _ in range(50_000):
+                with socket.socket(socket.AF_UNIX) as caller:
+                    caller.connect(name)
+                    listener.accept()[0].close()
+
+        yield work
+
+
+def opens() -> Iterator[Work]:
+    def work() -> None:
+        for _ in range(200_000):
+            os.close(os.open("opened", os.O_RDONLY | os.O_CREAT))
+
+    yield work
+
+
 def main(name: str, directory: str = "/") -> None:
     os.chdir(directory)
-    jobs = {job.__name__: job for job in (commits, small_files, cached_reads, git_status, queues, pipelines)}
+    jobs = {job.__name__: job for job in (commits, small_files, cached_reads, git_status, queues, pipelines, calls, opens)}
     with contextlib.contextmanager(jobs[name])() as work:
         began = time.perf_counter()
         work()

@@ -103,6 +103,7 @@ pub(crate) fn replace(register: &mut Register, old: Instance, new: Option<&Servi
 }
 
 fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
+    let service = &*on_last_node(service, table, fate);
     match fate {
         Fate::Runs(_) => Verdict::Wait,
         Fate::Unstarted => match place(service, table) {
@@ -121,6 +122,22 @@ fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
     }
 }
 
+/// A service that has moved starts again where it has ended, so that a crash does not undo the move.
+fn on_last_node<'a>(service: &'a Service, table: &Members, fate: &Fate) -> Cow<'a, Service> {
+    if let Fate::Over(RunRow { end: Some(end), .. }) = fate
+        && let Some(last) = table
+            .nodes
+            .iter()
+            .find(|it| it.name == end.node && is_open(table, it.slot))
+    {
+        return Cow::Owned(Service {
+            node: last.slot,
+            ..service.clone()
+        });
+    }
+    Cow::Borrowed(service)
+}
+
 /// The successor of an instance that has ended early.
 fn after_failure(service: &Service, table: &Members) -> Service {
     successor(service, table, service.failures.saturating_add(1))
@@ -136,6 +153,8 @@ fn on_next_node(service: &Service, table: &Members) -> Service {
         if node > service.node {
             next.failures = service.failures.max(1);
         }
+    } else if is_open(table, next.files) {
+        next.node = next.files;
     }
     next
 }
@@ -148,7 +167,14 @@ pub fn place(service: &Service, table: &Members) -> Option<(Slot, Slot)> {
         .find(|(node, files)| is_open(table, *node) && is_open(table, *files));
     let count = |node: &Slot| table.register.services.values().filter(|it| it.node == *node).count();
     let others = open_nodes(table).filter(|_| service.is_portable);
-    own.or_else(|| others.min_by_key(count).map(|node| (node, node)))
+    // A drained node still serves its files, and its drain names the services that use them.
+    let from_afar = (is_open(table, node) && table.is_living(files)).then_some((node, files));
+    own.or_else(|| {
+        others
+            .min_by_key(|it| (*it != node, count(it)))
+            .map(|node| (node, node))
+    })
+    .or(from_afar)
 }
 
 fn open_nodes(table: &Members) -> impl Iterator<Item = Slot> {

@@ -227,6 +227,21 @@ pub enum Request {
     Written(Pid),
     /// Adds these paths to the record of such a run. The answer is `Done`.
     AddWritten(Pid, Vec<Vec<u8>>),
+    /// This service is about to start, and those are all services. The answer is `Done`.
+    AnnounceStart(u64, Vec<u64>),
+    /// Adds to the record of a service. That ends its `AnnounceStart`. The answer is `Done`.
+    AddStartFiles(u64, StartFiles),
+    /// Asks for the record of a service. The answer is `StartFiles`.
+    StartFiles(u64),
+}
+
+/// The files that a service has opened at its starts.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StartFiles {
+    /// The first process of its last run on this node.
+    pub run: Option<Pid>,
+    /// The files may be gone since.
+    pub paths: Vec<Vec<u8>>,
 }
 
 /// What a run has made or written on this node, as far as it still exists.
@@ -359,6 +374,8 @@ pub enum Answer {
     Recorded(Vec<u64>),
     /// The record of a run.
     Written(Written),
+    /// `None` if the service has no record.
+    StartFiles(Option<StartFiles>),
 }
 
 /// An event in the nest.

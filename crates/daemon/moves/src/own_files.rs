@@ -3,6 +3,7 @@
 //! Init records what each run writes. The source makes a [`parcel`] of those files that are in the right [`places`], and
 //! its [`sender`] keeps the copies up to date until the freeze. The destination looks for [`conflicts`], and its
 //! [`receiver`] makes the copies. The source remembers which originals it has [`left`], so that the run may replace them.
+//! The [`start_files`] of a service are only compared.
 
 mod conflicts;
 mod disk;
@@ -12,6 +13,7 @@ mod parcel;
 mod places;
 mod receiver;
 mod sender;
+mod start_files;
 
 pub(crate) use parcel::Parcel;
 pub(crate) use places::volume_for;
@@ -38,7 +40,7 @@ use messages::{CheckFiles, PlaceFiles, SyncFiles, path_of};
 use places::{Place, Places};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -141,12 +143,21 @@ impl OwnFiles {
         if let Some(to) = to.filter(|_| !found.entries.is_empty()) {
             let request = CheckFiles {
                 rights: parcel.rights(),
+                services: parcel.services(),
                 entries: found.in_order().map(|it| parcel.with_hash(it.entry.clone())).collect(),
             };
             match self.tasks.peers.ask_within(to, &request, ANSWER_WITHIN) {
                 Ok(refusals) => parcel.refuse(&mut found, refusals),
                 Err(PeerError::NotUnderstood { .. }) => parcel.refuse_old_peer(&mut found),
                 Err(error) => return Err(unreachable(&error)),
+            }
+        }
+        for (run, service) in parcel.services() {
+            if let Some(to) = to.filter(|_| !parcel.is_lenient) {
+                let follows = |path: &Path| found.entries.contains_key(path) || found.refused.contains(path);
+                let lacking = self.examine_service((service, run), &parcel.runs[&run].rights, to, follows)?;
+                found.refused.extend(lacking.iter().map(|it| PathBuf::from(&it.object)));
+                found.obstacles.extend(lacking);
             }
         }
         let paths = found.entries.keys().chain(&found.refused);
@@ -183,6 +194,7 @@ impl OwnFiles {
 
     /// Registers the requests of other nodes.
     pub(crate) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        start_files::serve(self, handlers);
         handlers.add(self, |this, _, request: CheckFiles| {
             this.await_runs(&request.rights, None)?;
             let (this, user) = (this.clone(), request.rights.values().next().map_or(0, |it| it.user));

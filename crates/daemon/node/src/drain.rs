@@ -12,6 +12,7 @@ mod plan;
 mod programs;
 mod recall;
 mod remaining;
+mod services;
 
 use crate::balance::{Balance, MoveTerms};
 use dunlin_moves::MovesSubsystem;
@@ -207,16 +208,27 @@ impl Drain {
         // A shutdown would end the recalled processes at its deadline. So they leave in the first half of its time.
         let halfway = left().map(|left| Instant::now() + left / 2);
         let recalled = Recalled::for_relays(self, scope.terms, left().map(|left| left / 8), tell);
-        let deadline = if recalled.is_empty() { scope.deadline } else { halfway };
+        let was_relayed = !recalled.is_empty();
+        let deadline = if was_relayed { halfway } else { scope.deadline };
         let staying = self.move_programs(Scope { deadline, ..scope }, stuck, tell);
         recalled.send_back(self, tell);
         let mut staying = staying?;
         if !staying.is_empty() && deadline != scope.deadline {
             staying = self.move_programs(scope, stuck, tell)?;
         }
+        // A program that has just left may have called a server that was still here.
+        if !scope.is_shutdown && !scope.is_late() && !was_relayed && !staying.is_empty() {
+            let recalled = Recalled::for_relays(self, scope.terms, left().map(|left| left / 8), tell);
+            let again = (!recalled.is_empty()).then(|| self.move_programs(scope, stuck, tell));
+            recalled.send_back(self, tell);
+            staying = again.unwrap_or(Ok(staying))?;
+        }
         // The caller may have opened the node again since.
         if scope.is_late() && !scope.is_shutdown {
             return self.out_of_time(stuck);
+        }
+        if !scope.is_shutdown {
+            staying.extend(self.hand_over_services(scope, tell)?);
         }
         staying.extend(self.evacuate(&[Phase::AfterPrograms], scope.deadline, tell)?);
         if !staying.is_empty() {

@@ -7,11 +7,12 @@ use crate::supervisor::Supervisor;
 use dunlin_moves::MovesSubsystem;
 use dunlin_network::NetworkSubsystem;
 use dunlin_peers::RequestHandlers;
+use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use dunlin_runs::RunsSubsystem;
 use dunlin_storage::StorageSubsystem;
 use dunlin_tasks::Tasks;
-use dunlin_tasks::lifecycle::Subsystem;
+use dunlin_tasks::lifecycle::{IdleService, Subsystem};
 use std::io;
 use std::sync::Arc;
 
@@ -69,6 +70,10 @@ impl Subsystem for Policy {
     fn start(&self) -> io::Result<()> {
         self.containers.begin()?;
         self.balance.begin()
+    }
+
+    fn idle_services(&self) -> Result<Vec<IdleService>, Failure> {
+        self.supervisor.idle_services()
     }
 
     fn node_lost(&self, node: Slot) {

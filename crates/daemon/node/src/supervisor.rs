@@ -12,7 +12,7 @@ use dunlin_cluster::services::Fate;
 use dunlin_moves::SharedFiles;
 use dunlin_nest::Record;
 use dunlin_peers::LOOK_WITHIN;
-use dunlin_peers::failure::{failure, invalid};
+use dunlin_peers::failure::{failure, invalid, log};
 use dunlin_process::files::FileRoot;
 use dunlin_proto::control::{Failure, FailureKind, Placement};
 use dunlin_proto::form;
@@ -230,8 +230,25 @@ impl Supervisor {
             })
         };
         let setting = setting().map_err(|error| start_failure(&error))?;
-        let run = self.launcher.start(launch, setting)?;
-        run.pid().ok_or_else(|| start_failure(&io::ErrorKind::NotFound.into()))
+        let (nest, number, cwd) = (&self.tasks.nest, service.instance.service, launch.spec.cwd.clone());
+        // A drain checks that the next node has what the service opens of this node's files.
+        let is_recorded = setting.mounts.is_none() && launch.spec.container.is_none();
+        if is_recorded {
+            let all = table.register.services.values().map(|it| it.instance.service);
+            log(
+                "recording the files of a service",
+                nest.announce_start(number, all.collect()),
+            );
+        }
+        let pid = self.launcher.start(launch, setting).map(|run| run.pid());
+        if is_recorded {
+            let run = pid.as_ref().ok().copied().flatten();
+            log(
+                "recording the files of a service",
+                nest.add_start_files(number, run, vec![cwd]),
+            );
+        }
+        pid?.ok_or_else(|| start_failure(&io::ErrorKind::NotFound.into()))
     }
 
     /// A name from that of the program.

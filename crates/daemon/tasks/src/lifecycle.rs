@@ -4,7 +4,7 @@ mod dependency;
 mod evacuation;
 
 pub use dependency::{Dependency, Inquiry, OpenObject, RemoteObjects};
-pub use evacuation::{Evacuation, HandOver, Phase, RemainingObject, Transfer};
+pub use evacuation::{Evacuation, HandOver, IdleService, Phase, RemainingObject, Transfer};
 
 use crate::calls::Handler;
 use dunlin_peers::RequestHandlers;
@@ -67,6 +67,11 @@ pub trait Subsystem: Send + Sync {
     /// Waits up to a second for the memory that follows departed programs. Returns `None` once all has left.
     fn await_memory(&self) -> Option<Transfer> {
         None
+    }
+
+    /// The services that run nowhere, and would wait for this node.
+    fn idle_services(&self) -> Result<Vec<IdleService>, Failure> {
+        Ok(Vec::new())
     }
 
     /// The objects that would end with this node, although it has no programs.

@@ -5,16 +5,18 @@
 //! the programs an event. The names that no longer exist are dropped when a record has doubled.
 
 mod mounts;
+mod starts;
 
 use super::build::Layers;
 use super::sessions::Founders;
-use crate::wire::Written;
+use crate::wire::{StartFiles, Written};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::write_watch::NameWatch;
 use mounts::{Mounts, Name};
 use rustix::event::{PollFd, PollFlags, poll};
-use std::collections::{BTreeMap, HashSet};
+use starts::Starts;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -47,6 +49,7 @@ struct State {
     mounts: Mounts,
     /// By the first process.
     runs: BTreeMap<Pid, Record>,
+    starts: Starts,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -64,7 +67,11 @@ impl Recorder {
         let this = Arc::new(Recorder {
             founders,
             sources: OnceLock::new(),
-            state: Mutex::new(State { mounts, runs }),
+            state: Mutex::new(State {
+                mounts,
+                runs,
+                starts: Starts::default(),
+            }),
         });
         (this.clone(), move || this.run())
     }
@@ -132,6 +139,45 @@ impl Recorder {
             .extend(paths.iter().filter_map(name));
     }
 
+    /// A service is about to start.
+    pub fn announce_start(&self, service: u64, living: &BTreeSet<u64>) {
+        let state = &mut *lock(&self.state);
+        state.starts.announce(service, living);
+        self.follow_starts(state);
+    }
+
+    /// A new start of a service takes over what the last one has written, so that a drain does not leave that behind.
+    pub fn add_start(&self, service: u64, StartFiles { run, paths }: StartFiles) {
+        let state = &mut *lock(&self.state);
+        self.catch_up(state);
+        let earlier = state.starts.add(service, run, paths);
+        if let Some((run, old)) = run.zip(earlier.and_then(|it| state.runs.remove(&it))) {
+            let record = state.runs.entry(run).or_default();
+            record.names.extend(old.names);
+            record.has_overflowed |= old.has_overflowed;
+        }
+    }
+
+    /// `None` if the service has not been on this node, or nothing is recorded.
+    pub fn start_files(&self, service: u64) -> Option<StartFiles> {
+        let state = &mut *lock(&self.state);
+        self.catch_up(state);
+        self.sources.get().and_then(|_| state.starts.of(service, &state.mounts))
+    }
+
+    /// The first open(2) after the last start ends the watch of opens.
+    fn follow_starts(&self, State { mounts, starts, .. }: &mut State) {
+        starts.tidy(mounts);
+        if let Some((watch, _)) = self
+            .sources
+            .get()
+            .filter(|_| mounts.has_opens != starts.are_under_way())
+        {
+            mounts.has_opens = !mounts.has_opens;
+            mounts.watch(watch);
+        }
+    }
+
     fn run(&self) {
         let (watch, mounts) = self.sources.wait();
         loop {
@@ -143,26 +189,35 @@ impl Recorder {
             }
             self.catch_up(&mut state);
             self.keep_limits(&mut state);
+            self.follow_starts(&mut state);
             drop(state);
             std::thread::sleep(PAUSE);
         }
     }
 
-    fn catch_up(&self, State { runs, .. }: &mut State) {
+    fn catch_up(&self, State { runs, starts, .. }: &mut State) {
         let Some((watch, _)) = self.sources.get() else { return };
         let mut last = (0, None);
-        self.forget_old_runs(runs);
+        self.forget_old_runs(runs, starts);
         let is_complete = watch.drain(|change| {
             if change.pid != last.0 {
-                self.forget_old_runs(runs);
+                self.forget_old_runs(runs, starts);
                 last = (
                     change.pid,
                     (change.pid > 0).then(|| self.founders.of_task(change.pid)).flatten(),
                 );
             }
-            let record = last.1.map(|run| runs.entry(run).or_default());
-            if let Some(record) = record.filter(|it| !it.has_overflowed) {
-                record.names.insert(Name::of(change));
+            let Some(run) = last.1 else { return };
+            let (is_change, is_of_file) = (!change.is_mere_open, !change.is_of_directory);
+            let name = Name::of(change);
+            if !is_change && is_of_file {
+                starts.note_open(run, &name);
+            }
+            if let Some(record) = is_change
+                .then(|| runs.entry(run).or_default())
+                .filter(|it| !it.has_overflowed)
+            {
+                record.names.insert(name);
             }
         });
         if !is_complete {
@@ -173,8 +228,9 @@ impl Recorder {
     }
 
     /// Takes the records away from the numbers that new runs have got.
-    fn forget_old_runs(&self, runs: &mut BTreeMap<Pid, Record>) {
+    fn forget_old_runs(&self, runs: &mut BTreeMap<Pid, Record>, starts: &mut Starts) {
         for (run, mut heirs) in self.founders.take_new_runs() {
+            starts.forget_run(run);
             if let Some(old) = runs.remove(&run) {
                 heirs.retain(|session| self.founders.of_task(session.0) == Some(*session));
                 runs.extend(heirs.into_iter().map(|session| (session, old.clone())));
@@ -182,7 +238,7 @@ impl Recorder {
         }
     }
 
-    fn keep_limits(&self, State { mounts, runs }: &mut State) {
+    fn keep_limits(&self, State { mounts, runs, .. }: &mut State) {
         for record in runs
             .values_mut()
             .filter(|it| it.names.len() > PRUNE_FROM.max(2 * it.pruned_to))

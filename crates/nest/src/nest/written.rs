@@ -2,7 +2,7 @@
 
 use super::Nest;
 use super::failure::unexpected;
-use crate::wire::{Answer, Request, Written};
+use crate::wire::{Answer, Request, StartFiles, Written};
 use dunlin_proto::ids::Pid;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -36,9 +36,34 @@ impl Nest {
 
     /// Records files that a run has brought along.
     pub fn add_written(&self, run: Pid, paths: Vec<Vec<u8>>) -> io::Result<()> {
+        self.tell_recorder(Request::AddWritten(run, paths))
+    }
+
+    /// Has init record what a service opens, which is about to start. `living` are all services.
+    pub fn announce_start(&self, service: u64, living: Vec<u64>) -> io::Result<()> {
+        self.tell_recorder(Request::AnnounceStart(service, living))
+    }
+
+    /// Tells the run of a service that has started or arrived, and adds to its record.
+    pub fn add_start_files(&self, service: u64, run: Option<Pid>, paths: Vec<Vec<u8>>) -> io::Result<()> {
+        self.tell_recorder(Request::AddStartFiles(service, StartFiles { run, paths }))
+    }
+
+    /// That record, if there is one.
+    pub fn start_files(&self, service: u64) -> io::Result<Option<StartFiles>> {
+        if self.0.version < SINCE_VERSION {
+            return Ok(None);
+        }
+        match self.0.connection.ask(Request::StartFiles(service), &[])?.answer {
+            Answer::StartFiles(files) => Ok(files),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    fn tell_recorder(&self, request: Request) -> io::Result<()> {
         if self.0.version < SINCE_VERSION {
             return Ok(());
         }
-        self.0.connection.ask(Request::AddWritten(run, paths), &[]).map(drop)
+        self.0.connection.ask(request, &[]).map(drop)
     }
 }

@@ -22,6 +22,8 @@ pub struct NameChange<'a> {
     pub name: &'a [u8],
     /// Whether the name was made, removed or renamed. Otherwise only its file has changed.
     pub is_of_entry: bool,
+    /// Whether the file was only opened.
+    pub is_mere_open: bool,
     /// Whether the file is a directory.
     pub is_of_directory: bool,
     /// Whether this process has made the change.
@@ -62,13 +64,21 @@ impl NameWatch {
     }
 
     /// Watches the whole file system of a directory for new names, and for files that were open for writing and are closed.
-    /// Returns its ID. It fails on a subvolume of Btrfs, and on an overlayfs without `nfs_export`.
-    pub fn add_file_system(&self, directory: impl AsFd) -> io::Result<u64> {
+    /// With `opens`, each open(2) is reported too. Returns its ID. It fails on a subvolume of Btrfs, and on an overlayfs
+    /// without `nfs_export`.
+    pub fn add_file_system(&self, directory: impl AsFd, opens: bool) -> io::Result<u64> {
         let (group, fd) = (self.0.as_raw_fd(), directory.as_fd().as_raw_fd());
-        let how = libc::FAN_MARK_ADD | libc::FAN_MARK_FILESYSTEM;
-        let mask = libc::FAN_CREATE | libc::FAN_MOVED_TO | libc::FAN_CLOSE_WRITE | libc::FAN_ONDIR;
-        // SAFETY: without a path, the call takes only integers.
-        check(unsafe { libc::fanotify_mark(group, how, mask, fd, std::ptr::null()) }.into())?;
+        let changes = libc::FAN_CREATE | libc::FAN_MOVED_TO | libc::FAN_CLOSE_WRITE | libc::FAN_ONDIR;
+        let for_opens = if opens {
+            libc::FAN_MARK_ADD
+        } else {
+            libc::FAN_MARK_REMOVE
+        };
+        for (how, mask) in [(libc::FAN_MARK_ADD, changes), (for_opens, libc::FAN_OPEN)] {
+            let how = how | libc::FAN_MARK_FILESYSTEM;
+            // SAFETY: without a path, the call takes only integers.
+            check(unsafe { libc::fanotify_mark(group, how, mask, fd, std::ptr::null()) }.into())?;
+        }
         Ok(rustix::fs::fstatvfs(directory)?.f_fsid)
     }
 
@@ -119,6 +129,7 @@ fn take<'a>(events: &mut &'a [u8], own: u32) -> Option<NameChange<'a>> {
         },
         name: name.split(|byte| *byte == 0).next()?,
         is_of_entry: mask & OF_ENTRIES != 0,
+        is_mere_open: mask & !libc::FAN_ONDIR == libc::FAN_OPEN,
         is_of_directory: mask & libc::FAN_ONDIR != 0,
         is_own: word(event, 20)? == own,
         pid: word(event, 20)? as i32,

@@ -22,7 +22,12 @@ const CAP_CHOWN: u64 = 1;
 
 /// The reply to a request. What is below a refused directory is not named.
 pub(super) fn check_all(own: &OwnFiles, request: &CheckFiles) -> Vec<PathRefusal> {
-    let left = BTreeMap::from_iter(request.rights.keys().map(|run| (*run, own.left.of(*run))));
+    let left = BTreeMap::from_iter(
+        request
+            .rights
+            .keys()
+            .map(|run| (*run, own.left.of(*run, &request.services))),
+    );
     let (root, mut missing, mut refusals) = (own.tasks.nest.root(), BTreeSet::new(), Vec::new());
     for entry in &request.entries {
         let Some((rights, left)) = request.rights.get(&entry.run).zip(left.get(&entry.run)) else {

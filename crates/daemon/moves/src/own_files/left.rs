@@ -1,8 +1,8 @@
-//! Which originals the runs have left on this node: one file for each run in `disk_dir/left-files`.
+//! Which originals the runs have left on this node: one file for each run or service in `disk_dir/left-files`.
 //!
 //! The list outlasts a reboot, because that is what a node is drained for.
 
-use super::messages::{EntryKind, FileEntry, FileState};
+use super::messages::{EntryKind, FileEntry, FileState, Services};
 use dunlin_nest::Record;
 use dunlin_proto::form;
 use dunlin_proto::ids::Pid;
@@ -43,7 +43,7 @@ pub(super) enum LeftFile {
 
 pub(super) struct LeftFiles {
     directory: PathBuf,
-    unstored: Mutex<BTreeMap<Pid, LeftList>>,
+    unstored: Mutex<BTreeMap<String, LeftList>>,
 }
 
 impl LeftFiles {
@@ -55,8 +55,8 @@ impl LeftFiles {
     }
 
     /// Notes what the runs of a move have left, in place of what they had left before.
-    pub(super) fn note(&self, entries: &BTreeMap<&[u8], &FileEntry>) {
-        let mut lists = BTreeMap::<Pid, LeftList>::new();
+    pub(super) fn note(&self, entries: &BTreeMap<&[u8], &FileEntry>, services: &Services) {
+        let mut lists = BTreeMap::<String, LeftList>::new();
         for entry in entries.values() {
             let first_name = if let EntryKind::Link(path) = &entry.kind {
                 entries.get(&path[..])
@@ -73,7 +73,7 @@ impl LeftFiles {
                 | EntryKind::Link(_)
                 | EntryKind::SocketLink(_) => continue,
             };
-            let list = lists.entry(entry.run).or_default();
+            let list = lists.entry(name_of(entry.run, services)).or_default();
             list.version = LeftList::VERSION;
             list.files.insert(entry.path.clone(), left);
         }
@@ -81,8 +81,9 @@ impl LeftFiles {
     }
 
     /// A list that cannot be read counts as empty, so that nothing is replaced.
-    pub(super) fn of(&self, run: Pid) -> LeftList {
-        let stored = || form::decode(&fs::read(self.directory.join(run.to_string())).ok()?).ok();
+    pub(super) fn of(&self, run: Pid, services: &Services) -> LeftList {
+        let run = name_of(run, services);
+        let stored = || form::decode(&fs::read(self.directory.join(&run)).ok()?).ok();
         let list = lock(&self.unstored).get(&run).cloned().or_else(stored);
         list.filter(|it| it.version == LeftList::VERSION).unwrap_or_default()
     }
@@ -95,7 +96,7 @@ impl LeftFiles {
             .create(&self.directory)?;
         let lists = lock(&self.unstored).clone();
         for (run, list) in &lists {
-            File::create(self.directory.join(run.to_string()))?.write_all(&form::encode(list)?)?;
+            File::create(self.directory.join(run))?.write_all(&form::encode(list)?)?;
         }
         let dated = |entry: io::Result<fs::DirEntry>| {
             let entry = entry.ok()?;
@@ -111,4 +112,11 @@ impl LeftFiles {
         lock(&self.unstored).retain(|run, _| !lists.contains_key(run));
         Ok(())
     }
+}
+
+/// All starts of a service have one list.
+fn name_of(run: Pid, services: &Services) -> String {
+    services
+        .get(&run)
+        .map_or_else(|| run.to_string(), |it| format!("service-{it:x}"))
 }

@@ -14,6 +14,9 @@ use std::path::Path;
 pub(super) const MAX_BYTES: u64 = 32 << 20;
 pub(super) const MAX_NAMES: usize = 2000;
 
+/// The runs that are starts of services, with the numbers of those.
+pub(super) type Services = BTreeMap<Pid, u64>;
+
 /// One name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileEntry {
@@ -76,6 +79,7 @@ pub(super) type PathRefusal = (Vec<u8>, String);
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct CheckFiles {
     pub(super) rights: BTreeMap<Pid, Rights>,
+    pub(super) services: Services,
     pub(super) entries: Vec<FileEntry>,
 }
 
@@ -86,6 +90,7 @@ request!(CheckFiles, "check-files", Vec<PathRefusal>);
 pub(super) struct PlaceFiles {
     pub(super) by: MoveId,
     pub(super) rights: BTreeMap<Pid, Rights>,
+    pub(super) services: Services,
     pub(super) entries: Vec<(FileEntry, Vec<FilePatch>)>,
     /// The paths that the destination has of a run, and that do not exist at the source.
     pub(super) gone: Vec<(Pid, Vec<u8>)>,

@@ -3,7 +3,7 @@
 use super::OwnFiles;
 use super::conflicts::has_writer;
 use super::disk::Node;
-use super::messages::{EntryKind, FileEntry, MAX_BYTES, MAX_NAMES, PathRefusal, bytes_of, path_of};
+use super::messages::{EntryKind, FileEntry, MAX_BYTES, MAX_NAMES, PathRefusal, Services, bytes_of, path_of};
 use super::places::{Place, Places, is_transient, volume_for};
 use crate::Asker;
 use dunlin_checkpoint::capture::Source;
@@ -37,13 +37,14 @@ pub(crate) struct Parcel {
     /// The processes whose paths mean other files, as those of a sandbox do.
     outside: BTreeSet<Pid>,
     is_tree: bool,
-    is_lenient: bool,
+    pub(super) is_lenient: bool,
 }
 
 pub(super) struct Run {
     /// The process that its obstacles name.
     pid: Pid,
     pub(super) rights: Rights,
+    service: Option<u64>,
     places: Places,
     /// A file that has not changed since this second was only opened for writing.
     since: i64,
@@ -111,6 +112,13 @@ impl Parcel {
 
     pub(super) fn rights(&self) -> BTreeMap<Pid, Rights> {
         self.runs.iter().map(|(run, it)| (*run, it.rights.clone())).collect()
+    }
+
+    pub(super) fn services(&self) -> Services {
+        self.runs
+            .iter()
+            .filter_map(|(run, it)| Some((*run, it.service?)))
+            .collect()
     }
 
     pub(super) fn records(&self) -> io::Result<Records> {
@@ -439,9 +447,10 @@ impl Run {
             pid,
             places: Places::new(elsewhere, &hosts, Some(rights.user)),
             rights,
-            // The clock of files lags.
+            service: row.as_ref().and_then(|it| Some(it.instance?.service)),
+            // The clock of files lags. A service also has the files of its earlier starts.
             since: row
-                .filter(|_| is_home)
+                .filter(|it| is_home && it.instance.is_none_or(|it| it.number == 0))
                 .map_or(i64::MIN, |it| (it.started_ms / 1000) as i64 - 1),
         }
     }

@@ -98,6 +98,22 @@ pub(super) fn is_transient(path: &Path) -> bool {
     path.extension().is_some_and(|it| it == "pid" || it == "lock")
 }
 
+/// Whether the package manager has installed a file. Nodes have different versions of those during an upgrade.
+pub(super) fn is_of_package(path: &Path) -> bool {
+    path.starts_with("/usr") && !path.starts_with("/usr/local")
+}
+
+/// Whether each machine has a version of its own of a file that many programs read, or none.
+pub(super) fn is_per_machine(path: &Path) -> bool {
+    const IN_ETC: &str = "hostname hosts resolv.conf machine-id mailname fstab localtime timezone ld.so.cache passwd group shadow \
+        gshadow debian_version ssl/certs ssl/private/ssl-cert-snakeoil.key mysql/debian.cnf";
+    let is_in_etc = |name: &Path| IN_ETC.split(' ').any(|it| name.starts_with(it));
+    path.strip_prefix("/etc").is_ok_and(is_in_etc)
+        || ["/run", "/var/log", "/var/lib/dbus"]
+            .iter()
+            .any(|it| path.starts_with(it))
+}
+
 /// The directory that a hint names as a volume for a file. Root may paste it into a shell, and a user has chosen the name.
 pub(crate) fn volume_for(path: &Path) -> &str {
     let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));

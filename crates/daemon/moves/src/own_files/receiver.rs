@@ -73,7 +73,7 @@ impl Receiver {
         let (root, mut reply) = (own.tasks.nest.root(), PlacedFiles::default());
         for (run, rights) in request.rights {
             self.runs.entry(run).or_insert_with(|| {
-                let left = own.left.of(run);
+                let left = own.left.of(run, &request.services);
                 reply.left.extend(left.files.keys().map(|path| (run, path.clone())));
                 (rights, left)
             });

@@ -57,7 +57,11 @@ impl Sender {
 
     /// Sends the files for the first time.
     pub(crate) fn begin(&mut self, sources: &[&Source]) -> Result<(), CaptureError> {
-        let may_return = sources.iter().any(|it| it.plan.image.lineage.moves > 0);
+        let services = self.parcel.services();
+        for (run, service) in &services {
+            self.parcel.own.pass_start_files(*service, Some(*run), self.to)?;
+        }
+        let may_return = !services.is_empty() || sources.iter().any(|it| it.plan.image.lineage.moves > 0);
         self.send(self.parcel.examine(sources)?, may_return)
     }
 
@@ -90,7 +94,8 @@ impl Sender {
             return;
         }
         let (own, entries) = (&self.parcel.own, self.sent.values().map(|it| &it.finding.entry));
-        own.left.note(&entries.map(|it| (&it.path[..], it)).collect());
+        own.left
+            .note(&entries.map(|it| (&it.path[..], it)).collect(), &self.parcel.services());
         let directories = self.sent.keys().filter_map(|path| path.parent()).map(bytes_of);
         lock(&own.unsynced).entry(self.to).or_default().extend(directories);
     }
@@ -127,6 +132,7 @@ impl Sender {
         let request = PlaceFiles {
             by,
             rights,
+            services: self.parcel.services(),
             entries,
             gone,
         };

@@ -58,7 +58,7 @@ impl Drain {
         for warning in self.warnings() {
             tell(Progress::Warning(warning));
         }
-        self.lasting_users()
+        Ok([self.lasting_users()?, self.plan_services(scope)?].concat())
     }
 
     /// The first node that would take a group, or the obstacles at the last one.

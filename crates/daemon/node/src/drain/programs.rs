@@ -285,6 +285,7 @@ impl Sender<'_> {
             }
         };
         let (to, mode) = (reports[0].to.clone(), reports[0].mode);
+        drain.note_new_files(group.map_or(&[], |it| &it.services), &to);
         self.remaining = match is_light && reports.len() == 1 && self.remaining > 1 {
             true => self.remaining - 1,
             false => drain.programs_here().map_or(0, |it| it.len() as u32),

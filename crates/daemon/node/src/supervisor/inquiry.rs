@@ -1,14 +1,16 @@
 //! Asks all living nodes what has become of instances.
 
-use super::Supervisor;
+use super::{Supervisor, decode};
 use dunlin_cluster::services::{Fate, Testimony, fate};
-use dunlin_peers::failure::{not_yet, unreachable};
-use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request};
+use dunlin_peers::failure::{nest_failure, not_yet, unreachable};
+use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request, timers};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
 use dunlin_proto::register::Instance;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::rights::Rights;
+use dunlin_tasks::lifecycle::IdleService;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -61,6 +63,33 @@ impl Supervisor {
             }));
         }
         Ok(fates)
+    }
+
+    /// The services that need the files of this node, and run nowhere.
+    pub fn idle_services(&self) -> Result<Vec<IdleService>, Failure> {
+        let ask = || {
+            let (table, mut idle) = (self.tasks.peers.members.table(), Vec::new());
+            let mut all = table.register.services.clone();
+            all.retain(|_, it| it.files == self.tasks.peers.own() && !it.is_portable);
+            let fates = self.inquire(&Vec::from_iter(all.values().map(|it| it.instance)), &table)?;
+            for ((name, service), fate) in all.into_iter().zip(fates) {
+                if !matches!(
+                    fate.ok_or_else(|| not_yet("a service of this node is being started"))?,
+                    Fate::Runs(_)
+                ) {
+                    let starter = decode(&service.launch).map_err(nest_failure)?.starter;
+                    let rights = Rights {
+                        user: starter.uid,
+                        group: starter.gid,
+                        groups: starter.groups,
+                        capabilities: if starter.uid == 0 { u64::MAX } else { 0 },
+                    };
+                    idle.push(IdleService { name, service, rights });
+                }
+            }
+            Ok(idle)
+        };
+        timers::retry(5 * LOOK_WITHIN, LOOK_WITHIN / 20, ask, Result::is_err)
     }
 
     fn ask_singly(&self, node: Slot, instance: Instance) -> Result<Option<Testimony>, PeerError> {

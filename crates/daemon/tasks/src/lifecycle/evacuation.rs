@@ -2,6 +2,8 @@
 
 use dunlin_proto::control::{Failure, Obstacle};
 use dunlin_proto::ids::Slot;
+use dunlin_proto::register::Service;
+use dunlin_sys::rights::Rights;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::time::Instant;
@@ -54,6 +56,16 @@ impl Transfer {
         left.hash(&mut hasher);
         (!left.is_empty()).then(|| Transfer(hasher.finish()))
     }
+}
+
+/// A service between two starts.
+pub struct IdleService {
+    /// Its name.
+    pub name: String,
+    /// Its entry in the register.
+    pub service: Service,
+    /// The rights with which it starts.
+    pub rights: Rights,
 }
 
 /// An IPC object that a drained node still has.

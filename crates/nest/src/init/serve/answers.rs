@@ -165,6 +165,15 @@ impl Server {
                 self.recorder.add(run, &paths);
                 Answer::Done.into()
             }
+            Request::AnnounceStart(service, living) => {
+                self.recorder.announce_start(service, &living.into_iter().collect());
+                Answer::Done.into()
+            }
+            Request::AddStartFiles(service, files) => {
+                self.recorder.add_start(service, files);
+                Answer::Done.into()
+            }
+            Request::StartFiles(service) => Answer::StartFiles(self.recorder.start_files(service)).into(),
             Request::Reapers => Answer::Reapers(self.reapers.all()).into(),
             Request::SetReaper(pid, reaps) => {
                 self.reapers.set(pid.0, reaps);

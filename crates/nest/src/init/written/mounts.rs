@@ -45,6 +45,8 @@ impl Name {
 pub struct Mounts {
     /// Nothing at or below these paths is recorded.
     pub except: Vec<PathBuf>,
+    /// Whether opens are reported too.
+    pub has_opens: bool,
     layers: Layers,
     /// A bind mount of a directory comes before the mount of its whole file system.
     watched: Vec<Mount>,
@@ -61,6 +63,7 @@ impl Mounts {
     pub fn new(layers: Layers) -> Mounts {
         Mounts {
             except: Vec::new(),
+            has_opens: false,
             layers,
             watched: Vec::new(),
         }
@@ -84,7 +87,7 @@ impl Mounts {
         wanted.sort_by_key(|it| (std::cmp::Reverse(it.top.components().count()), it.id));
         let watch = |it: &mounts::MountInfo| {
             Some(Mount {
-                file_system: watch.add_file_system(self.top(&it.point)?).ok()?,
+                file_system: watch.add_file_system(self.top(&it.point)?, self.has_opens).ok()?,
                 point: it.point.clone(),
                 device: it.device,
             })
