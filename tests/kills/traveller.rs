@@ -201,7 +201,7 @@ impl Traveller {
             let name = self.family[i].0.clone();
             assert_eq!(digest, self.digest, "{name}: {when}");
             assert_eq!(
-                self.ask(i, "turns.clear() or turns.extend([0, 0])", when),
+                self.ask(i, "turns.__setitem__(slice(2), [0, 0])", when),
                 "None",
                 "{when}"
             );
