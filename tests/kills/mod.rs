@@ -9,10 +9,11 @@ mod orderly;
 mod relatives;
 mod traveller;
 
+use crate::support::Workshop;
 use crate::support::chance::kill_steps;
-use crate::support::fuse::await_keepers;
-use dunlin_lab::Lab;
+use crate::support::fuse::{await_keepers, kill_in_moves};
 use dunlin_lab::harness::request;
+use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, WaitFor};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -130,6 +131,21 @@ fn a_source_killed_at_any_step_leaves_one_family() {
 #[test]
 fn a_destination_killed_at_any_step_leaves_one_family() {
     killed_at_every_step("destination-tree", Role::Destination, 1, 79);
+}
+
+#[test]
+fn a_source_killed_at_any_step_spares_a_program_that_reads_the_clock() {
+    let (lab, workshop) = (
+        Lab::up("clock-reader", &Options::default()),
+        Workshop::new("clock-reader"),
+    );
+    let pid = lab.node("n1").run_detached(&[workshop.compile("clock_reader.c")]);
+    kill_in_moves(&lab, pid, true, 29, |when, make_move| {
+        make_move();
+        lab.until(&format!("it runs: {when}"), |rows| {
+            rows.iter().any(|it| it.pid == pid && it.state == 'R')
+        });
+    });
 }
 
 mod soak {

@@ -10,6 +10,7 @@ mod essence;
 mod leave;
 mod stopping;
 mod tmpfs;
+mod vdso;
 
 pub use leave::LeftBehind;
 pub(in crate::capture) use leave::{Keeper, leave_image};

@@ -9,16 +9,15 @@ use dunlin_process::tracee::borrowed::Borrowed;
 use dunlin_process::tracee::known_sleeps::monotonic_ns;
 use dunlin_process::tracee::note::Note;
 use dunlin_process::tracee::registers::abort_sequence;
-use dunlin_process::tracee::stop::{STOP_PATIENCE, await_stop};
+use dunlin_process::tracee::stop::STOP_PATIENCE;
 use dunlin_process::tracee::trap::Trap;
-use dunlin_process::tracee::{SIGTRAP, STEP_MASK, ended, sleep, waker, writes};
+use dunlin_process::tracee::{ended, sleep, waker, writes};
 use dunlin_process::traits::ThreadRights;
 use dunlin_process::{parallel, steps};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Status;
-use dunlin_sys::ptrace::{Options, Registers, Running, Stop};
-use dunlin_sys::restart::{ERESTART_RESTARTBLOCK, ERESTARTSYS};
+use dunlin_sys::ptrace::{Options, Running, Stop};
 use dunlin_sys::script::Held;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -196,8 +195,7 @@ impl Source {
         loop {
             let (deadline, is_last) = (Instant::now() + patience, catch.running.is_empty());
             for thread in catch.running.drain(..) {
-                let stopped = await_stop(self.pid, thread, deadline);
-                match stopped.and_then(|(thread, stop)| Ok((Borrowed::new(thread)?, stop))) {
+                match self.stop_outside_vdso(thread, deadline) {
                     Ok((thread, stop)) => {
                         if let Stop::Group(signal) = stop {
                             catch.stopped_by = Some(signal);
@@ -261,7 +259,7 @@ impl Source {
         // From here on, the thread's state changes. If this daemon dies, the next one restores it from the arena.
         self.foothold.arena.hold(slot, thread.own());
         thread.block_signals()?;
-        self.leave_vdso(&mut thread)?;
+        self.step_out_of_vdso(&mut thread)?;
         let again = self.sleeps.again(self.host, host_tid, &thread.own().registers);
         if let Some(again) = again {
             thread.own_mut().registers = again;
@@ -294,36 +292,5 @@ impl Source {
         let tid = Pid(status.nest_pid());
         self.tids.insert(host_tid, tid);
         Ok(tid)
-    }
-
-    /// Single-steps a thread out of the vDSO. The code there combines clock data of this machine's kernel. It must not
-    /// continue with the data of another machine.
-    fn leave_vdso(&self, thread: &mut Borrowed) -> Result<(), CaptureError> {
-        const MAX_STEPS: u32 = 4000;
-        /// The results by which the kernel restarts a system call.
-        const RESTARTS: std::ops::RangeInclusive<i64> = ERESTART_RESTARTBLOCK..=ERESTARTSYS;
-        // A thread that waits in a system call is not reading a clock.
-        let waits = |r: &Registers| (r.orig_rax as i64) >= 0 && RESTARTS.contains(&(r.rax as i64));
-        let reads = |r: &Registers| self.is_in_vdso(r.rip) && !waits(r);
-        if !reads(&thread.own().registers) {
-            return Ok(());
-        }
-        // A pending SIGTRAP that the program blocks would look like the end of a step, and be lost.
-        let is_trap = |info: &[u8; 128]| info[..4] == SIGTRAP.to_le_bytes();
-        if thread.pending_signals(false)?.iter().any(is_trap) || thread.pending_signals(true)?.iter().any(is_trap) {
-            return Err(CaptureError::Kernel {
-                what: "freezing",
-                source: "it reads a clock while a SIGTRAP waits for it; try again".into(),
-            });
-        }
-        thread.set_signal_mask(STEP_MASK)?;
-        for _ in 0..MAX_STEPS {
-            if !reads(&thread.own().registers) {
-                break;
-            }
-            thread.step()?;
-            thread.own_mut().registers = thread.registers()?;
-        }
-        Ok(thread.block_signals()?)
     }
 }
