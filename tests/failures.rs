@@ -49,15 +49,6 @@ fn a_socket_is_refused_by_its_number() {
 }
 
 #[test]
-fn a_counter_and_a_timer_that_a_staying_process_shares_are_refused() {
-    refused(
-        "counter",
-        "os.eventfd(0); ctypes.CDLL(None).timerfd_create(1, 0); os.fork() or time.sleep(1000)",
-        &["eventfd", "timerfd", "has it too"],
-    );
-}
-
-#[test]
 fn memory_that_a_staying_process_shares_is_refused_by_its_name() {
     refused(
         "shared",

@@ -35,11 +35,23 @@ fn a_child_takes_the_parent_along_with_which_it_shares_an_object() {
             "os.write(it, b'1')",
             "int(os.read(it, 1))",
         ),
+        (
+            "a timerfd",
+            "it = libc.timerfd_create(1, 0)",
+            "libc.timerfd_settime(it, 0, bytes(24) + bytes([1]) + bytes(7), None)",
+            "os.read(it, 8)[0]",
+        ),
+        (
+            "an inotify instance",
+            "it = libc.inotify_init()",
+            "libc.inotify_add_watch(it, b'.', 0x100); os.mkdir('d')",
+            "os.read(it, 99)[0]",
+        ),
     ];
     for (number, (what, make, send, receive)) in cases.into_iter().enumerate() {
         let mut top = Agent::start_detached(&lab, &workshop, &format!("top{number}"));
         let mut parent = top.fork(&format!("parent{number}"));
-        does(&mut parent, &["import select", make]);
+        does(&mut parent, &["import select; libc = ctypes.CDLL(None)", make]);
         let mut child = parent.fork(&format!("child{number}"));
         let (asked, other) = (child.pid.to_string(), parent.pid);
         let verdict = must(&lab, &["can-move", &asked, "n2"]);

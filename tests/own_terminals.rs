@@ -71,12 +71,9 @@ fn a_session_gets_the_signals_of_its_terminal_and_none_of_a_move() {
     );
     let mut member = job.fork("member");
     it.lab.until_children_are_old(job.pid);
-    for (pid, why) in [
-        (holder.pid, "uses its terminal"),
-        (member.pid, "the master of this terminal stays"),
-    ] {
-        let refusal = format!("{:?}", it.lab.can_move(pid, Some("n2")));
-        assert!(refusal.contains(why), "{refusal}");
+    for (pid, node) in [(holder.pid, "n2"), (member.pid, "n1")] {
+        let reports = it.lab.move_as(dunlin_lab::harness::request(pid, node)).unwrap();
+        assert_eq!(reports.len(), 4, "the whole session moves with its terminal");
     }
     for node in ROUTE {
         it.lab.move_tree(holder.pid, node);

@@ -62,12 +62,12 @@ fn a_service_starts_again_until_it_succeeds_or_is_stopped() {
         rows.iter().any(|row| row.command == "sleep 1000")
     });
     assert_eq!(events(&lab, "restarted").len(), 3);
-    lab.signal_daemon("n2", 9);
+    lab.signal_daemon("n3", 9);
     for (verb, code) in [("kill", 5), ("logs", 5), ("wait", 125)] {
         let output = lab.dunlin(&["--node", "n1", verb, "web"]);
         assert_eq!(output.status.code(), Some(code), "its daemon is away: {output:?}");
     }
-    lab.start_daemon("n2");
+    lab.start_daemon("n3");
     assert_eq!(must(&lab, &["stop", "web", "--timeout", "1"]), "web has stopped\n");
     assert!(lab.ps().is_empty() && !must_tell(&lab).contains("web"));
     assert_eq!(lab.dunlin(&["stop", "web"]).status.code(), Some(3));

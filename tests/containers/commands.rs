@@ -152,7 +152,7 @@ fn a_start_on_a_full_disk_leaves_nothing() {
 
 /// A new file service numbers the files anew, as one does after a reboot.
 #[test]
-fn a_service_starts_on_its_first_node_after_the_owner_of_its_files_was_lost() {
+fn a_service_starts_again_after_the_owner_of_its_files_was_lost() {
     let it = Dock::new("box-return", "shell");
     let first = it.start(&["--restart", "always", "--", "sleep", "1000"]);
     let is_served_by = |node: &str| {
@@ -173,6 +173,7 @@ fn a_service_starts_on_its_first_node_after_the_owner_of_its_files_was_lost() {
     until("it runs again", || !events(&it.lab, "restarted").is_empty());
     assert_eq!(events(&it.lab, "unstarted"), [""; 0]);
 
+    must(&it.lab, &["move", "box", "n1"]);
     until("its files have returned", || is_served_by("n1"));
     must(&it.lab, &["lab", "off", "n1"]);
     until("status tells", || {
