@@ -32,6 +32,8 @@ impl Source {
             if !self.reads_clock(&thread) || stop != Stop::Interrupt || runs == MAX_RUNS || !has_time() {
                 return Ok((thread, stop));
             }
+            // The wait has suspended its seccomp filters.
+            thread.apply_filters()?;
             (running, runs) = (thread.into_thread().resume(0)?, runs + 1);
             std::thread::sleep(LONGER_BY * runs);
             // This fails if the thread has just ended, which the wait finds out.
