@@ -189,9 +189,8 @@ fn a_service_starts_anew_after_a_reboot_of_the_node_with_its_files() {
     disks.restore_power("n1");
     lab.until("both run anew", |rows| {
         let named = |name| rows.iter().find(|row| row.name.as_deref() == Some(name));
-        // The new nest of n1 may use a PID again.
         named("by-volume").is_some_and(|row| row.pid != by_volume)
-            && named("by-root").is_some_and(|row| row.node == "n1")
+            && named("by-root").is_some_and(|row| row.pid != by_root && row.node == "n3")
     });
     let killed = events(&lab, "killed");
     assert!(
