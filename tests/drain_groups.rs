@@ -1,8 +1,8 @@
 //! A drain moves a run in one piece or leaves it untouched, tells its plan beforehand, and keeps to its time.
 
-use crate::support::Workshop;
 use crate::support::agent::{Agent, STICK};
 use crate::support::commands::{events, must, shut_down, start};
+use crate::support::{Workshop, until, until_it_says};
 use dunlin_lab::{Lab, Options};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -180,4 +180,29 @@ fn a_drain_ends_at_its_timeout_and_tries_no_further_group() {
     });
     let again = must(&lab, &["drain", "n1", "--timeout", "100"]);
     assert!(again.contains(&format!("process {next} runs on")), "{again}");
+}
+
+#[test]
+fn a_log_goes_on_when_its_run_returns_to_a_node_that_has_lost_its_power() {
+    let (lab, workshop) = (
+        Lab::up("log-returns", &Options::default()),
+        Workshop::new("log-returns"),
+    );
+    let mut agent = Agent::start_detached(&lab, &workshop, "agent");
+    must(&lab, &["drain", "n1"]);
+    must(&lab, &["lab", "off", "n1"]);
+    until("it is called dead", || {
+        must(&lab, &["--node", "n2", "events"]).contains("is dead")
+    });
+    must(&lab, &["lab", "on", "n1"]);
+    // That takes away the piece of the log which the power cut has brought back.
+    until("it is drained again", || lab.dunlin(&["drain", "n1"]).status.success());
+    until("it takes programs in", || {
+        lab.dunlin(&["drain", "n1", "--undo"]).status.success()
+    });
+    until("it has returned", || {
+        lab.dunlin(&["move", &agent.pid.to_string(), "n1"]).status.success()
+    });
+    agent.ask("os.write(1, b'returned')");
+    until_it_says(&lab, agent.pid, "returned");
 }

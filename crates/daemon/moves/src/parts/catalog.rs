@@ -1,8 +1,9 @@
 //! The rows of runs follow their processes, so that names and logs need no other node.
 
 use super::{DestinationPart, Outlook, Part, SourcePart};
-use crate::Needs;
 use crate::error::ArrivalError;
+use crate::{Asker, Needs};
+use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_peers::{PeerError, Peers};
@@ -12,7 +13,7 @@ use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_runs::catalog::{AddRuns, Catalog};
 use dunlin_tasks::Tasks;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -53,6 +54,22 @@ impl Part for CatalogPart {
 }
 
 impl SourcePart for AtSource {
+    /// The destination opens the streams next. A run's origin may have forgotten in a power cut that the run is spread, and
+    /// would then log its output where nobody finds it.
+    fn accepted(&mut self, sources: &[&Source], _: Asker, _: bool) -> Result<(), CaptureError> {
+        let CatalogPart { peers, catalog } = &self.part;
+        let runs = BTreeSet::from_iter(sources.iter().flat_map(|it| it.streams()).map(|(run, _)| run));
+        let spread = runs
+            .into_iter()
+            .filter_map(|run| catalog.get(run))
+            .filter(|it| it.is_spread);
+        let rows = Vec::from_iter(spread.map(|row| (row, false)));
+        if !rows.is_empty() {
+            peers.ask(self.destination, &AddRuns(rows)).map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
     fn prepare(&mut self, outlook: &Outlook<'_>) -> Result<usize, CaptureError> {
         let (CatalogPart { peers, catalog }, all) = (&self.part, &outlook.examined);
         let of_streams = all.iter().flat_map(|source| source.streams());
