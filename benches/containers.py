@@ -1,6 +1,8 @@
-"""What a container costs: its clients' pause in a move, its freeze, its start, and programs that it starts. The peer is podman."""
+"""What a container costs: its clients' pause in a move, its freeze, its start, programs that it starts, and a failover. The peer is podman."""
 
 import contextlib
+import functools
+import json
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -97,5 +99,24 @@ def start(lab: Lab, quick: bool) -> Iterator[Row]:
             yield row("start", figure, "ms", own, against="podman, ms", reference=median(peer), at_most=most, goal="≤ 1" if most else "")
 
 
+def failover(lab: Lab, quick: bool) -> Iterator[Row]:
+    """The node of a read-only redis loses its power. A client asks at the address of another node."""
+    run(HERE.parent / "scripts/make-image", lab.work / "layout", "redis")
+    noticed, answered = [], []
+    for _ in range(1 if quick else 5):
+        with Lab(lab.dunlin, 3, ["--own-files"]) as apart:
+            image, address = f"oci:{lab.work}/layout:redis", addresses(apart)[0]
+            apart.call("run", "-d", "--restart", "always", "--read-only", "--image", image, "--", *REDIS, node="n3")
+            ping = functools.partial(client, apart, "timeout", "0.2", "redis-cli", "-h", address, "ping")
+            again(ping, "the first start of redis")
+            apart.command("lab", "off", "--name", apart.name, "n3")
+            began = time.time()
+            again(ping, "the next start of redis", 60)
+            answered.append(time.time() - began)
+            events = map(json.loads, apart.call("events", "--json").splitlines())
+            noticed.append(min(it["at_ms"] for it in events if it["kind"] == "dead") / 1e3 - began)
+    yield row("failover", "until redis answers again", "s", answered, against="s until the death is noticed", reference=median(noticed), at_most=2, goal="≤ 2")
+
+
 if __name__ == "__main__":
-    main("containers", __doc__, [pause, freeze, start])
+    main("containers", __doc__, [pause, freeze, start, failover])

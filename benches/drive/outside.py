@@ -55,9 +55,9 @@ def client(lab, *command, **more):
     return run(lab.dunlin, "lab", "exec", "client", "--name", lab.name, "--", *command, **more)
 
 
-def again(attempt, what):
+def again(attempt, what, seconds=10):
     """A listening socket is known to the other nodes a moment after it listens."""
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + seconds
     while True:
         try:
             return attempt()

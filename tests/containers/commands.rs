@@ -1,22 +1,9 @@
 //! `run --image`, `exec` and `images prune`.
 
-use super::{Dock, has, said};
+use super::{Dock, directories, has, said};
 use crate::support::commands::{events, must, rows};
 use crate::support::until;
 use dunlin_lab::harness::binary_under_test;
-
-/// The directories of containers on all nodes.
-fn directories(it: &Dock) -> String {
-    ["n1", "n2", "n3"]
-        .map(|node| {
-            it.lab
-                .node(node)
-                .run(&["ls", "/var/lib/dunlin-containers"])
-                .wait()
-                .stdout
-        })
-        .concat()
-}
 
 #[test]
 fn the_image_gives_what_the_command_does_not() {

@@ -3,6 +3,7 @@
 mod commands;
 mod enclosed;
 mod escapes;
+mod failover;
 mod images;
 mod moves;
 mod options;
@@ -88,6 +89,19 @@ impl Dock {
     fn exec(&self, script: &str) -> String {
         must(&self.lab, &["--node", "n3", "exec", "box", "sh", "-ec", script])
     }
+}
+
+/// The directories of containers on all nodes.
+fn directories(it: &Dock) -> String {
+    ["n1", "n2", "n3"]
+        .map(|node| {
+            it.lab
+                .node(node)
+                .run(&["ls", "/var/lib/dunlin-containers"])
+                .wait()
+                .stdout
+        })
+        .concat()
 }
 
 /// All that a command has printed, which must have ended with this code.

@@ -27,6 +27,9 @@ pub struct RestartArgs {
     /// Send SIGKILL if it has not ended after so many seconds
     #[arg(short, long, value_name = "SECONDS", default_value_t = stop::GRACE_SECONDS)]
     timeout: u32,
+    /// Give a service a new container from its image, on the node that is asked; the old one's files stay where they are
+    #[arg(long)]
+    fresh: bool,
 }
 
 /// `dunlin rm`.
@@ -60,9 +63,23 @@ pub fn inspect(args: InspectArgs, target: &Target) -> Outcome {
     }
 }
 
-pub fn restart(RestartArgs { program, timeout }: RestartArgs, target: &Target) -> Outcome {
-    let (name, grace_seconds) = (plain(&program), timeout);
-    match ask(ProgramRequest::Restart { program, grace_seconds }, target)? {
+pub fn restart(
+    RestartArgs {
+        program,
+        timeout,
+        fresh,
+    }: RestartArgs,
+    target: &Target,
+) -> Outcome {
+    let (name, grace_seconds, is_fresh) = (plain(&program), timeout, fresh);
+    match ask(
+        ProgramRequest::Restart {
+            program,
+            grace_seconds,
+            is_fresh,
+        },
+        target,
+    )? {
         Reply::Restarted(pid) => exit::print(&format!("{name} has started again, as process {pid}\n")),
         other => Err(exit::unexpected(other)),
     }

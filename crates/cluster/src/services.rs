@@ -10,6 +10,7 @@ use dunlin_proto::members::Members;
 use dunlin_proto::register::{Instance, Register, Restart, Service};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The pause after the first early end. It doubles with each one.
@@ -17,6 +18,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// An instance that has run for so long has not ended early.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
+/// So many nodes have the image of a service that fails over.
+const IMAGE_COPIES: usize = 2;
 
 /// What one node knows of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,16 +168,34 @@ pub fn place(service: &Service, table: &Members) -> Option<(Slot, Slot)> {
     let own = [(node, files), (files, files)]
         .into_iter()
         .find(|(node, files)| is_open(table, *node) && is_open(table, *files));
-    let count = |node: &Slot| table.register.services.values().filter(|it| it.node == *node).count();
     let others = open_nodes(table).filter(|_| service.is_portable);
     // A drained node still serves its files, and its drain names the services that use them.
     let from_afar = (is_open(table, node) && table.is_living(files)).then_some((node, files));
     own.or_else(|| {
         others
-            .min_by_key(|it| (*it != node, count(it)))
+            .min_by_key(|it| (*it != node, services_on(table, *it)))
             .map(|node| (node, node))
     })
     .or(from_afar)
+}
+
+/// The next node that is to fetch the image of a service which fails over. `holders` take programs in, and have it.
+pub fn spare_for(table: &Members, holders: &BTreeSet<Slot>, refusing: &BTreeSet<Slot>) -> Option<Slot> {
+    let others = open_nodes(table).filter(|it| !holders.contains(it) && !refusing.contains(it));
+    let best = others.min_by_key(|it| services_on(table, *it));
+    best.filter(|_| holders.len() < IMAGE_COPIES)
+}
+
+/// Gives the successor of a dead node's service to a node that has its image, so that it starts without a fetch.
+pub fn prefer_holder(next: &mut Service, table: &Members, holders: &BTreeSet<Slot>) {
+    let ready = open_nodes(table).filter(|it| holders.contains(it));
+    if let Some(node) = ready.min_by_key(|it| (*it != next.node, services_on(table, *it))) {
+        (next.node, next.files) = (node, node);
+    }
+}
+
+fn services_on(table: &Members, node: Slot) -> usize {
+    table.register.services.values().filter(|it| it.node == node).count()
 }
 
 fn open_nodes(table: &Members) -> impl Iterator<Item = Slot> {

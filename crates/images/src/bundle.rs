@@ -2,13 +2,15 @@
 
 mod data;
 
+pub use data::check_root;
+
 use crate::confinement::{CAPABILITIES, SeccompFilter};
 use crate::settings::{self, HealthCheck, Process, Settings};
 use crate::store::Store;
 use crate::stored::{self, FIRST_VERSION, Image, ROOT, VERSION};
 use crate::{inside, users};
 use dunlin_proto::containers::{Container, ContainerId, MASKED_PATHS, READ_ONLY_PATHS};
-use dunlin_proto::control::{ContainerRow, Inspection, RunSpec, Tmpfs, VolumeUse, WindowSize};
+use dunlin_proto::control::{ContainerRow, Inspection, RootUse, RunOptions, RunSpec, Tmpfs, VolumeUse, WindowSize};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::problem::Problem;
 use dunlin_proto::register::Restart;
@@ -54,11 +56,41 @@ pub struct Bundle {
     restart: Option<Restart>,
     #[serde(default)]
     tty: Option<WindowSize>,
+    /// Whether it cannot change the files of its image.
+    #[serde(default)]
+    pub has_read_only_root: bool,
+    /// The service that makes a new container at each start.
+    #[serde(default)]
+    service: Option<RunSpec>,
 }
 
 /// The directory of a container. `nest` is a path to the nest's root directory.
 pub fn directory(nest: &Path, id: ContainerId) -> PathBuf {
     nest.join(id.directory().trim_start_matches('/'))
+}
+
+/// The program and the arguments with which a run would start its new container.
+pub fn arguments((store, image): (&Store, &Image), spec: &RunSpec) -> io::Result<Vec<Vec<u8>>> {
+    let (process, entry_point) = first_process((store, image), &store.root(image)?, &spec.options)?;
+    let before = if spec.argv.is_empty() {
+        process.args
+    } else {
+        entry_point
+    };
+    Ok(before.into_iter().map(Vec::from).chain(spec.argv.clone()).collect())
+}
+
+/// The process of an image whose files are at `root`, and its entry point.
+fn first_process(
+    (store, image): (&Store, &Image),
+    root: &File,
+    options: &RunOptions,
+) -> io::Result<(Process, Vec<String>)> {
+    let (mut process, mut entry_point) = settings::process(&store.configuration(image)?, root)?;
+    if let Some(chosen) = &options.entry_point {
+        (process.args, entry_point) = (chosen.clone(), chosen.clone());
+    }
+    Ok((process, entry_point))
 }
 
 impl Bundle {
@@ -75,10 +107,7 @@ impl Bundle {
         fs::set_permissions(path.join(SHM), Permissions::from_mode(0o1777))?;
         store.copy(image, &path)?;
         let root = File::open(path.join(ROOT))?;
-        let (mut process, mut entry_point) = settings::process(&store.configuration(image)?, &root)?;
-        if let Some(chosen) = &options.entry_point {
-            (process.args, entry_point) = (chosen.clone(), chosen.clone());
-        }
+        let (process, entry_point) = first_process((store, image), &root, options)?;
         let mut settings = store.settings(image)?;
         settings.health_check.take_if(|_| options.skips_health_check);
         let mut bundle = Bundle {
@@ -93,16 +122,21 @@ impl Bundle {
             chosen_signal: options.stop_signal,
             restart: spec.restart,
             tty: spec.tty,
+            has_read_only_root: options.root == RootUse::ReadOnly,
+            service: spec.disposable().map(|_| spec.clone()),
         };
         bundle.volumes.sort();
         bundle.change(nest, spec, &entry_point)?;
         bundle.make_own_volumes(&root);
         copy_names(&File::open(nest)?, &root)?;
-        let suits_all = bundle.read_only.is_empty() && bundle.tmpfs.is_empty() && bundle.chosen_signal.is_none();
+        let has_plain_mounts = bundle.read_only.is_empty() && bundle.tmpfs.is_empty() && options.root == RootUse::Kept;
+        let suits_all = has_plain_mounts && bundle.chosen_signal.is_none();
         let version = if suits_all { FIRST_VERSION } else { VERSION };
         stored::write(&path.join(DESCRIPTION), version, &bundle)?;
         // A service starts from these files after a power cut.
-        spec.restart.map(|_| rustix::fs::syncfs(root)).transpose()?;
+        if spec.restart.is_some() && bundle.service.is_none() {
+            rustix::fs::syncfs(root)?;
+        }
         Ok(bundle)
     }
 
@@ -150,6 +184,12 @@ impl Bundle {
         each.collect()
     }
 
+    /// A name that its image had, or else the beginning of that image's id.
+    pub fn image_name(&self) -> String {
+        let id = || self.image.chars().take(12).collect();
+        self.image_names.first().cloned().unwrap_or_else(id)
+    }
+
     /// Adds what `dunlin inspect` shows of it, but for its health.
     pub fn describe(&self, inspection: &mut Inspection) {
         let Process { args, env, cwd, .. } = self.process.clone();
@@ -169,6 +209,9 @@ impl Bundle {
 
     /// A detached run that starts it again. It lacks the labels and the limits.
     pub fn next_run(&self) -> RunSpec {
+        if let Some(service) = &self.service {
+            return service.clone();
+        }
         let (points, mut volumes): (Vec<_>, Vec<_>) = self.volumes.iter().cloned().unzip();
         volumes.push(self.id.directory());
         let (id, image) = (self.id, self.image.clone());
@@ -253,10 +296,10 @@ impl Bundle {
             let access = if it.is_read_only { ",ro" } else { "" };
             (it.point, it.path, format!("bind,nodev{access}"))
         });
-        let tmpfs = self.tmpfs.iter().enumerate().map(|(index, it)| {
+        let tmpfs = self.scratch().into_iter().enumerate().map(|(index, it)| {
             let programs = if it.allows_programs { "" } else { ",noexec" };
             let source = format!("{path}/{}/{index}", data::TMPFS);
-            (it.point.clone(), source, format!("bind,nosuid,nodev{programs}"))
+            (it.point, source, format!("bind,nosuid,nodev{programs}"))
         });
         // Sorted, so that each mount comes before those below it.
         let chosen = BTreeSet::from_iter(volumes.chain(tmpfs));
@@ -275,7 +318,7 @@ impl Bundle {
         let capabilities = json!({"bounding": CAPABILITIES, "permitted": granted, "effective": granted});
         let mut all = json!({
             "ociVersion": "1.0.0",
-            "root": {"path": format!("{path}/{ROOT}")},
+            "root": {"path": format!("{path}/{ROOT}"), "readonly": self.has_read_only_root},
             "process": {"args": args, "env": texts(&env)?, "cwd": cwd, "user": user, "capabilities": capabilities},
             "mounts": mounts,
             "linux": {

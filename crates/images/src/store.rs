@@ -125,6 +125,10 @@ impl Store {
         stored::read_json(&self.blob(&image.id, &image.id)?)
     }
 
+    pub(crate) fn root(&self, image: &Image) -> io::Result<File> {
+        File::open(self.0.join(&image.id).join(ROOT))
+    }
+
     /// Copies the files of an image into a directory.
     pub fn copy(&self, image: &Image, to: &Path) -> io::Result<()> {
         let path = self.0.join(&image.id);

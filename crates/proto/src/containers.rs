@@ -37,6 +37,9 @@ pub fn guarded_paths() -> impl Iterator<Item = &'static str> {
     MASKED_PATHS.into_iter().chain(READ_ONLY_PATHS)
 }
 
+/// How many leading bits the containers of one service have in common.
+const SHARED_BITS: u32 = 40;
+
 /// A random number that names a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerId(pub u64);
@@ -50,6 +53,16 @@ impl ContainerId {
     /// The reverse of [`ContainerId::directory`].
     pub fn at(path: &str) -> Option<ContainerId> {
         Some(ContainerId(u64::from_str_radix(path.rsplit('/').next()?, 16).ok()?)).filter(|it| it.directory() == path)
+    }
+
+    /// A name for another start of the service that has this one. All of them begin with the same ten digits.
+    pub fn sibling(self, random: u64) -> ContainerId {
+        ContainerId(self.0 ^ random >> SHARED_BITS)
+    }
+
+    /// Whether both are of one service.
+    pub fn is_sibling_of(self, other: ContainerId) -> bool {
+        (self.0 ^ other.0).leading_zeros() >= SHARED_BITS
     }
 }
 

@@ -29,10 +29,10 @@ pub use moves::{
     MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, PauseForecast, Quantiles, Side, Step, WaitFor, Waits,
 };
 pub use network::{OutsideRequest, PathRow};
-pub use programs::{ContainerRow, Health, HealthState, Inspection, ProgramRequest, VolumeUse};
+pub use programs::{ContainerRow, Health, HealthState, Inspection, ProgramRequest, ProgramRow, VolumeUse};
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
 pub use segments::{SegmentRow, SegmentTraffic};
-pub use spec::{Labels, Placement, RunOptions, RunSpec, Starter, Tmpfs, WindowSize};
+pub use spec::{Labels, Placement, RootUse, RunOptions, RunSpec, Starter, Tmpfs, WindowSize};
 
 /// A command of a user.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -318,6 +318,8 @@ pub enum Reply {
     Inspected(Box<Inspection>),
     /// A program runs again, with this first process.
     Restarted(Pid),
+    /// The programs of the nodes that answer.
+    Programs(Vec<ProgramRow>),
     /// Paths on the nodes.
     Directories(Vec<String>),
     /// Volumes, ordered by path.
@@ -422,6 +424,7 @@ impl Reply {
             | Reply::StopSignal(_)
             | Reply::Inspected(_)
             | Reply::Restarted(_)
+            | Reply::Programs(_)
             | Reply::Health(_)
             | Reply::Volumes { .. }
             | Reply::Directories(_)

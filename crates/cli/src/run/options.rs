@@ -5,7 +5,7 @@ use crate::exit::{self, FAILED, Failed, USAGE};
 use crate::{Target, signals};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use dunlin_proto::control::{FailureKind, ProgramRequest, Reply, Request, RunOptions, Tmpfs};
+use dunlin_proto::control::{FailureKind, ProgramRequest, Reply, Request, RootUse, RunOptions, Tmpfs};
 use dunlin_proto::peer::Starter;
 use std::process::Command;
 
@@ -26,6 +26,13 @@ pub struct OptionArgs {
     /// Do not run the image's health check
     #[arg(long, requires = "image")]
     no_healthcheck: bool,
+    /// Keep the container from writing anywhere but in its volumes, --tmpfs, /run, /tmp and /var/tmp. Such a service starts on
+    /// another node when its own dies
+    #[arg(long, requires = "image")]
+    read_only: bool,
+    /// Give the service a new container at each start, so that it starts on another node when its own dies
+    #[arg(long, requires_all = ["image", "restart"], conflicts_with = "read_only")]
+    ephemeral: bool,
     /// End the program that has this --name, and take over its volumes; if the start fails, a service runs again as it was
     #[arg(long, requires_all = ["name", "detach"])]
     replace: bool,
@@ -76,6 +83,11 @@ impl OptionArgs {
             read_only: Default::default(),
             tmpfs: self.tmpfs,
             skips_health_check: self.no_healthcheck,
+            root: match (self.read_only, self.ephemeral) {
+                (true, _) => RootUse::ReadOnly,
+                (false, true) => RootUse::Ephemeral,
+                (false, false) => RootUse::Kept,
+            },
         };
         Ok((options, variables.unwrap_or_default()))
     }

@@ -13,7 +13,7 @@ use dunlin_proto::members::Members;
 use dunlin_proto::problem::Problem;
 use dunlin_sys::namespace::in_network;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::sockdiag::SockDiag;
+use dunlin_sys::sockdiag::{CLOSED, LISTENING, SockDiag};
 use dunlin_tasks::Tasks;
 use dunlin_tasks::calls::Handler;
 use dunlin_tasks::lifecycle::{Dependency, Evacuation, Inquiry, OpenObject, Phase, RemoteObjects, Subsystem};
@@ -61,6 +61,15 @@ impl NetworkSubsystem {
             ports,
             before_listen,
         }))
+    }
+
+    /// The ports at which the cluster reaches programs of this node, by the inode numbers of their sockets.
+    pub fn open_ports(&self) -> BTreeMap<u32, (u16, Proto)> {
+        let states: [(Proto, &[u8]); 2] = [(Proto::Tcp, &[LISTENING]), (Proto::Udp, &[CLOSED])];
+        let ports = announce::ports(&self.datapath, &states).unwrap_or_default();
+        let each = ports.into_iter();
+        each.flat_map(|(at, inodes)| inodes.into_iter().map(move |inode| (inode, (at.port, at.proto))))
+            .collect()
     }
 
     fn is_gateway(&self) -> bool {

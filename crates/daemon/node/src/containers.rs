@@ -2,10 +2,15 @@
 //!
 //! A container's files are a volume. Once it runs, it is a tree of processes like any other.
 
+mod disposable;
 mod groups;
 mod health;
 mod runtime;
+mod spares;
 
+pub use spares::Holders;
+
+use dunlin_images::Image;
 use dunlin_images::bundle::{self, Bundle};
 use dunlin_images::confinement::SeccompFilter;
 use dunlin_images::store::{STORE, Store, remove_all};
@@ -52,6 +57,8 @@ pub struct Containers {
     making: Mutex<()>,
     filter: Mutex<SeccompFilter>,
     watched: Mutex<BTreeMap<RunId, health::Watched>>,
+    /// The name of the image of each container that was listed, by the path of its volume.
+    image_names: Mutex<BTreeMap<String, String>>,
 }
 
 /// The result of [`Containers::remove`].
@@ -102,13 +109,15 @@ impl Containers {
             making: Mutex::default(),
             filter: Mutex::default(),
             watched: Mutex::default(),
+            image_names: Mutex::default(),
         })
     }
 
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
-        handlers.add(self, |this, _, ClearContainers(only)| this.clear(only).map_err(failed));
+        handlers.add(self, |this, _, ClearContainers(only)| this.clear_named(only));
         self.serve_health(handlers);
+        self.serve_spares(handlers);
     }
 
     /// Where this node keeps images.
@@ -120,9 +129,16 @@ impl Containers {
         ProcDir::process(self.tasks.nest.init_pid()).path("root")
     }
 
-    /// Makes the new container of a run, if it has one. The run gets its volume and its command.
-    pub fn make(&self, spec: &mut RunSpec, user: &Starter) -> Result<(), Failure> {
-        let Some(Container::New { id, image, points }) = &spec.container else {
+    fn image(&self, id: &str) -> io::Result<(Store, Image)> {
+        let store = Store::open(self.store())?;
+        let missing = || io::Error::other(Problem::new("its image was just removed", "try again"));
+        let image = store.find(id)?.ok_or_else(missing)?;
+        Ok((store, image))
+    }
+
+    /// Fails if the new container of a run cannot work. It changes nothing.
+    pub fn check_new(&self, spec: &RunSpec) -> Result<(), Failure> {
+        let Some(Container::New { image, points, .. }) = &spec.container else {
             return Ok(());
         };
         if self.roots.shares_all() {
@@ -131,15 +147,22 @@ impl Containers {
                 "make the lab by `dunlin lab up --own-files`",
             );
         }
+        let settings = self.image(image).and_then(|(store, image)| store.settings(&image));
+        Ok(bundle::check_root(&settings.map_err(failed)?, &spec.options, points)?)
+    }
+
+    /// Makes the new container of a run, if it has one. The run gets its volume and its command.
+    pub fn make(&self, spec: &mut RunSpec, user: &Starter) -> Result<(), Failure> {
+        let Some(Container::New { id, image, points }) = &spec.container else {
+            return Ok(());
+        };
+        self.check_new(spec)?;
         let (_making, nest) = (lock(&self.making), self.nests_root());
         if bundle::directory(&nest, *id).exists() {
             return invalid(format!("{} exists already", id.directory()), "try again");
         }
         let make = || {
-            let store = Store::open(self.store())?;
-            let image = store
-                .find(image)?
-                .ok_or_else(|| io::Error::other(Problem::new("its image was just removed", "try again")))?;
+            let (store, image) = self.image(image)?;
             Bundle::make(&nest, *id, (&store, &image), spec, points)
         };
         let bundle = make().map_err(failed).inspect_err(|_| {
@@ -165,6 +188,24 @@ impl Containers {
             let problem = Problem::of(&error).about("the container's files");
             problem.or_hint("`dunlin volumes` shows which node has them").into()
         })
+    }
+
+    /// A name of the image of the container with this volume. `None` if its files cannot be read.
+    pub fn image_name(&self, path: &str) -> Option<String> {
+        let (id, table) = (ContainerId::at(path)?, self.tasks.peers.members.table());
+        if let Some(known) = lock(&self.image_names).get(path) {
+            return Some(known.clone());
+        }
+        table
+            .register
+            .volumes
+            .get(path)
+            .filter(|it| table.is_living(it.owner))?;
+        let name = Bundle::open(&self.nests_root(), id).ok()?.image_name();
+        let mut known = lock(&self.image_names);
+        known.retain(|path, _| table.register.volumes.contains_key(path));
+        known.insert(path.into(), name.clone());
+        Some(name)
     }
 
     /// Reads the container of a run that starts on this node, and prepares its files.
@@ -248,7 +289,7 @@ impl Containers {
             )
         };
         let released = Vec::from_iter(rows.iter().map(|row| Ok(release(&row.path)?.path)));
-        self.clear(only).map_err(failed)?;
+        self.clear_named(only)?;
         for (_, answer) in self.tasks.peers.ask_others(&ClearContainers(only), REMOVED_WITHIN) {
             answer.map_err(|error| unreachable(&error))?;
         }
@@ -256,11 +297,16 @@ impl Containers {
         Ok(Removal { paths, kept })
     }
 
-    fn clear(&self, only: Option<ContainerId>) -> io::Result<()> {
+    fn clear_named(&self, only: Option<ContainerId>) -> Result<(), Failure> {
+        self.clear(|id| only.is_none_or(|only| only == id)).map_err(failed)
+    }
+
+    /// Removes the chosen directories, unless they are volumes.
+    fn clear(&self, is_chosen: impl Fn(ContainerId) -> bool) -> io::Result<()> {
         let (_making, nest) = (lock(&self.making), self.nests_root());
         for entry in std::fs::read_dir(nest.join(&CONTAINERS[1..])).into_iter().flatten() {
             let path = format!("{CONTAINERS}/{}", entry?.file_name().to_string_lossy());
-            let id = ContainerId::at(&path).filter(|id| only.is_none_or(|only| only == *id));
+            let id = ContainerId::at(&path).filter(|id| is_chosen(*id));
             if let Some(id) = id.filter(|_| !self.tasks.peers.members.table().register.volumes.contains_key(&path)) {
                 self.volumes.mount_all();
                 remove_all(&bundle::directory(&nest, id))?;

@@ -9,6 +9,7 @@ mod bounds;
 mod commands;
 pub mod gateway;
 mod health;
+mod listing;
 mod membership;
 pub(crate) mod moving;
 mod programs;
@@ -30,6 +31,7 @@ use dunlin_proto::control::{Failure, FailureKind, ProgramRequest, Reply, Request
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::{Caller, Starter};
+use dunlin_proto::problem::Problem;
 use rustix::net::sockopt::socket_peercred;
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -74,14 +76,19 @@ fn of_program(
         ProgramRequest::Inspect(word) => {
             programs::inspect(node, caller, &word, stream).map(|it| Reply::Inspected(it.into()))
         }
-        ProgramRequest::Restart { program, grace_seconds } => {
+        ProgramRequest::Restart {
+            program,
+            grace_seconds,
+            is_fresh,
+        } => {
             let grace = Duration::from_secs(grace_seconds.into());
-            renewal::restart(node, user, &program, grace, stream).map(Reply::Restarted)
+            renewal::restart(node, user, &program, (grace, is_fresh), stream).map(Reply::Restarted)
         }
         ProgramRequest::Remove { program, with_data } => {
             programs::remove(node, user, &program, with_data, stream).map(|()| Reply::Done)
         }
         ProgramRequest::Prune { with_data } => programs::prune(node, user, with_data, stream).map(Reply::Directories),
+        ProgramRequest::List => Ok(Reply::Programs(listing::all(node, caller))),
     }
 }
 
@@ -108,8 +115,13 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         _ => node.policy.balance.place(&spec)?,
     };
     dunlin_tasks::processes::quotas::check_start(&node.tasks.peers, place, spec.limits)?;
+    let containers = &node.policy.containers;
+    containers.check_new(&spec)?;
     spec.volumes = node.storage.volumes.define(&spec.volumes, &identity)?;
-    node.policy.containers.make(&mut spec, &identity)?;
+    if let Some(Failure { message, hint, .. }) = containers.prepare(&mut spec, &identity)? {
+        let what = format!("no second node has its image, so it cannot fail over yet: {message}");
+        programs::warn(stream, Problem { what, hint });
+    }
     let launch = Launch {
         starter: identity,
         bounds,
@@ -119,7 +131,7 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         Some(old) => run::tell(
             stream,
             &Reply::Started {
-                pid: old.replace(node, launch, place, stream)?,
+                pid: old.replace(node, launch, (place, renewal::GRACE), stream)?,
             },
         ),
         None => start(node, launch, place, stream),

@@ -49,7 +49,8 @@ impl Policy {
             volumes.clone(),
             containers.clone(),
         );
-        let supervisor = Supervisor::new(tasks, runs, launcher.clone(), roots.clone(), moves.files.clone());
+        let starters = (launcher.clone(), containers.clone());
+        let supervisor = Supervisor::new(tasks, runs, starters, roots.clone(), moves.files.clone());
         Ok(Arc::new(Policy {
             balance,
             containers,

@@ -2,10 +2,12 @@
 //!
 //! `dunlin_cluster::services` decides. This room asks the nodes, has the voters agree, and starts what is due here.
 
+mod failover;
 mod inquiry;
 mod lost_files;
 mod watch;
 
+use crate::containers::Containers;
 use crate::launcher::{Launch, Launcher, Setting, start_failure};
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::Fate;
@@ -14,6 +16,7 @@ use dunlin_nest::Record;
 use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::failure::{failure, invalid, log};
 use dunlin_process::files::FileRoot;
+use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Failure, FailureKind, Placement};
 use dunlin_proto::form;
 use dunlin_proto::ids::{Pid, Slot};
@@ -48,6 +51,7 @@ pub struct Supervisor {
     locator: Arc<Locator>,
     signals: Arc<Signals>,
     launcher: Arc<Launcher>,
+    containers: Arc<Containers>,
     roots: Arc<FileRoots>,
     files: Arc<SharedFiles>,
     /// The instances that are being started here, and have no row yet.
@@ -70,7 +74,7 @@ impl Supervisor {
     pub fn new(
         tasks: &Arc<Tasks>,
         runs: &RunsSubsystem,
-        launcher: Arc<Launcher>,
+        (launcher, containers): (Arc<Launcher>, Arc<Containers>),
         roots: Arc<FileRoots>,
         files: Arc<SharedFiles>,
     ) -> Arc<Supervisor> {
@@ -80,6 +84,7 @@ impl Supervisor {
             locator: runs.locator.clone(),
             signals: runs.signals.clone(),
             launcher,
+            containers,
             roots,
             files,
             starting: Mutex::default(),
@@ -179,13 +184,15 @@ impl Supervisor {
         Ok(all.collect::<io::Result<Vec<_>>>()?.concat())
     }
 
-    /// The dead owner of a volume without which a service cannot start.
-    pub fn awaited_owner(service: &Service, table: &Members) -> Option<Slot> {
+    /// The path and the dead owner of a volume without which a service cannot start. That of its container comes last.
+    pub fn awaited_volume<'a>(service: &Service, table: &'a Members) -> Option<(&'a str, Slot)> {
         let volumes = table.register.volumes.iter();
         let mut lost = volumes.filter(|(_, it)| !table.is_living(it.owner)).peekable();
         lost.peek()?;
         let needed = decode(&service.launch).ok()?.spec.volumes;
-        lost.find(|(path, _)| needed.contains(path)).map(|(_, it)| it.owner)
+        let awaited = lost.filter(|(path, _)| needed.contains(path));
+        let (path, volume) = awaited.min_by_key(|(path, _)| ContainerId::at(path).is_some())?;
+        Some((path, volume.owner))
     }
 
     /// A warning for each service that the register forgets along with these nodes.
@@ -216,7 +223,7 @@ impl Supervisor {
         if !table.register.services.values().any(is_it) {
             return invalid("the service was stopped just now", "start it again");
         }
-        let launch = decode(&service.launch).map_err(|error| start_failure(&error))?;
+        let mut launch = decode(&service.launch).map_err(|error| start_failure(&error))?;
         let setting = || -> io::Result<Setting> {
             let root = (service.files != self.tasks.peers.own() && launch.spec.container.is_none())
                 .then(|| self.roots.open_anew(Some(service.files)));
@@ -230,6 +237,8 @@ impl Supervisor {
             })
         };
         let setting = setting().map_err(|error| start_failure(&error))?;
+        let user = launch.starter.clone();
+        let made = self.containers.renew(&mut launch.spec, &user)?;
         let (nest, number, cwd) = (&self.tasks.nest, service.instance.service, launch.spec.cwd.clone());
         // A drain checks that the next node has what the service opens of this node's files.
         let is_recorded = setting.mounts.is_none() && launch.spec.container.is_none();
@@ -247,6 +256,12 @@ impl Supervisor {
                 "recording the files of a service",
                 nest.add_start_files(number, run, vec![cwd]),
             );
+        }
+        if made.is_some()
+            && pid.is_err()
+            && let Err(why) = self.containers.remove(made, &[], true, &user)
+        {
+            tracing::warn!(why = why.message, "a container that did not start stays");
         }
         pid?.ok_or_else(|| start_failure(&io::ErrorKind::NotFound.into()))
     }

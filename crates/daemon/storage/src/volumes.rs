@@ -10,6 +10,7 @@ mod images;
 mod paths;
 
 pub use ahead::CopiesAhead;
+pub use images::FETCHED_WITHIN;
 
 use crate::roots::FileRoots;
 use dunlin_cluster::register::Amendment;

@@ -1,8 +1,11 @@
 //! The directories of a container with a life of their own: the `VOLUME`s of its image, and those of `--tmpfs`.
 
 use super::{Bundle, directory};
+use crate::settings::Settings;
 use crate::store::remove_all;
 use crate::{copy, inside};
+use dunlin_proto::control::{RootUse, RunOptions, Tmpfs};
+use dunlin_proto::problem::Problem;
 use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -11,6 +14,21 @@ use std::path::Path;
 
 /// Has a directory for each `--tmpfs`, by its place in the list.
 pub(super) const TMPFS: &str = "tmpfs";
+/// Where a container with a read-only root can still write, as with podman.
+const WRITABLE: [&str; 3] = ["/run", "/tmp", "/var/tmp"];
+
+/// Fails if a container that keeps nothing would lose the data of a `VOLUME`. `points` are those of `--volume`.
+pub fn check_root(settings: &Settings, options: &RunOptions, points: &[String]) -> Result<(), Problem> {
+    let mounts = || points.iter().chain(options.tmpfs.iter().map(|it| &it.point));
+    let is_bare = |path: &&String| !mounts().any(|point| Path::new(path).starts_with(point));
+    match settings.volumes.iter().find(is_bare) {
+        Some(path) if options.root != RootUse::Kept => Err(Problem::new(
+            format!("the image has data in the VOLUME {path}, and this container would keep none"),
+            format!("add `--volume DIR:{path}` to keep that data, or `--tmpfs {path}` to drop it"),
+        )),
+        _ => Ok(()),
+    }
+}
 
 impl Bundle {
     /// The `VOLUME`s that are among the container's own files, because nothing is mounted over them.
@@ -73,14 +91,32 @@ impl Bundle {
             .collect())
     }
 
-    /// Gives the container its directories of `--tmpfs`, empty. No process of it may run.
+    /// The directories that each start makes anew: those of `--tmpfs`, and then those of a read-only root.
+    pub(super) fn scratch(&self) -> Vec<Tmpfs> {
+        let writable = WRITABLE.iter().filter(|it| self.has_read_only_root && !self.covers(it));
+        let added = writable.map(|point| Tmpfs {
+            point: point.to_string(),
+            mode: 0o1777,
+            owner: (0, 0),
+            allows_programs: true,
+        });
+        self.tmpfs.iter().cloned().chain(added).collect()
+    }
+
+    /// Makes those directories. Those of `--tmpfs` are empty, and the others have what the image has there. No process of the
+    /// container may run.
     pub fn clear_tmpfs(&self, nest: &Path) -> io::Result<()> {
-        for (index, tmpfs) in self.tmpfs.iter().enumerate() {
+        for (index, tmpfs) in self.scratch().iter().enumerate() {
             let path = directory(nest, self.id).join(TMPFS).join(index.to_string());
             remove_all(&path)?;
             DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
             chown(&path, Some(tmpfs.owner.0), Some(tmpfs.owner.1))?;
             fs::set_permissions(&path, Permissions::from_mode(tmpfs.mode))?;
+            if index >= self.tmpfs.len()
+                && let Ok(original) = inside::open(&self.root(nest)?, &tmpfs.point, OFlags::DIRECTORY)
+            {
+                copy::content(&original, &File::open(&path)?)?;
+            }
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use super::RunRow;
 use crate::containers::ContainerId;
+use crate::endpoint::Proto;
 use crate::ids::Pid;
 use crate::register::Restart;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,9 @@ pub enum ProgramRequest {
         program: String,
         /// How long it may take to end before it is killed.
         grace_seconds: u32,
+        /// Whether a service gets a new container from its image.
+        #[serde(default)]
+        is_fresh: bool,
     },
     /// Removes what a program has left. The answers are `Warning`…, and then `Done`.
     Remove {
@@ -35,6 +39,31 @@ pub enum ProgramRequest {
         /// Whether the data in the `VOLUME`s of their images goes too.
         with_data: bool,
     },
+    /// The answer is `Programs`.
+    List,
+}
+
+/// A run that has processes, or a service that has none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgramRow {
+    /// Its name.
+    pub name: Option<String>,
+    /// The name of the user who has started it.
+    pub user: String,
+    /// The beginning of the command line with which it was started.
+    pub command: String,
+    /// Its processes on all nodes. The first one leads, unless it has ended.
+    pub processes: Vec<Pid>,
+    /// The ports at which the cluster reaches it.
+    pub ports: BTreeSet<(u16, Proto)>,
+    /// The directories of `--volume`.
+    pub volumes: Vec<String>,
+    /// A name of its container's image, or the beginning of its id.
+    pub image: Option<String>,
+    /// `None` unless it runs and has a health check.
+    pub health: Option<HealthState>,
+    /// How often a service has started again.
+    pub restarts: Option<u64>,
 }
 
 /// What `dunlin inspect` shows.

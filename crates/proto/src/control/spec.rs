@@ -1,6 +1,7 @@
 //! What a caller says about a program that is to start.
 
 use super::Limits;
+use crate::containers::{Container, ContainerId};
 use crate::register::Restart;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -40,7 +41,7 @@ pub struct RunSpec {
     pub restart: Option<Restart>,
     /// Where it has its files and namespaces, in place of the nest.
     #[serde(default)]
-    pub container: Option<crate::containers::Container>,
+    pub container: Option<Container>,
     /// What release 0.2.0 lacks.
     #[serde(default)]
     pub options: RunOptions,
@@ -103,6 +104,31 @@ pub struct RunOptions {
     pub tmpfs: Vec<Tmpfs>,
     /// Whether the health check of its image is left out.
     pub skips_health_check: bool,
+    /// What becomes of the writes to its container's own files.
+    #[serde(default)]
+    pub root: RootUse,
+}
+
+/// What a container may do with the files of its image.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RootUse {
+    /// It changes them, and each start has the changes.
+    #[default]
+    Kept,
+    /// It cannot change them.
+    ReadOnly,
+    /// It changes them, and each start has those of the image.
+    Ephemeral,
+}
+
+impl RunSpec {
+    /// The image of a service that gets a new container at each start, and so can start on any node.
+    pub fn disposable(&self) -> Option<(ContainerId, &str)> {
+        let Some(Container::New { id, image, .. }) = &self.container else {
+            return None;
+        };
+        (self.restart.is_some() && self.options.root != RootUse::Kept).then_some((*id, image))
+    }
 }
 
 impl RunOptions {
@@ -116,6 +142,8 @@ impl RunOptions {
             (!self.read_only.is_empty(), ":ro"),
             (!self.tmpfs.is_empty(), "--tmpfs"),
             (self.skips_health_check, "--no-healthcheck"),
+            (self.root == RootUse::ReadOnly, "--read-only"),
+            (self.root == RootUse::Ephemeral, "--ephemeral"),
         ];
         all.into_iter().filter(|it| it.0).map(|it| it.1.into()).collect()
     }

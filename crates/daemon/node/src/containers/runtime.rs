@@ -91,9 +91,9 @@ impl Containers {
             let host = self.host_of(pid)?;
             // crun clears this flag, and no control group denies the devices that an image brings.
             let own = File::open(ProcDir::process(host).path("ns/mnt"))?;
-            in_mounts(own.as_fd(), || {
-                Ok(mount_remount("/", MountFlags::BIND | MountFlags::NODEV, "")?)
-            })?;
+            let mut flags = MountFlags::BIND | MountFlags::NODEV;
+            flags.set(MountFlags::RDONLY, bundle.has_read_only_root);
+            in_mounts(own.as_fd(), || Ok(mount_remount("/", flags, "")?))?;
             if let Some(root) = self.roots.sandbox_of(&[host], |_| false)
                 && let Some(table) = root.sandbox().and_then(Sandbox::table)
             {

@@ -278,6 +278,7 @@ pub fn serve_peers(node: &Arc<Node>, handlers: &mut RequestHandlers) {
     handlers.add(node, |_, _, KnowsMaxPause| Ok(()));
     handlers.add(node, |_, _, KnowsDrainPlans| Ok(()));
     typing::serve_peers(node, handlers);
+    super::listing::serve_peers(node, handlers);
 }
 
 fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Result<ExitStatus, Failure> {

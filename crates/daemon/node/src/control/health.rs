@@ -4,6 +4,7 @@ use crate::node::Node;
 use dunlin_cluster::services::{Fate, place};
 use dunlin_cluster::views::voters;
 use dunlin_network::datapath::paths;
+use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Absence, AbsentRow, HealthRow, HealthState};
 use dunlin_proto::peer::Caller;
 
@@ -199,7 +200,7 @@ fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
     let mut health = node.policy.containers.health();
     let each = own.enumerate().map(|(at, (name, service))| {
         let fate = fates.as_ref().map(|all| all[at].as_ref());
-        let (text, hint) = match (fate, crate::supervisor::Supervisor::awaited_owner(service, &table)) {
+        let (text, hint) = match (fate, crate::supervisor::Supervisor::awaited_volume(service, &table)) {
             (Ok(Some(Fate::Runs(run))), _) => {
                 let mut text = format!("{name} runs as process {}", run.pid);
                 // This is no fault: scripts rely on the exit code 0 while all services run.
@@ -217,11 +218,23 @@ fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
                 let hint = format!("start {files}, or give `dunlin drain {files} --undo`");
                 (format!("{name} waits for {files}, which has its files"), hint)
             }
-            (Ok(_), Some(owner)) => {
+            (Ok(_), Some((path, owner))) => {
                 let owner = node.tasks.peers.name(owner);
+                let (what, way) = match ContainerId::at(path) {
+                    Some(_) => (
+                        "its container's files",
+                        format!("`dunlin restart --fresh {name}` starts it elsewhere without those"),
+                    ),
+                    None => (
+                        "its volume",
+                        format!(
+                            "to start it without {path}, give `dunlin stop {name}` and run it with another --volume"
+                        ),
+                    ),
+                };
                 (
-                    format!("{name} waits for {owner}, which has its volume"),
-                    format!("start {owner}"),
+                    format!("{name} waits for {owner}, which has {what}"),
+                    format!("start {owner}; {way}"),
                 )
             }
             (Ok(_), None) => (

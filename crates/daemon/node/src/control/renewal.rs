@@ -7,11 +7,12 @@ use super::{bounds, start};
 use crate::containers::permit;
 use crate::launcher::{Launch, start_failure};
 use crate::node::Node;
+use crate::supervisor::{Supervisor, decode};
 use dunlin_cluster::services::{Fate, is_open};
 use dunlin_peers::failure::{failure, invalid};
 use dunlin_peers::timers;
 use dunlin_proto::containers::{Container, ContainerId};
-use dunlin_proto::control::{Failure, FailureKind, Limits, Reply, RunRow, RunSpec};
+use dunlin_proto::control::{Failure, FailureKind, Limits, Reply, RootUse, RunRow, RunSpec, VolumeUse};
 use dunlin_proto::frame;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Starter};
@@ -26,7 +27,7 @@ use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long a program that is replaced may take to end, as with `dunlin stop`.
-const GRACE: Duration = Duration::from_secs(10);
+pub const GRACE: Duration = Duration::from_secs(10);
 const KILLED_WITHIN: Duration = Duration::from_secs(30);
 /// Longer than the longest back-off.
 const RESTARTED_WITHIN: Duration = Duration::from_secs(90);
@@ -36,12 +37,15 @@ pub fn restart(
     node: &Arc<Node>,
     user: &Starter,
     word: &str,
-    grace: Duration,
+    (grace, is_fresh): (Duration, bool),
     stream: &UnixStream,
 ) -> Result<Pid, Failure> {
     let caller = Caller::user(user.uid);
     let program = Program::find(node, caller, word)?;
     program.check_complete()?;
+    if is_fresh && let Some(launch) = fresh_launch(node, user, &program)? {
+        return start_afresh(node, user, program, (launch, grace), stream);
+    }
     if let Some((name, service)) = &program.service {
         // Its warden then takes even the exit code 0 for a failure, and makes no pause.
         node.runs.catalog.interrupt(program.running().cloned());
@@ -51,6 +55,71 @@ pub fn restart(
     let (launch, place) = next_launch(node, user, &program, stream)?;
     end(node, caller, program.running(), grace, stream)?;
     start_detached(node, launch, place)
+}
+
+/// The launch of a service without its container's files. `None` if each of its starts is such a one.
+fn fresh_launch(node: &Node, user: &Starter, program: &Program) -> Result<Option<Launch>, Failure> {
+    let (word, table) = (&program.word, node.tasks.peers.members.table());
+    let launch = program.service.as_ref().map(|it| decode(&it.1.launch));
+    let launch = launch.transpose().map_err(|error| start_failure(&error))?;
+    let Some(mut launch) = launch.filter(|it| it.spec.container.is_some()) else {
+        return invalid(
+            format!("{word} is no service with a container"),
+            "leave --fresh out, or repeat its `dunlin run` with --replace",
+        );
+    };
+    permit(user)?;
+    let awaited = program
+        .service
+        .as_ref()
+        .and_then(|it| Supervisor::awaited_volume(&it.1, &table));
+    if let Some((path, owner)) = awaited.filter(|it| ContainerId::at(it.0).is_none()) {
+        let owner = node.tasks.peers.name(owner);
+        return invalid(
+            format!("{word} also needs the volume {path}, which {owner} has"),
+            &format!("start {owner}"),
+        );
+    }
+    launch.spec.volumes.retain(|it| ContainerId::at(it).is_none());
+    // Its arguments begin with the entry point already.
+    launch.spec.options.entry_point = Some(Vec::new());
+    Ok(launch.spec.disposable().is_none().then_some(launch))
+}
+
+/// Gives a service a new container on this node. The old one stays, because it may have data.
+fn start_afresh(
+    node: &Arc<Node>,
+    user: &Starter,
+    program: Program,
+    (mut launch, grace): (Launch, Duration),
+    stream: &UnixStream,
+) -> Result<Pid, Failure> {
+    let (containers, new) = (&node.policy.containers, ContainerId(dunlin_sys::random()));
+    let Some(Container::New { id, image, .. }) = &mut launch.spec.container else {
+        return Err(start_failure(&std::io::ErrorKind::InvalidData.into()));
+    };
+    let old = std::mem::replace(id, new).directory();
+    check_place(node, node.slot())?;
+    containers.obtain(image)?;
+    containers.make(&mut launch.spec, user)?;
+    let (container, user) = (None, user.clone());
+    let before = Predecessor {
+        program,
+        container,
+        user: user.clone(),
+    };
+    let started = before.replace(node, launch, (node.slot(), grace), stream);
+    match &started {
+        Ok(_) => warn(
+            stream,
+            Problem::new(
+                format!("its earlier files stay in {old}"),
+                "`dunlin images prune` deletes them, once their node answers",
+            ),
+        ),
+        Err(_) => drop(containers.remove(Some(new), &[], true, &user)),
+    }
+    started
 }
 
 fn await_successor(node: &Node, name: &str, service: &Service, last: Option<&RunRow>) -> Result<Pid, Failure> {
@@ -170,6 +239,19 @@ fn start_detached(node: &Arc<Node>, launch: Launch, place: Slot) -> Result<Pid, 
     }
 }
 
+/// The volumes of a run that has no container yet.
+fn mounted(spec: RunSpec) -> Vec<VolumeUse> {
+    let Some(Container::New { points, .. }) = spec.container else {
+        return Vec::new();
+    };
+    let each = spec.volumes.into_iter().zip(points).map(|(path, point)| VolumeUse {
+        path,
+        is_read_only: spec.options.read_only.contains(&point),
+        point,
+    });
+    each.collect()
+}
+
 /// The program whose place a new run takes.
 pub struct Predecessor {
     program: Program,
@@ -196,9 +278,12 @@ impl Predecessor {
         }
         program.check_complete()?;
         let container = program.container(node);
-        let volumes = match container {
-            Some(id) => node.policy.containers.read(id)?.volumes(),
-            None => program.volumes(node).into_iter().map(in_place).collect(),
+        let service = program.service.as_ref().and_then(|it| decode(&it.1.launch).ok());
+        let volumes = match (container, service.filter(|it| it.spec.disposable().is_some())) {
+            // It has no container between two starts.
+            (_, Some(service)) => mounted(service.spec),
+            (Some(id), None) => node.policy.containers.read(id)?.volumes(),
+            (None, None) => program.volumes(node).into_iter().map(in_place).collect(),
         };
         let named = spec.volumes.clone();
         for old in volumes.into_iter().filter(|it| !named.contains(&it.path)) {
@@ -222,12 +307,18 @@ impl Predecessor {
     }
 
     /// Ends it, and starts the new run. If that fails, a service or a container runs again as it was.
-    pub fn replace(self, node: &Arc<Node>, launch: Launch, place: Slot, stream: &UnixStream) -> Result<Pid, Failure> {
+    pub fn replace(
+        self,
+        node: &Arc<Node>,
+        launch: Launch,
+        (place, grace): (Slot, Duration),
+        stream: &UnixStream,
+    ) -> Result<Pid, Failure> {
         let (caller, containers) = (Caller::user(self.user.uid), &node.policy.containers);
         check_place(node, place)?;
         let successor = match launch.spec.container {
-            Some(Container::New { id, .. }) => Some(id),
-            Some(Container::Of(_)) | None => None,
+            Some(Container::New { id, .. }) if launch.spec.options.root == RootUse::Kept => Some(id),
+            Some(Container::New { .. } | Container::Of(_)) | None => None,
         };
         let attempt = || {
             let mut running = self.program.running().cloned();
@@ -236,7 +327,7 @@ impl Predecessor {
                 let pid = node.policy.supervisor.remove(name, caller)?;
                 running = pid.and_then(|pid| Program::search(node, caller, &pid.to_string()).running().cloned());
             }
-            end(node, caller, running.as_ref(), GRACE, stream)?;
+            end(node, caller, running.as_ref(), grace, stream)?;
             let left = self
                 .container
                 .map(|old| containers.pass_data(old, successor))

@@ -10,6 +10,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_proto::members::Members;
 use dunlin_proto::register::{Instance, Service};
 use dunlin_runs::locator::Place;
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -54,6 +55,7 @@ struct Missed<'a> {
 impl Supervisor {
     /// Starts to decide. The runs of an earlier daemon must have been restored.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
+        self.begin_failover()?;
         let (mut seen, mut tidied_for) = (BTreeMap::new(), None);
         let services = self
             .tasks
@@ -119,11 +121,16 @@ impl Supervisor {
         let each = missed.into_iter().zip(fates);
         let known = Vec::from_iter(each.filter_map(|(mut it, fate)| Some((self.settle(&mut it, fate?, &table)?, it))));
         let decided = verdicts(&table, known.iter().map(|(fate, it)| (it.service, fate)));
-        let (mut successors, mut due) = (Vec::new(), Vec::new());
+        let (mut successors, mut due, holders) = (Vec::new(), Vec::new(), OnceCell::new());
         for ((_, it), verdict) in known.into_iter().zip(decided) {
             match verdict {
                 Verdict::Wait => {}
-                Verdict::Replace(next) => successors.push((it.service.instance, next)),
+                Verdict::Replace(mut next) => {
+                    if let Some(next) = &mut next {
+                        self.start_near_image(it.service, next, &table, &holders);
+                    }
+                    successors.push((it.service.instance, next));
+                }
                 Verdict::Start(pause) if it.seen.since.elapsed() < pause => it.seen.due = Some(it.seen.since + pause),
                 Verdict::Start(_) => due.push(it),
             }
@@ -155,7 +162,7 @@ impl Supervisor {
             .zip(seen.values_mut())
             .map(|((name, service), seen)| Missed { name, service, seen })
             .filter(|it| it.seen.due.is_none_or(|due| due <= Instant::now()) && !it.seen.pid.is_some_and(lives))
-            .filter(|it| Supervisor::awaited_owner(it.service, table).is_none())
+            .filter(|it| Supervisor::awaited_volume(it.service, table).is_none())
             .collect()
     }
 

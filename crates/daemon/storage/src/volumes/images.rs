@@ -3,6 +3,7 @@
 
 use super::{Volumes, failed};
 use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
+use dunlin_images::Image;
 use dunlin_images::bundle::Bundle;
 use dunlin_images::store::{Packed, STORE, Store, remove_all};
 use dunlin_peers::{RequestHandlers, request};
@@ -18,7 +19,8 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const FETCHED_WITHIN: Duration = Duration::from_secs(600);
+/// How long a node may take to get an image from another one.
+pub const FETCHED_WITHIN: Duration = Duration::from_secs(600);
 
 /// Has a node fetch the image of a container from the caller, and begin its copy of the container's volume with that.
 /// The node also loads the container's AppArmor profile.
@@ -84,12 +86,33 @@ impl Volumes {
         }
     }
 
+    /// The image with this id, which comes from that node if this one lacks it. `None` if both do.
+    pub fn fetch_image(&self, id: &str, from: Slot) -> io::Result<Option<Image>> {
+        let (store, peers, began) = (self.store()?, &self.tasks.peers, Instant::now());
+        if let Some(image) = store.find(id)? {
+            return Ok(Some(image));
+        }
+        let Some(packed) = peers.ask(from, &DescribeImage(id.into())).map_err(io::Error::other)? else {
+            return Ok(None);
+        };
+        let (image, bytes) = store.fetch(id, &packed, |digest, offset| {
+            FETCHED_WITHIN
+                .checked_sub(began.elapsed())
+                .ok_or(io::ErrorKind::TimedOut)?;
+            let (image, digest) = (id.into(), digest.into());
+            let piece = peers.ask(from, &ReadLayer { image, digest, offset });
+            Ok(piece.map_err(io::Error::other)?.0)
+        })?;
+        tracing::info!(bytes, id, "an image has come");
+        Ok(Some(image))
+    }
+
     fn store(&self) -> io::Result<Store> {
         Store::open(self.tasks.config.disk_dir.join(STORE))
     }
 
     fn expect(&self, from: Slot, container: ContainerId, id: VolumeId) -> io::Result<()> {
-        let (_alone, began) = (lock(&self.expecting), Instant::now());
+        let _alone = lock(&self.expecting);
         dunlin_images::apparmor::load()?;
         self.mount(id)?;
         let below = self.roots.directory_of(id)?;
@@ -103,38 +126,8 @@ impl Volumes {
             self.store()?,
             Bundle::open(&ProcDir::process(self.tasks.nest.init_pid()).path("root"), container)?.image,
         );
-        let image = match store.find(&name)? {
-            Some(image) => image,
-            None => {
-                let Some(packed) = self
-                    .tasks
-                    .peers
-                    .ask(from, &DescribeImage(name.clone()))
-                    .map_err(io::Error::other)?
-                else {
-                    return Ok(());
-                };
-                let (image, bytes) = store.fetch(&name, &packed, |digest, offset| {
-                    FETCHED_WITHIN
-                        .checked_sub(began.elapsed())
-                        .ok_or(io::ErrorKind::TimedOut)?;
-                    Ok(self
-                        .tasks
-                        .peers
-                        .ask(
-                            from,
-                            &ReadLayer {
-                                image: name.clone(),
-                                digest: digest.into(),
-                                offset,
-                            },
-                        )
-                        .map_err(io::Error::other)?
-                        .0)
-                })?;
-                tracing::info!(bytes, id = name, "an image has come");
-                image
-            }
+        let Some(image) = self.fetch_image(&name, from)? else {
+            return Ok(());
         };
         let seed = private.join("seed");
         remove_all(&seed)?;

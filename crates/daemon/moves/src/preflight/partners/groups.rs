@@ -66,6 +66,12 @@ impl Partners {
         Ok(groups)
     }
 
+    /// Each program on this node, with the first process of the run from which it stems.
+    pub fn runs(&self) -> Vec<(Pid, Pid)> {
+        let facts = NodeFacts::new(self);
+        facts.runs().iter().map(|(member, run)| (member.0, *run)).collect()
+    }
+
     fn describe(&self, members: Vec<Member>) -> Group {
         let pids = BTreeSet::from_iter(members.iter().map(|it| it.0));
         let is_head = |(_, host): &&Member| task(*host).is_some_and(|it| !pids.contains(&it.parent));

@@ -1,0 +1,77 @@
+//! Keeps the services that get a new container at each start ready for the death of their node.
+
+use super::{Supervisor, decode};
+use crate::containers::Holders;
+use dunlin_cluster::services::{prefer_holder, warden};
+use dunlin_peers::failure::log;
+use dunlin_peers::timers::{Next, Timer};
+use dunlin_proto::containers::ContainerId;
+use dunlin_proto::members::Members;
+use dunlin_proto::register::Service;
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How soon a new table is followed, and how often the images are counted without one. A user may remove an image.
+const FOLLOWS_WITHIN: Duration = Duration::from_secs(1);
+const COUNT_EVERY: Duration = Duration::from_secs(10);
+
+/// The first container and the image of such a service.
+fn disposable(service: &Service) -> Option<(ContainerId, String)> {
+    (service.is_portable && service.uid == 0).then_some(())?;
+    let spec = decode(&service.launch).ok()?.spec;
+    spec.disposable().map(|(id, image)| (id, image.into()))
+}
+
+impl Supervisor {
+    pub(super) fn begin_failover(self: &Arc<Self>) -> io::Result<()> {
+        let changed = self.tasks.peers.members.when_changed_or(|_| false);
+        let timer = Timer::new("failover").polls(FOLLOWS_WITHIN, changed);
+        timer.start(self, |this| this.prepare_failover())
+    }
+
+    /// Removes the containers of earlier starts. The warden of a service also sees to the copies of its image.
+    fn prepare_failover(&self) -> Next {
+        let (table, own) = (self.tasks.peers.members.table(), self.tasks.peers.own());
+        let (mut containers, mut images) = (Vec::new(), BTreeSet::new());
+        for service in table.register.services.values() {
+            if let Some((id, image)) = disposable(service) {
+                containers.push(id);
+                images.extend((table.is_living(own) && warden(service, &table) == own).then_some(image));
+            }
+        }
+        if containers.is_empty() {
+            return Next::Idle;
+        }
+        log(
+            "removing the earlier containers of a service",
+            self.containers.clear_earlier(&containers),
+        );
+        let holders = OnceCell::new();
+        for image in images {
+            let holders = holders.get_or_init(|| self.containers.holders());
+            if let Err(why) = self.containers.add_spare(&image, holders) {
+                tracing::info!(image, why = why.message, "no second node has the image of a service");
+            }
+        }
+        Next::Within(COUNT_EVERY)
+    }
+
+    /// Changes the place of a service's next start, if its node is dead and another one has its image.
+    pub(super) fn start_near_image(
+        &self,
+        old: &Service,
+        next: &mut Service,
+        table: &Members,
+        holders: &OnceCell<Holders>,
+    ) {
+        if !table.is_living(old.node)
+            && let Some((_, image)) = disposable(old)
+            && let Some(holders) = holders.get_or_init(|| self.containers.holders()).get(&image)
+        {
+            prefer_holder(next, table, holders);
+        }
+    }
+}
