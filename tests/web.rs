@@ -29,7 +29,12 @@ fn programs_are_moved_in_a_browser() {
     let mut sitter = Agent::attach(&workshop, "sitter", sits.pid);
     assert_eq!(sitter.ask(STICK), "done", "it cannot move");
 
-    let talker = start(&lab, "n1", &["--name", "talker"], "echo '<i>said</i>'; exec sleep 1000");
+    let talker = start(
+        &lab,
+        "n1",
+        &["--name", "talker", "--restart", "always"],
+        "echo '<i>said</i>'; python3 -m http.server 8123 >/dev/null 2>&1 & exec sleep 1000",
+    );
 
     let mut web = Command::new(binary_under_test());
     web.args(["--lab", lab.name(), "web"]).stdout(Stdio::piped());

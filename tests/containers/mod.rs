@@ -5,6 +5,7 @@ mod enclosed;
 mod escapes;
 mod failover;
 mod images;
+mod listing;
 mod moves;
 mod options;
 mod podman;

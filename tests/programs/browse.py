@@ -1,6 +1,6 @@
 """browse.py ADDRESS TRAVELLER SITTER TALKER DUNLIN LAB: uses the page of `dunlin web` in Chromium as a person does, with the mouse, the keyboard
 and on a small screen. TRAVELLER is the PID of a program on n1 that can move, SITTER that of one that cannot. The traveller ends
-on n1. TALKER has a log. Run it with Debian's python3, which has Selenium."""
+on n1. TALKER is a service with a log, and with a child at port 8123. Run it with Debian's python3, which has Selenium."""
 import subprocess, sys, urllib.error, urllib.request
 from selenium import webdriver
 from selenium.webdriver.common.action_chains import ActionChains
@@ -92,6 +92,20 @@ try:
     ActionChains(browser).send_keys(Keys.ESCAPE).perform()
     until("the moves among the events", lambda: f"process {traveller} " in find("#events").text)
     assert 'dunlin_node_moves_total{node="n1"} 1.0' in answer("metrics", token)[1]
+
+    # A program has one card, which opens to its processes and moves them all.
+    def members():
+        return [it.text for it in browser.find_elements(By.CSS_SELECTOR, ".card.member b")]
+
+    until("its restarts and its port", lambda: "0 restarts · 8123/tcp" in card(talker).text)
+    assert "3 programs" in find("#summary").text and members() == []
+    find(".open:not([hidden])").click()
+    assert len(members()) == 2 and members()[0] == "sleep 1000", members()
+    ActionChains(browser).click_and_hold(card(talker)).move_by_offset(30, 10).perform()
+    until("n3 would take it", lambda: verdict("n3") == "would move here")
+    ActionChains(browser).move_to_element(find('.node[data-node="n3"] h2')).release().perform()
+    until("both run on n3", lambda: find('.node[data-node="n3"] .open:not([hidden])').text == "2 processes")
+    subprocess.run([dunlin, "--lab", lab, "stop", "talker"], check=True, capture_output=True)
 
     # In the dark, on a phone, by a tap.
     phone = {"width": 390, "height": 780, "deviceScaleFactor": 2, "mobile": True}

@@ -2,6 +2,7 @@
 
 use crate::Target;
 use crate::exit::{self, Failed};
+use crate::listing::{self, Program};
 use dunlin_proto::control::{AbsentRow, ProcessRow, Reply, Request};
 use dunlin_proto::load::{Balancing, NodeRow};
 
@@ -10,6 +11,8 @@ use dunlin_proto::load::{Balancing, NodeRow};
 pub struct Cluster {
     pub nodes: Vec<NodeRow>,
     pub processes: Vec<ProcessRow>,
+    /// The same processes, by their runs.
+    pub programs: Vec<Program>,
     /// Nodes that did not answer. What runs there is missing.
     pub silent: Vec<String>,
     /// The members without a row in `nodes`, the silent ones too.
@@ -37,6 +40,7 @@ pub fn look(target: &Target) -> Result<Cluster, Failed> {
     };
     Ok(Cluster {
         nodes,
+        programs: listing::group(listing::ask(target)?, &processes),
         processes,
         silent,
         absent,

@@ -21,6 +21,7 @@ mod images;
 mod kernel;
 mod lab;
 mod limits;
+mod listing;
 mod log;
 mod manual;
 mod membership;
@@ -117,6 +118,10 @@ enum Command {
         /// out_of_memory}
         #[arg(short, long)]
         all: bool,
+        /// One row for each run and each waiting service, in place of one for each process; as JSON: {pid, name, state, nodes,
+        /// processes [pid, ...], cpu, rss_bytes, user, command, image, ports, volumes, health, restarts}
+        #[arg(short, long, conflicts_with = "all")]
+        programs: bool,
     },
     /// Tell whether all is well: members, gateway, services, settings
     ///
@@ -427,7 +432,10 @@ fn dispatch(cli: Cli) -> exit::Outcome {
     };
     match command {
         Command::Run(args) => run::run(args, target),
-        Command::Ps { json, all } => processes::ps(json, all, target),
+        Command::Ps {
+            json, programs: true, ..
+        } => listing::ps(json, target),
+        Command::Ps { json, all, .. } => processes::ps(json, all, target),
         Command::Status { json } => status::status(json, target),
         Command::Nodes { json } => nodes::nodes(json, target),
         Command::Gateway { change, json, watch } => match change {

@@ -2,7 +2,7 @@
 
 use crate::dependencies::{self, Dependencies};
 use crate::ended::{self, JsonExit};
-use crate::exit::{self, Outcome};
+use crate::exit::{self, Failed, Outcome};
 use crate::limits::JsonLimits;
 use crate::table::{self, Column};
 use crate::text::{plain, title};
@@ -61,16 +61,21 @@ pub fn cpus(thousandths: u32) -> String {
     format!("{:.2}", f64::from(thousandths) / 1000.0)
 }
 
+/// Every process of the cluster. Warns of the nodes that do not answer.
+pub fn rows(target: &Target) -> Result<Vec<ProcessRow>, Failed> {
+    let (local, load) = (false, true);
+    match target.ask(&Request::Ps { local, load })? {
+        Reply::Processes { rows, silent } => {
+            warn_of_silent(&silent, "what runs there is missing from this list");
+            Ok(rows)
+        }
+        other => Err(exit::unexpected(other)),
+    }
+}
+
 /// Lists every process of the cluster, and with `all` the runs that are over.
 pub fn ps(json: bool, all: bool, target: &Target) -> Outcome {
-    let (rows, silent) = match target.ask(&Request::Ps {
-        local: false,
-        load: true,
-    })? {
-        Reply::Processes { rows, silent } => (rows, silent),
-        other => return Err(exit::unexpected(other)),
-    };
-    warn_of_silent(&silent, "what runs there is missing from this list");
+    let rows = rows(target)?;
     let over = if all { ended::rows(target)? } else { Vec::new() };
     if json {
         let over = over.iter().map(ended_json_row);

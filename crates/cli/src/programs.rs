@@ -2,10 +2,11 @@
 
 use crate::ended::json_exit;
 use crate::exit::{self, Failed, Outcome};
+use crate::listing::health_word;
 use crate::text::{plain, plain_problem};
 use crate::{Target, signals, stop};
 use clap::Args;
-use dunlin_proto::control::{ContainerRow, HealthState, Inspection, ProgramRequest, Reply, Request};
+use dunlin_proto::control::{ContainerRow, Inspection, ProgramRequest, Reply, Request};
 use dunlin_proto::register::Restart;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -152,11 +153,7 @@ fn json_container(it: &ContainerRow) -> Value {
         "own_volumes": it.own_volumes,
         "ports": it.ports,
         "health": it.health.as_ref().map(|health| json!({
-            "state": match health.state {
-                HealthState::Starting => "starting",
-                HealthState::Healthy => "healthy",
-                HealthState::Unhealthy => "unhealthy",
-            },
+            "state": health_word(health.state),
             "failures": health.failures,
             "fault": health.fault,
         })),

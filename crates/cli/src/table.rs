@@ -11,6 +11,8 @@ pub struct Column {
     right: bool,
     /// Columns with a high rank are left out first. Those with rank 0 are always shown.
     rank: u8,
+    /// Whether it is left out if all its cells are empty.
+    is_optional: bool,
 }
 
 impl Column {
@@ -20,6 +22,7 @@ impl Column {
             heading,
             right: false,
             rank: 0,
+            is_optional: false,
         }
     }
 
@@ -35,6 +38,14 @@ impl Column {
     pub const fn rank(self, rank: u8) -> Column {
         Column { rank, ..self }
     }
+
+    /// Lets the column be left out if no row has anything in it. Otherwise an empty cell shows `-`.
+    pub const fn optional(self) -> Column {
+        Column {
+            is_optional: true,
+            ..self
+        }
+    }
 }
 
 /// Formats rows of cells under their headings. Each line is cut at `width`, if there is one.
@@ -45,13 +56,19 @@ pub fn aligned<const N: usize>(
 ) -> String {
     let mut lines = vec![columns.map(|column| column.heading.to_owned())];
     lines.extend(rows);
+    let used = std::array::from_fn(|at| !columns[at].is_optional || lines[1..].iter().any(|it| !it[at].is_empty()));
+    for (column, cell) in lines.iter_mut().flat_map(|line| columns.iter().zip(line)) {
+        if column.is_optional && cell.is_empty() {
+            cell.push('-');
+        }
+    }
     let mut widths = [0; N];
     for line in &lines {
         for (width, cell) in widths.iter_mut().zip(line) {
             *width = (*width).max(cell.chars().count());
         }
     }
-    let shown = shown(columns, &widths, width.unwrap_or(usize::MAX));
+    let shown = shown(columns, used, &widths, width.unwrap_or(usize::MAX));
     let mut text = String::new();
     for line in &lines {
         let mut out = String::new();
@@ -72,8 +89,7 @@ pub fn aligned<const N: usize>(
 }
 
 /// Chooses the columns to show. Leaves out columns until the last one has enough space.
-fn shown<const N: usize>(columns: &[Column; N], widths: &[usize; N], width: usize) -> [bool; N] {
-    let mut shown = [true; N];
+fn shown<const N: usize>(columns: &[Column; N], mut shown: [bool; N], widths: &[usize; N], width: usize) -> [bool; N] {
     loop {
         let before_last: usize = (0..N - 1).filter(|at| shown[*at]).map(|at| widths[at] + 1).sum();
         let last = widths[N - 1].min(LAST_WIDTH);

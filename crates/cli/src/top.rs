@@ -5,6 +5,7 @@
 
 mod app;
 mod dialog;
+mod list;
 mod task;
 mod tasks;
 mod view;

@@ -1,6 +1,7 @@
 //! The state of `dunlin top`, and what keys and clicks do to it.
 
 use super::dialog::Dialog;
+use super::list::{List, Order};
 use super::task::{Task, moved};
 use crate::cluster::Cluster;
 use dunlin_proto::control::{AbsentRow, MoveProgress, Obstacle, ProcessRow};
@@ -45,15 +46,6 @@ pub enum Pane {
     Processes,
 }
 
-/// The order of the processes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
-    Cpu,
-    Memory,
-    Pid,
-    Node,
-}
-
 /// The pages of a process that are still on other nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct Following {
@@ -71,12 +63,8 @@ pub struct App {
     pub nodes: Vec<NodeRow>,
     /// What share of its CPUs each node has used, in thousandths, the latest last.
     pub history: BTreeMap<String, VecDeque<u64>>,
-    /// Those that the filter lets through.
     pub processes: Vec<ProcessRow>,
-    /// The other ones.
-    pub hidden: Vec<ProcessRow>,
-    /// The words that each process must have.
-    pub filter: String,
+    pub list: List,
     /// Whether keys go into the filter.
     pub is_filtering: bool,
     pub absent: Vec<AbsentRow>,
@@ -85,16 +73,14 @@ pub struct App {
     pub following: BTreeMap<Pid, Following>,
     pub progress: BTreeMap<Pid, MoveProgress>,
     pub pane: Pane,
-    pub order: Order,
     pub node: usize,
-    pub selected: Option<Pid>,
     pub dialog: Option<Dialog>,
     pub said: String,
     /// Where the lists were drawn, for clicks.
     pub node_area: Rect,
     pub process_area: Rect,
     pub dialog_area: Rect,
-    /// The first process that is shown.
+    /// The first row that is shown.
     pub first: usize,
     is_over: bool,
 }
@@ -106,8 +92,7 @@ impl App {
             nodes: Vec::new(),
             history: BTreeMap::new(),
             processes: Vec::new(),
-            hidden: Vec::new(),
-            filter: String::new(),
+            list: List::default(),
             is_filtering: false,
             absent: Vec::new(),
             silent: Vec::new(),
@@ -115,9 +100,7 @@ impl App {
             following: BTreeMap::new(),
             progress: BTreeMap::new(),
             pane: Pane::Processes,
-            order: Order::Cpu,
             node: 0,
-            selected: None,
             dialog: None,
             said: String::new(),
             node_area: Rect::ZERO,
@@ -133,10 +116,9 @@ impl App {
         self.is_over
     }
 
-    /// The selected process.
-    pub fn process(&self) -> Option<&ProcessRow> {
-        self.selected
-            .and_then(|pid| self.processes.iter().find(|row| row.pid == pid))
+    /// The selected process, or the first one of the selected program.
+    fn process(&self) -> Option<&ProcessRow> {
+        self.list.selected().map(|row| row.process)
     }
 
     pub fn learn(&mut self, news: News) {
@@ -144,6 +126,7 @@ impl App {
             News::Cluster(Cluster {
                 nodes,
                 processes,
+                programs,
                 silent,
                 absent,
                 balancing,
@@ -156,10 +139,10 @@ impl App {
                     }
                 }
                 self.follow(&processes);
-                (self.nodes, self.processes, self.hidden) = (nodes, processes, Vec::new());
+                (self.nodes, self.processes) = (nodes, processes);
                 (self.silent, self.absent, self.balancing) = (silent, absent, balancing);
                 self.node = self.node.min(self.nodes.len().saturating_sub(1));
-                self.sort();
+                self.list.replace(programs);
             }
             News::Verdict {
                 pid,
@@ -203,31 +186,6 @@ impl App {
         }
     }
 
-    /// Filters and orders the processes.
-    fn sort(&mut self) {
-        let filter = self.filter.to_lowercase();
-        let all = self.processes.drain(..).chain(self.hidden.drain(..));
-        (self.processes, self.hidden) = all.partition(|row| {
-            let name = row.name.as_deref().unwrap_or_default();
-            let text = format!("{} {} {name} {} {}", row.pid, row.user, row.command, row.node).to_lowercase();
-            filter.split_whitespace().all(|word| text.contains(word))
-        });
-        let order = self.order;
-        self.processes.sort_by(|a, b| {
-            let cpu = |row: &ProcessRow| row.cpu.unwrap_or_default().wanted;
-            match order {
-                Order::Cpu => cpu(b).cmp(&cpu(a)),
-                Order::Memory => b.rss_bytes.cmp(&a.rss_bytes),
-                Order::Pid => a.pid.cmp(&b.pid),
-                Order::Node => a.node.cmp(&b.node),
-            }
-            .then(a.pid.cmp(&b.pid))
-        });
-        if self.process().is_none() {
-            self.selected = self.processes.first().map(|row| row.pid);
-        }
-    }
-
     pub fn key(&mut self, key: KeyEvent) -> Vec<Task> {
         if key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL) {
             self.is_over = true;
@@ -242,18 +200,21 @@ impl App {
         }
         self.said.clear();
         if self.is_filtering && self.edit_filter(key.code) {
-            self.sort();
+            self.list.sort();
             return Vec::new();
         }
         match key.code {
             KeyCode::Char('/') => self.is_filtering = true,
-            KeyCode::Esc if !self.filter.is_empty() => {
-                self.filter.clear();
-                self.sort();
+            KeyCode::Esc if !self.list.filter.is_empty() => {
+                self.list.filter.clear();
+                self.list.sort();
             }
             KeyCode::Char('q') | KeyCode::Esc => self.is_over = true,
             KeyCode::Up => self.step(-1),
             KeyCode::Down => self.step(1),
+            KeyCode::Right => self.list.open(Some(true)),
+            KeyCode::Left => self.list.open(Some(false)),
+            KeyCode::Char(' ') => self.list.open(None),
             KeyCode::PageUp => self.step(-(PAGE as isize)),
             KeyCode::PageDown => self.step(PAGE as isize),
             KeyCode::Home => self.step(isize::MIN / 2),
@@ -265,13 +226,13 @@ impl App {
                 };
             }
             KeyCode::Char('s') => {
-                self.order = match self.order {
+                self.list.order = match self.list.order {
                     Order::Cpu => Order::Memory,
                     Order::Memory => Order::Pid,
                     Order::Pid => Order::Node,
                     Order::Node => Order::Cpu,
                 };
-                self.sort();
+                self.list.sort();
             }
             KeyCode::Char('?' | 'h') => self.dialog = Some(Dialog::Help),
             KeyCode::Char('d') => {
@@ -295,10 +256,10 @@ impl App {
     /// Returns whether the key was one for the filter.
     fn edit_filter(&mut self, key: KeyCode) -> bool {
         match key {
-            KeyCode::Char(letter) => self.filter.push(letter),
-            KeyCode::Backspace => drop(self.filter.pop()),
+            KeyCode::Char(letter) => self.list.filter.push(letter),
+            KeyCode::Backspace => drop(self.list.filter.pop()),
             KeyCode::Enter => self.is_filtering = false,
-            KeyCode::Esc => (self.filter, self.is_filtering) = (String::new(), false),
+            KeyCode::Esc => (self.list.filter, self.is_filtering) = (String::new(), false),
             _ => return false,
         }
         true
@@ -306,10 +267,12 @@ impl App {
 
     /// Opens the list of nodes to which the selected process could move, and asks for the verdict of each.
     fn open_move(&mut self) -> Vec<Task> {
-        let Some(row) = self.process() else { return Vec::new() };
+        let Some((row, tree)) = self.list.selected().map(|it| (it.process, it.is_sum())) else {
+            return Vec::new();
+        };
         let nodes = self.nodes.iter().map(|node| node.name.clone());
         let nodes: Vec<String> = nodes.filter(|name| *name != row.node).collect();
-        let (dialog, tasks) = Dialog::moving(row.pid, &row.command, nodes, false);
+        let (dialog, tasks) = Dialog::moving(row.pid, &row.command, nodes, tree);
         self.dialog = Some(dialog);
         tasks
     }
@@ -317,11 +280,7 @@ impl App {
     fn step(&mut self, by: isize) {
         match self.pane {
             Pane::Nodes => self.node = moved(self.node, by, self.nodes.len()),
-            Pane::Processes => {
-                let at = self.processes.iter().position(|row| Some(row.pid) == self.selected);
-                let at = moved(at.unwrap_or(0), by, self.processes.len());
-                self.selected = self.processes.get(at).map(|row| row.pid);
-            }
+            Pane::Processes => self.list.step(by),
         }
     }
 
@@ -345,12 +304,10 @@ impl App {
             self.node = self.node.min(self.nodes.len().saturating_sub(1));
         } else if self.process_area.contains(at) {
             self.pane = Pane::Processes;
-            let row = self
-                .processes
-                .get(self.first + usize::from(mouse.row - self.process_area.y));
-            // A second click on a process opens the list of nodes.
-            let was_selected = row.is_some_and(|row| Some(row.pid) == self.selected);
-            self.selected = row.map(|row| row.pid).or(self.selected);
+            let index = self.first + usize::from(mouse.row - self.process_area.y);
+            // A second click on a row opens the list of nodes.
+            let was_selected = self.list.position() == Some(index);
+            self.list.select(index);
             if was_selected {
                 return self.open_move();
             }

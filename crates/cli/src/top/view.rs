@@ -1,11 +1,14 @@
 //! Draws the state of `dunlin top`. Everything fits into 80 columns, and nothing is told by colour alone.
 
-use super::app::{App, Following, HISTORY, Order, Pane};
+use super::app::{App, Following, HISTORY, Pane};
 use super::dialog::{Choice, Dialog, SIGNALS};
+use super::list::{Order, Row};
+use crate::listing::{COLUMNS, Program};
 use crate::nodes::whole_cpus;
 use crate::processes::{bytes, cpus, shared_over_nodes};
-use crate::text::{is_active, title};
-use dunlin_proto::control::{Absence, MovePhase, ProcessRow};
+use crate::table;
+use crate::text::{is_active, plain};
+use dunlin_proto::control::{Absence, MovePhase};
 use dunlin_proto::load::{Balancing, NodeRow};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -38,13 +41,14 @@ fn draw_parts(app: &mut App, frame: &mut Frame<'_>) {
             .take(SEGMENT_LINES)
             .map(Line::raw),
     );
-    let [title, node_head, nodes, move_lines, head, processes, foot] = Layout::vertical([
+    let [title, node_head, nodes, move_lines, head, processes, facts, foot] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(1),
         Constraint::Max(app.nodes.len().max(1) as u16),
         Constraint::Max(moves.len() as u16),
         Constraint::Length(1),
         Constraint::Min(3),
+        Constraint::Length(1),
         Constraint::Length(1),
     ])
     .areas(frame.area());
@@ -64,21 +68,20 @@ fn draw_parts(app: &mut App, frame: &mut Frame<'_>) {
     });
     frame.render_widget(Paragraph::new(node_lines.collect::<Vec<_>>()), nodes);
     frame.render_widget(Paragraph::new(moves), move_lines);
-    frame.render_widget(
-        wide("    PID NODE       CPU WANTS   RSS MOVES USER     COMMAND", heading),
-        head,
-    );
-    let height = usize::from(processes.height);
-    let at = app.processes.iter().position(|row| Some(row.pid) == app.selected);
-    let at = at.unwrap_or(0);
-    // Scroll only as far as the selected process needs.
-    app.first = app.first.clamp((at + 1).saturating_sub(height), at);
-    let shown = app.processes.iter().skip(app.first).take(height);
-    let process_lines = shown.map(|row| {
-        let is_selected = app.pane == Pane::Processes && Some(row.pid) == app.selected;
-        marked(process_line(row), is_selected)
-    });
-    frame.render_widget(Paragraph::new(process_lines.collect::<Vec<_>>()), processes);
+    let (height, at) = (usize::from(processes.height), app.list.position().unwrap_or(0));
+    // Scroll only as far as the selected row needs.
+    app.first = app.first.clamp((at + 1).saturating_sub(height).min(at), at);
+    let shown = app.list.rows().into_iter().skip(app.first).take(height);
+    let table = table::aligned(&COLUMNS, shown.map(|row| cells(app, row)), Some(processes.width.into()));
+    let mut lines = table.lines();
+    frame.render_widget(wide(lines.next().unwrap_or_default(), heading), head);
+    let is_selected = |index| app.pane == Pane::Processes && index == at;
+    let lines = (app.first..)
+        .zip(lines)
+        .map(|(index, text)| marked(Line::raw(text.to_owned()), is_selected(index)));
+    frame.render_widget(Paragraph::new(lines.collect::<Vec<_>>()), processes);
+    let about = app.list.selected().map(|it| it.program.facts());
+    frame.render_widget(Line::raw(about.unwrap_or_default()), facts);
     frame.render_widget(Line::raw(foot_of(app)), foot);
     (app.node_area, app.process_area) = (nodes, processes);
     if let Some(dialog) = app.dialog.clone() {
@@ -101,10 +104,13 @@ fn title_of(app: &App) -> String {
         .iter()
         .filter(|row| matches!(row.state, Absence::Dead | Absence::Off));
     let gone = String::from_iter(gone.map(|row| format!(", {} is {}", row.name, row.state.word())));
+    let (waiting, running): (Vec<_>, Vec<_>) = app.list.programs.iter().partition(|it| it.pid().is_none());
+    let names = waiting.iter().filter_map(|it| it.about.name.as_deref());
+    let waiting = String::from_iter(names.map(|name| format!(", {} waits", plain(name))));
     format!(
-        "dunlin: {} nodes, {} processes{balancing}{silent}{gone}",
+        "dunlin: {} nodes, {} programs{balancing}{silent}{gone}{waiting}",
         app.nodes.len(),
-        app.processes.len() + app.hidden.len()
+        running.len()
     )
 }
 
@@ -112,18 +118,21 @@ fn foot_of(app: &App) -> String {
     if !app.said.is_empty() {
         return app.said.lines().next().unwrap_or_default().to_owned();
     }
-    match (app.is_filtering, &*app.filter) {
+    match (app.is_filtering, &*app.list.filter) {
         (true, filter) => return format!("filter: {filter}_   Enter keeps it, Esc clears it"),
         (false, "") => {}
-        (false, filter) => return format!("filter: {filter}   {} hidden  / edit  Esc clears it", app.hidden.len()),
+        (false, filter) => {
+            let hidden = app.list.programs.len() - app.list.shown().count();
+            return format!("filter: {filter}   {hidden} hidden  / edit  Esc clears it");
+        }
     }
-    let order = match app.order {
+    let order = match app.list.order {
         Order::Cpu => "CPU",
         Order::Memory => "memory",
         Order::Pid => "PID",
         Order::Node => "node",
     };
-    format!("m move  k signal  l log  d drain  / filter  s sorted by {order}  ? help  q quit")
+    format!("→ open  m move  k signal  l log  d drain  / filter  s by {order}  ? help  q quit")
 }
 
 fn node_line(app: &App, node: &NodeRow, width: u16) -> Line<'static> {
@@ -171,21 +180,16 @@ fn level(thousandths: u64) -> char {
     LEVELS[(thousandths as usize * LEVELS.len() / 1001).min(LEVELS.len() - 1)]
 }
 
-fn process_line(row: &ProcessRow) -> Line<'static> {
-    let load =
-        |part: fn(&dunlin_proto::load::CpuLoad) -> u32| row.cpu.as_ref().map_or("-".into(), |cpu| cpus(part(cpu)));
-    let short = |text: &str, width: usize| text.chars().take(width).collect::<String>();
-    let command = title(row.name.as_deref(), &row.command);
-    Line::raw(format!(
-        "{:>7} {:<7} {:>6} {:>5} {:>5} {:>5} {:<8} {command}",
-        row.pid.0,
-        short(&row.node, 7),
-        load(|cpu| cpu.used),
-        load(|cpu| cpu.wanted),
-        bytes(row.rss_bytes),
-        row.moves,
-        short(&row.user, 8),
-    ))
+/// A sign before the command tells whether a program can be opened.
+fn cells(app: &App, row: Row<'_>) -> [String; COLUMNS.len()] {
+    let (mut cells, sign) = match row.is_sum() {
+        _ if row.is_member => (Program::of_process(row.process).cells(), "    "),
+        true if app.list.is_open(row.program) => (row.program.cells(), "- "),
+        true => (row.program.cells(), "+ "),
+        false => (row.program.cells(), "  "),
+    };
+    cells[COLUMNS.len() - 1].insert_str(0, sign);
+    cells
 }
 
 /// A line for each process that is being moved, or whose memory follows it.
@@ -316,13 +320,14 @@ fn content(dialog: &Dialog) -> (String, &'static str, Vec<String>, Option<usize>
         }
         Dialog::Help => {
             let lines = [
-                "arrows, PgUp, PgDn   select a process, or a node after Tab",
-                "m, Enter             move the process; each node says whether that works",
+                "arrows, PgUp, PgDn   select a program, or a node after Tab",
+                "right, left, Space   show or hide the processes of the program",
+                "m, Enter             move it; each node says whether that works",
                 "k                    send it a signal",
                 "l                    show its output, if it was run with -d",
                 "d                    drain the selected node, or end that",
                 "s                    sort by CPU, memory, PID or node",
-                "/                    filter by name, command, user, node or PID",
+                "/                    filter by any word of a program or its processes",
                 "q, Esc               quit, or close a window",
                 "mouse                click selects, a second click moves, the wheel scrolls",
                 "",

@@ -8,6 +8,7 @@ use crate::cluster::{self, Cluster};
 use crate::drain::{self, Step};
 use crate::events::{self, Story};
 use crate::exit::{self, Failed, NOT_THERE, REFUSED, UNREACHABLE, USAGE};
+use crate::listing::Program;
 use crate::text::plain_lines;
 use crate::{Target, moving, nodes, processes, run};
 use axum::extract::{Query, Request as HttpRequest, State};
@@ -175,6 +176,7 @@ async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refus
     Ok(shown(json!({
         "nodes": cluster.nodes.iter().map(nodes::json_row).collect::<Vec<_>>(),
         "processes": processes::json_rows(&cluster.processes),
+        "programs": cluster.programs.iter().map(Program::json).collect::<Vec<_>>(),
         "silent": cluster.silent,
         "absent": cluster.absent.iter().map(nodes::absent_json_row).collect::<Vec<_>>(),
         "balancing": match cluster.balancing {

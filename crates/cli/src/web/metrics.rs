@@ -181,6 +181,7 @@ mod tests {
         let cluster = Cluster {
             nodes: vec![node],
             processes: Vec::new(),
+            programs: Vec::new(),
             silent: vec!["n2".into()],
             absent: vec![AbsentRow {
                 name: "n3".into(),

@@ -2,7 +2,9 @@ use super::super::app::News;
 use super::super::task::Task;
 use super::*;
 use crate::cluster::Cluster;
-use dunlin_proto::control::Obstacle;
+use crate::listing::group;
+use dunlin_proto::control::{HealthState, Obstacle, ProcessRow, ProgramRow};
+use dunlin_proto::endpoint::Proto;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::CpuLoad;
 use ratatui::Terminal;
@@ -54,15 +56,20 @@ fn process(pid: i32, node: &str, wanted: u32) -> ProcessRow {
     }
 }
 
-fn app() -> App {
-    let mut app = App::new(false);
-    app.learn(News::Cluster(Cluster {
+fn news(runs: Vec<ProgramRow>, processes: Vec<ProcessRow>) -> News {
+    News::Cluster(Cluster {
         nodes: vec![node("n1", 1500), node("n2", 0), node("n3", 0)],
-        processes: vec![process(129, "n1", 100), process(193, "n1", 1000)],
+        programs: group(runs, &processes),
+        processes,
         silent: vec![],
         absent: vec![],
         balancing: Balancing::On,
-    }));
+    })
+}
+
+fn app() -> App {
+    let mut app = App::new(false);
+    app.learn(news(vec![], vec![process(129, "n1", 100), process(193, "n1", 1000)]));
     app
 }
 
@@ -77,7 +84,7 @@ fn screen(app: &mut App) -> Vec<String> {
 #[test]
 fn the_filter_finds_a_name() {
     let mut app = app();
-    app.processes[1].name = Some("Queue".into());
+    app.list.programs[1].about.name = Some("Queue".into());
     let press = |app: &mut App, code| app.key(KeyEvent::new(code, KeyModifiers::NONE));
     "/que"
         .chars()
@@ -88,7 +95,7 @@ fn the_filter_finds_a_name() {
         shown.contains("[Queue] program129") && !shown.contains("program193"),
         "{shown}"
     );
-    assert_eq!(app.selected, Some(Pid(129)));
+    assert_eq!(app.list.selected().unwrap().process.pid, Pid(129));
     press(&mut app, KeyCode::Esc);
     assert!(screen(&mut app).concat().contains("program193") && !app.is_over());
 }
@@ -123,17 +130,17 @@ fn press(app: &mut App, code: KeyCode) -> Vec<Task> {
 #[test]
 fn a_screen_of_80_columns_has_everything() {
     let lines = screen(&mut app());
-    assert_eq!(lines[0], "dunlin: 3 nodes, 2 processes, balances itself");
+    assert_eq!(lines[0], "dunlin: 3 nodes, 2 programs, balances itself");
     assert!(
         lines[2].starts_with("n1      ████████░░    1.50/2 ████████░░     12G/16G  ▆"),
         "{}",
         lines[2]
     );
     assert!(lines[4].contains("drained"), "{}", lines[4]);
-    assert_eq!(lines[6], "    193 n1        0.50  1.00  5.0M     0 root     program193");
+    assert_eq!(lines[6], "193 n1       1 0.50  1.00 5.0M     0 root   program193");
     assert_eq!(
         lines[23],
-        "m move  k signal  l log  d drain  / filter  s sorted by CPU  ? help  q quit"
+        "→ open  m move  k signal  l log  d drain  / filter  s by CPU  ? help  q quit"
     );
 }
 
@@ -227,17 +234,66 @@ fn memory_that_follows_a_process_is_shown() {
         ..process(129, "n2", 0)
     };
     for left in [1000, 250] {
-        app.learn(News::Cluster(Cluster {
-            nodes: vec![],
-            processes: vec![with_pages(left)],
-            silent: vec![],
-            balancing: Balancing::Off,
-            absent: vec![],
-        }));
+        app.learn(news(vec![], vec![with_pages(left)]));
     }
     let lines = screen(&mut app).join("\n");
     assert!(
         lines.contains("129 runs on n2, its memory follows from n1: ████████░░"),
         "{lines}"
     );
+}
+
+#[test]
+fn a_program_has_one_row_that_opens_to_its_processes() {
+    let web = ProgramRow {
+        name: Some("web".into()),
+        user: "root".into(),
+        command: "nginx".into(),
+        processes: vec![Pid(193), Pid(129)],
+        ports: [(80, Proto::Tcp)].into(),
+        volumes: vec!["/srv/site".into()],
+        image: Some("nginx:1".into()),
+        health: Some(HealthState::Healthy),
+        restarts: Some(2),
+    };
+    let waiting = ProgramRow {
+        name: Some("queue".into()),
+        ..ProgramRow::default()
+    };
+    let just_forked = ProcessRow {
+        ppid: Pid(129),
+        ..process(65, "n2", 0)
+    };
+    let mut app = App::new(false);
+    let processes = vec![just_forked, process(129, "n2", 100), process(193, "n1", 1000)];
+    app.learn(news(vec![web, waiting], processes));
+    let lines = screen(&mut app);
+    assert!(lines[0].ends_with("queue waits"), "{lines:#?}");
+    assert_eq!(
+        lines[6],
+        "193 n1,n2 0.55  15M root        2 healthy 80/tcp nginx:1 /srv/site + [web] nginx"
+    );
+    assert_eq!(lines[7], "");
+    assert_eq!(
+        lines[22],
+        "healthy, restarts 2, ports 80/tcp, image nginx:1, volumes /srv/site"
+    );
+    let asked = |app: &mut App| {
+        let first = press(app, KeyCode::Char('m')).remove(0);
+        press(app, KeyCode::Esc);
+        match first {
+            Task::CanMove { pid, tree, .. } => (pid.0, tree),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(asked(&mut app), (193, true));
+    for key in [KeyCode::Right, KeyCode::Down, KeyCode::Down] {
+        press(&mut app, key);
+    }
+    let lines = screen(&mut app);
+    let commands = Vec::from_iter(lines[7..10].iter().map(|it| it.rsplit(' ').next().unwrap()));
+    assert_eq!(commands, ["program193", "program129", "program65"]);
+    assert_eq!(asked(&mut app), (129, false));
+    press(&mut app, KeyCode::Left);
+    assert_eq!((screen(&mut app)[7].as_str(), asked(&mut app)), ("", (193, true)));
 }

@@ -10,10 +10,12 @@ const EVERY_MS = 1000;
 const DRAG_FROM = 6;
 const MOST_LOG = 100;
 
-let cluster = { nodes: [], processes: [], silent: [], absent: [], balancing: 'off' };
+let cluster = { nodes: [], processes: [], programs: [], silent: [], absent: [], balancing: 'off' };
 /** The program that is lifted: {pid, from, tree, verdicts by node}. */
 let lifted = null;
 const moving = new Map();
+/** The PIDs of the programs that show their processes. */
+const opened = new Set();
 
 // The token comes after the # of the address. It is kept for this tab, and does not stay in the address bar.
 if (location.hash.length > 1) {
@@ -35,7 +37,7 @@ async function ask(method, path, parameters = {}) {
   return answer;
 }
 
-const render = () => draw(cluster, byId('filter').value, moving);
+const render = () => draw(cluster, byId('filter').value, moving, opened);
 
 function say(text, isBad = false) {
   const time = new Date().toLocaleTimeString();
@@ -134,6 +136,14 @@ async function lift(pid, { tree = false, isDragged = false } = {}) {
   if (!isDragged) (byId('choices').querySelector('button:enabled') ?? byId('cancel')).focus();
 }
 
+/** The card of several processes takes them all along. */
+const liftCard = (card, isDragged) => lift(Number(card.dataset.pid), { tree: card.dataset.tree === 'true', isDragged });
+
+function toggle(pid) {
+  if (!opened.delete(pid)) opened.add(pid);
+  render();
+}
+
 function putBack() {
   const pid = lifted?.pid;
   lifted = null;
@@ -197,7 +207,7 @@ function continueDrag(event) {
     drag.copy.classList.add('dragged');
     Object.assign(drag.copy.style, { left: `${left}px`, top: `${top}px`, width: `${width}px` });
     document.body.append(drag.copy);
-    lift(Number(drag.card.dataset.pid), { isDragged: true });
+    liftCard(drag.card, true);
   }
   drag.copy.style.translate = `${right}px ${down}px`;
   event.preventDefault();
@@ -230,7 +240,9 @@ document.addEventListener('keydown', (event) => {
 byId('nodes').addEventListener('click', (event) => {
   const card = event.target.closest('.card[data-pid]');
   const node = event.target.closest('.drain')?.closest('.node');
-  if (card) lift(Number(card.dataset.pid));
+  const opener = event.target.closest('.open');
+  if (card) liftCard(card, false);
+  if (opener) toggle(Number(opener.dataset.program));
   if (node) drain(node.dataset.node);
 });
 byId('cancel').addEventListener('click', putBack);

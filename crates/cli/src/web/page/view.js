@@ -7,7 +7,7 @@ const MOST_CARDS = 200;
 
 /** What share of its CPUs each node has used, the latest last. */
 const history = new Map();
-/** The most pages of each process that were seen elsewhere at the same time. */
+/** The most pages that were seen elsewhere at the same time, by the key of a card. */
 const most = new Map();
 
 export const byId = (id) => document.getElementById(id);
@@ -99,19 +99,52 @@ function drawNode(node, row, absence = 'silent') {
   node.querySelector('polyline').setAttribute('points', points.join(' '));
 }
 
-/** The card of a process that runs here, or the mark of one whose memory is still here. */
+/** The card of a program or of one of its processes, or the mark of a program whose memory is still here. */
 function makeCard(key) {
-  const card = element('button', { className: 'card', type: 'button' },
-    element('b'), element('span', { className: 'facts' }), element('progress', { hidden: true }),
-    element('span', { className: 'following', hidden: true }));
-  const item = element('li', {}, card);
-  if (key.startsWith('left-')) {
-    card.disabled = true;
-    card.classList.add('left');
-  } else {
-    card.dataset.pid = key;
-  }
-  return item;
+  const [kind, pid] = key.split('-');
+  const card = element('button', { className: `card ${kind}`, type: 'button', disabled: kind === 'left' },
+    element('b'), element('span', { className: 'facts' }), element('span', { className: 'about', hidden: true }),
+    element('progress', { hidden: true }), element('span', { className: 'following', hidden: true }));
+  if (kind !== 'left') card.dataset.pid = pid;
+  return element('li', {}, card, element('button', { className: 'open', type: 'button', hidden: true }));
+}
+
+const count = (number, one, many = `${one}s`) => `${number} ${number === 1 ? one : many}`;
+
+/** Some processes of a program, in the form of one process. */
+function sum(program, processes) {
+  const [first] = processes;
+  const total = (part) => processes.reduce((all, process) => all + part(process), 0);
+  const nodes = new Set(processes.flatMap((process) => Object.keys(process.pages_elsewhere)));
+  const pages = [...nodes].map((node) => [node, total((process) => process.pages_elsewhere[node] ?? 0)]);
+  return {
+    ...first,
+    name: program.name,
+    command: first.pid === program.pid ? program.command : first.command,
+    rss_bytes: total((process) => process.rss_bytes),
+    cpu: { used: total((process) => process.cpu?.used ?? 0) },
+    pages_elsewhere: Object.fromEntries(pages),
+  };
+}
+
+function about(program) {
+  const restarts = program.restarts === null ? null : count(program.restarts, 'restart');
+  return [program.health, restarts, ...program.ports, program.image, ...program.volumes].filter(Boolean).join(' · ');
+}
+
+/** Adds what only the card of a program has. `here` are its processes on the card's node. */
+function drawProgram(item, program, here, isOpen) {
+  const card = item.firstElementChild;
+  const text = about(program);
+  Object.assign(card.querySelector('.about'), { textContent: text, hidden: !text });
+  card.classList.toggle('unhealthy', program.health === 'unhealthy');
+  card.dataset.tree = here.length > 1;
+  const all = count(program.processes.length, 'process', 'processes');
+  const button = item.querySelector('.open');
+  button.hidden = program.processes.length === 1;
+  button.textContent = here.length === program.processes.length ? all : `${here.length} of ${all}`;
+  button.dataset.program = program.pid;
+  button.setAttribute('aria-expanded', String(isOpen));
 }
 
 function drawCard(item, process, hue, moving) {
@@ -121,12 +154,13 @@ function drawCard(item, process, hue, moving) {
   card.style.setProperty('--hue', hue);
   const facts = [`${process.pid}`, process.user, size(process.rss_bytes)];
   if (process.cpu?.used >= 0.01) facts.push(`${process.cpu.used.toFixed(2)} CPU`);
-  if (process.moves) facts.push(process.moves === 1 ? '1 move' : `${process.moves} moves`);
+  if (process.moves) facts.push(count(process.moves, 'move'));
   card.querySelector('.facts').textContent = facts.join(' · ');
   const elsewhere = Object.entries(process.pages_elsewhere);
   const left = elsewhere.reduce((sum, [, pages]) => sum + pages, 0);
-  const full = left ? Math.max(left, most.get(process.pid) ?? 0) : 0;
-  if (left) most.set(process.pid, full); else most.delete(process.pid);
+  const { key } = item.dataset;
+  const full = left ? Math.max(left, most.get(key) ?? 0) : 0;
+  if (left) most.set(key, full); else most.delete(key);
   Object.assign(card.querySelector('progress'), { hidden: !left, max: full || 1, value: full - left });
   const following = card.querySelector('.following');
   following.hidden = !left && !moving;
@@ -134,7 +168,8 @@ function drawCard(item, process, hue, moving) {
     : `${size(left * PAGE_BYTES)} still on ${elsewhere.map(([node]) => node).join(', ')}`;
 }
 
-function drawLeft(item, process, pages) {
+function drawLeft(item, process, node) {
+  const pages = process.pages_elsewhere[node];
   const card = item.firstElementChild;
   card.querySelector('b').textContent = title(process);
   card.querySelector('.facts').textContent = `${size(pages * PAGE_BYTES)} still go to ${process.node}`;
@@ -157,39 +192,51 @@ export function drawOutput(text) {
   if (isAtEnd) output.scrollTop = output.scrollHeight;
 }
 
-/** Draws everything else. `moving` has the destinations of the moves that this page has begun, by PID. */
-export function draw(cluster, filter, moving) {
+/**
+ * Draws everything else. `moving` has the destinations of the moves that this page has begun, by PID. `opened` has the PIDs of
+ * the programs that show their processes.
+ */
+export function draw(cluster, filter, moving, opened) {
   const names = [...new Set([...cluster.nodes, ...cluster.absent].map((row) => row.name).concat(cluster.silent))].sort();
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
-  const shown = cluster.processes.filter((process) => {
-    const text = `${process.pid} ${process.user} ${process.name ?? ''} ${process.command} ${process.node}`.toLowerCase();
+  const byPid = new Map(cluster.processes.map((process) => [process.pid, process]));
+  const running = cluster.programs.filter((program) => program.state === 'running');
+  const shown = running.map((program) => [program, program.processes.map((pid) => byPid.get(pid))]).filter(([program, processes]) => {
+    const each = processes.map((process) => `${process.pid} ${process.user} ${process.command} ${process.node}`);
+    const text = [program.name, program.command, about(program), ...each].join(' ').toLowerCase();
     return words.every((word) => text.includes(word));
   });
-  shown.sort((a, b) => a.pid - b.pid);
+  const hue = (process) => (Math.max(0, names.indexOf(process.home)) * 137) % 360;
+  const drawProcess = (item, process) => drawCard(item, process, hue(process), moving.get(process.pid));
   const focused = document.activeElement;
   reconcile(byId('nodes'), names, makeNode).forEach((node) => {
     const name = node.dataset.node;
     drawNode(node, cluster.nodes.find((row) => row.name === name), cluster.absent.find((row) => row.name === name)?.state);
-    const here = shown.filter((process) => process.node === name);
-    const gone = shown.filter((process) => process.pages_elsewhere[name]);
-    const cards = new Map(here.slice(0, MOST_CARDS).map((process) => [`${process.pid}`, process]));
-    gone.slice(0, MOST_CARDS).forEach((process) => cards.set(`left-${process.pid}`, process));
-    reconcile(node.querySelector('.cards'), [...cards.keys()], makeCard).forEach((item) => {
-      const process = cards.get(item.dataset.key);
-      if (item.dataset.key.startsWith('left-')) {
-        drawLeft(item, process, process.pages_elsewhere[name]);
-      } else {
-        const home = Math.max(0, names.indexOf(process.home));
-        drawCard(item, process, (home * 137) % 360, moving.get(process.pid));
+    // How each card is drawn, by its key.
+    const cards = new Map();
+    const marks = new Map();
+    for (const [program, processes] of shown) {
+      const here = processes.filter((process) => process.node === name);
+      const gone = processes.filter((process) => process.pages_elsewhere[name]);
+      const isOpen = opened.has(program.pid) && processes.length > 1;
+      if (here.length) {
+        cards.set(`program-${here[0].pid}`, (item) => {
+          drawProcess(item, sum(program, here));
+          drawProgram(item, program, here, isOpen);
+        });
       }
-    });
+      if (isOpen) here.forEach((process) => cards.set(`member-${process.pid}`, (item) => drawProcess(item, { ...process, name: null })));
+      if (gone.length) marks.set(`left-${program.pid}`, (item) => drawLeft(item, sum(program, gone), name));
+    }
+    const drawn = new Map([cards, marks].flatMap((all) => [...all].slice(0, MOST_CARDS)));
+    reconcile(node.querySelector('.cards'), [...drawn.keys()], makeCard).forEach((item) => drawn.get(item.dataset.key)(item));
     const more = node.querySelector('.more');
-    more.hidden = here.length <= MOST_CARDS;
-    more.textContent = `and ${here.length - MOST_CARDS} more; use the filter`;
+    more.hidden = cards.size <= MOST_CARDS;
+    more.textContent = `and ${cards.size - MOST_CARDS} more; use the filter`;
   });
   // An element that was moved within its list loses the focus.
   if (focused?.isConnected && focused !== document.activeElement) focused.focus({ preventScroll: true });
-  const count = (number, what) => `${number} ${what}${number === 1 ? '' : 's'}`;
+  const waiting = cluster.programs.filter((program) => program.state === 'waiting').map((program) => ` · ${program.name} waits`);
   const balancing = { on: ' · balancing', advise: ' · balancing gives advice', off: '' }[cluster.balancing];
-  byId('summary').textContent = `${count(names.length, 'node')} · ${count(cluster.processes.length, 'program')}${balancing}`;
+  byId('summary').textContent = `${count(names.length, 'node')} · ${count(running.length, 'program')}${balancing}${waiting.join('')}`;
 }
