@@ -19,6 +19,21 @@ pub type Listing = Vec<(Mapping, VmFlags)>;
 /// `smaps` otherwise.
 const TRACKED: u64 = 0x1000;
 
+/// The flags that a program can set and clear again while `smaps` is read, with their bits in the kernel's `mm.h`. A kernel with
+/// other bits only makes each list of such a mapping need `smaps`.
+const REVERSIBLE: [(&[u8; 2], u32); 10] = [
+    (b"lo", 13),
+    (b"sr", 15),
+    (b"rr", 16),
+    (b"dc", 17),
+    (b"lf", 19),
+    (b"wf", 25),
+    (b"dd", 26),
+    (b"hg", 29),
+    (b"nh", 30),
+    (b"mg", 31),
+];
+
 static HAS_ONE_NODE: LazyLock<bool> =
     LazyLock::new(|| std::fs::read("/sys/devices/system/node/online").is_ok_and(|it| it == b"0\n"));
 
@@ -40,6 +55,13 @@ impl Lister {
         }
         let all = space::listing(&ProcDir::process(host))?;
         if let Some(before) = before {
+            // The numbers may return to those of `before`, and would then vouch for this list.
+            if all
+                .iter()
+                .any(|(mapping, flags)| number_of(mapping, &before).is_some_and(|it| !agrees(it, flags)))
+            {
+                lock(&self.listed).insert(host, Vec::new());
+            }
             self.learn(&all, &before, &raw_mappings(host).unwrap_or_default());
         }
         Ok(all)
@@ -78,15 +100,12 @@ impl Lister {
         now.iter().map(flags).collect::<Option<_>>().filter(|_| is_ordered)
     }
 
-    /// The program may run. So only those mappings count that were the same before and after `smaps` was read.
+    /// The program may run. So only those mappings count that were the same before, while and after `smaps` was read.
     fn learn(&self, all: &Listing, before: &[RawMapping], after: &[RawMapping]) {
         let mut found = BTreeMap::new();
         for (mapping, flags) in all {
-            let find = |raw: &[RawMapping]| {
-                let at = raw.binary_search_by_key(&mapping.start, |it| it.start).ok()?;
-                is_of(&raw[at], mapping).then_some(number(&raw[at]))
-            };
-            let Some(number) = find(before).filter(|it| find(after) == Some(*it)) else {
+            let is_steady = |it: &u64| number_of(mapping, after) == Some(*it) && agrees(*it, flags);
+            let Some(number) = number_of(mapping, before).filter(is_steady) else {
                 continue;
             };
             let flags = VmFlags::from_iter(flags.iter().copied().filter(|it| it != b"uw"));
@@ -100,6 +119,17 @@ impl Lister {
 
 fn numbers(raw: &[RawMapping]) -> Vec<u64> {
     raw.iter().map(number).collect()
+}
+
+fn number_of(mapping: &Mapping, raw: &[RawMapping]) -> Option<u64> {
+    let at = raw.binary_search_by_key(&mapping.start, |it| it.start).ok()?;
+    is_of(&raw[at], mapping).then_some(number(&raw[at]))
+}
+
+fn agrees(number: u64, flags: &VmFlags) -> bool {
+    REVERSIBLE
+        .iter()
+        .all(|(name, bit)| flags.contains(*name) == (number >> bit & 1 == 1))
 }
 
 fn number(raw: &RawMapping) -> u64 {
@@ -122,6 +152,31 @@ mod tests {
     use super::*;
     use std::io::{Read, Write};
     use std::process::{Command, Stdio};
+
+    #[test]
+    fn advice_that_comes_and_goes_while_smaps_is_read_is_not_learned() {
+        let script = "import mmap, os\nm = mmap.mmap(-1, 8192, mmap.MAP_PRIVATE, 7)\n\
+                      for it in mmap.MADV_DONTFORK, mmap.MADV_DOFORK, 0: os.write(1, b'.'); os.read(0, 1); m.madvise(it)";
+        let mut command = Command::new("/usr/bin/python3");
+        command.args(["-c", script]);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (host, lister) = (child.id() as i32, Lister::default());
+        let [before, during, after] = [0, 1, 2].map(|_| {
+            child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            let seen = (
+                raw_mappings(host).unwrap(),
+                space::listing(&ProcDir::process(host)).unwrap(),
+            );
+            child.stdin.as_mut().unwrap().write_all(b".").unwrap();
+            seen
+        });
+        child.wait().unwrap();
+        let now = Vec::from_iter(after.1.iter().map(|it| it.0.clone()));
+        lister.learn(&during.1, &before.0, &after.0);
+        assert_eq!(lister.name(&now, &after.0), None);
+        lister.learn(&after.1, &before.0, &after.0);
+        assert!(lister.name(&now, &after.0).is_some());
+    }
 
     #[test]
     fn known_flags_need_no_smaps_and_a_new_one_is_not_missed() {
