@@ -230,3 +230,19 @@ fn a_run_leaves_whole_with_its_files() {
         sh(&it.lab, "n2", "cat /tmp/tmp.* /var/log/app/log") == "one\ntwo\n"
     });
 }
+
+#[test]
+fn a_cache_follows_as_far_as_it_can_and_is_no_obstacle() {
+    let it = lab("own-caches");
+    sh(&it.lab, "n2", "echo theirs >/var/cache/taken");
+    let scripts = [
+        "cd /var/cache; echo own >taken; echo own >small; touch -d @1234.5 small; echo ready; exec sleep 1000",
+        "head -c 40M /dev/zero >/var/cache/large; echo own >/tmp/beside; echo ready; exec sleep 1000",
+    ];
+    for script in scripts {
+        until_it_says(&it.lab, start(&it.lab, "n1", &[], script), "ready");
+    }
+    must(&it.lab, &["drain", "n1"]);
+    let look = "cd /var/cache; cat taken small /tmp/beside; stat -c %.1Y small; test -e large || echo none";
+    assert_eq!(sh(&it.lab, "n2", look), "theirs\nown\nown\n1234.5\nnone\n");
+}

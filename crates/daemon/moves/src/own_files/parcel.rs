@@ -61,6 +61,8 @@ pub(super) struct Findings {
     /// The paths that the obstacles are about.
     pub(super) refused: BTreeSet<PathBuf>,
     pub(super) obstacles: Vec<Obstacle>,
+    /// The closed files in caches. They follow if they can, and are no obstacle otherwise.
+    optional: BTreeSet<PathBuf>,
 }
 
 pub(super) struct Finding {
@@ -198,6 +200,7 @@ impl Parcel {
                 EntryKind::Directory { .. } | EntryKind::Socket | EntryKind::Fifo { is_open: true }
             )
         };
+        found.drop_optional();
         if let Some(entry) = found.entries.values().find(is_carried).map(|it| it.entry.clone()) {
             let why = "the destination's dunlin is too old to take a program's files in";
             self.leave_out(found, entry.run, entry.path(), why);
@@ -242,8 +245,12 @@ impl Parcel {
                 continue;
             }
             let added = self.as_user(run, || self.look(run, (path, claim), place, &mut first_names));
+            let is_file = matches!(&added, Ok(Some(it)) if matches!(it.entry.kind, EntryKind::File { .. }));
+            let is_optional = is_file && !claim.is_held && places.is_cache(path);
+            found.optional.extend(is_optional.then(|| path.to_path_buf()));
             let why = match (added, claim.rival) {
                 (Ok(None), _) => continue,
+                _ if is_optional && mate.is_some() => continue,
                 (Err(error), _) => error.to_string(),
                 (Ok(Some(it)), Some(rival)) if matches!(it.entry.kind, EntryKind::File { .. }) => {
                     format!("the run of process {rival} has written it, too")
@@ -284,7 +291,9 @@ impl Parcel {
         };
         let (kind, first_name) = (node.kind(), first_names.get(&node.id()).cloned());
         let is_regular = kind == FileType::RegularFile;
-        if is_regular && !claim.is_written && (node.stat.st_ctime < *since || !claim.is_held && places.is_cache(path)) {
+        // A further name would depend on a file that may stay.
+        let is_linked_cache = !claim.is_held && places.is_cache(path) && node.stat.st_nlink > 1;
+        if is_regular && !claim.is_written && (node.stat.st_ctime < *since || is_linked_cache) {
             return Ok(None);
         }
         // A socket or a named pipe that is in use has no content, and needs only its directories.
@@ -330,16 +339,15 @@ impl Parcel {
         Ok(())
     }
 
-    /// Leaves out the largest files that no process has open, until the others fit.
+    /// Leaves out the caches, and then the largest files that no process has open, until the others fit.
     fn keep_limits(&self, found: &mut Findings) {
-        let mut bytes = found
-            .entries
-            .values()
-            .map(|it| it.entry.bytes())
-            .fold(0, u64::saturating_add);
-        if bytes <= MAX_BYTES && found.entries.len() <= MAX_NAMES {
+        if !found.fit() {
+            found.drop_optional();
+        }
+        if found.fit() {
             return;
         }
+        let mut bytes = found.bytes();
         let why = format!(
             "at most {} MiB in {MAX_NAMES} files follow a program, and it has {} MiB in {}",
             MAX_BYTES >> 20,
@@ -368,7 +376,7 @@ impl Parcel {
     pub(super) fn leave_out(&self, found: &mut Findings, run: Pid, path: &Path, why: &str) {
         let mut gone = found.remove(path);
         gone.push(path.to_owned());
-        if self.is_lenient {
+        if self.is_lenient || found.optional.contains(path) {
             return;
         }
         found.refused.extend(gone);
@@ -384,6 +392,19 @@ impl Parcel {
 }
 
 impl Findings {
+    fn bytes(&self) -> u64 {
+        let each = self.entries.values().map(|it| it.entry.bytes());
+        each.fold(0, u64::saturating_add)
+    }
+
+    fn fit(&self) -> bool {
+        self.bytes() <= MAX_BYTES && self.entries.len() <= MAX_NAMES
+    }
+
+    fn drop_optional(&mut self) {
+        self.entries.retain(|path, _| !self.optional.contains(path));
+    }
+
     /// Returns the paths of what is removed.
     pub(super) fn remove(&mut self, path: &Path) -> Vec<PathBuf> {
         let is_gone = |entry: &FileEntry| match &entry.kind {

@@ -82,7 +82,7 @@ impl Places {
         }
     }
 
-    /// Whether a program is able to make this file again. It follows only while a process has it open.
+    /// Whether a program is able to make this file again. It has to follow only while a process has it open.
     pub(super) fn is_cache(&self, path: &Path) -> bool {
         let mut caches = self
             .homes

@@ -26,7 +26,7 @@ pub(crate) struct Sender {
     sent: BTreeMap<PathBuf, Sent>,
     /// What the runs have left at the destination earlier, and is not known there to be gone.
     left_there: BTreeMap<PathBuf, Pid>,
-    /// What the destination has not taken, in a drain that may leave files.
+    /// What the destination has not taken: files of caches, and any in a drain that may leave files.
     skipped: BTreeSet<PathBuf>,
     /// A thread that asks init when it gets the word, and its answer.
     asking: Option<(mpsc::Sender<()>, mpsc::Receiver<io::Result<Records>>)>,
