@@ -183,20 +183,21 @@ fn a_drain_ends_at_its_timeout_and_tries_no_further_group() {
 }
 
 #[test]
-fn a_log_goes_on_when_its_run_returns_to_a_node_that_has_lost_its_power() {
+fn a_log_stays_whole_when_its_run_returns_to_a_node_that_has_lost_its_power() {
     let (lab, workshop) = (
         Lab::up("log-returns", &Options::default()),
         Workshop::new("log-returns"),
     );
     let mut agent = Agent::start_detached(&lab, &workshop, "agent");
+    // The disk has the log's name, and lacks its content.
+    lab.node("n1").run(&["sync", "-f", "/var"]).wait();
+    agent.ask("os.write(1, b'before ')");
     must(&lab, &["drain", "n1"]);
     must(&lab, &["lab", "off", "n1"]);
     until("it is called dead", || {
         must(&lab, &["--node", "n2", "events"]).contains("is dead")
     });
     must(&lab, &["lab", "on", "n1"]);
-    // That takes away the piece of the log which the power cut has brought back.
-    until("it is drained again", || lab.dunlin(&["drain", "n1"]).status.success());
     until("it takes programs in", || {
         lab.dunlin(&["drain", "n1", "--undo"]).status.success()
     });
@@ -204,5 +205,5 @@ fn a_log_goes_on_when_its_run_returns_to_a_node_that_has_lost_its_power() {
         lab.dunlin(&["move", &agent.pid.to_string(), "n1"]).status.success()
     });
     agent.ask("os.write(1, b'returned')");
-    until_it_says(&lab, agent.pid, "returned");
+    until_it_says(&lab, agent.pid, "before returned");
 }

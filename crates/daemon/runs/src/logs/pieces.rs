@@ -61,9 +61,10 @@ impl Logs {
         }
     }
 
-    /// Removes a piece that another node has now.
+    /// Removes a piece that another node has now. A power cut would otherwise bring back a part of it, which hides the whole.
     pub fn remove_piece(&self, piece: Piece) -> io::Result<()> {
-        remove(&self.path_of(piece))
+        remove(&self.path_of(piece))?;
+        File::open(&self.directory)?.sync_all()
     }
 
     /// Stores bytes of a piece from another node. Without bytes, it is complete. Until then it has no PID, so nobody reads
