@@ -114,7 +114,7 @@ def failover(lab: Lab, quick: bool) -> Iterator[Row]:
             again(ping, "the next start of redis", 60)
             answered.append(time.time() - began)
             events = map(json.loads, apart.call("events", "--json").splitlines())
-            noticed.append(min(it["at_ms"] for it in events if it["kind"] == "dead") / 1e3 - began)
+            noticed.append(min(it["at_ms"] for it in events if it["event"] == "dead") / 1e3 - began)
     yield row("failover", "until redis answers again", "s", answered, against="s until the death is noticed", reference=median(noticed), at_most=2, goal="≤ 2")
 
 

@@ -29,7 +29,7 @@ from drive.lab import PYTHON, WORKLOADS, Broken, Lab
 from drive.report import Row, row
 from volumes import copy, database
 
-MOST_GROWTH = 12
+MOST_GROWTH = 11
 MOST_IDLE_PERCENT = 2
 MOST_WAIT_MS = 200
 MOST_RECORDING = 1.03
