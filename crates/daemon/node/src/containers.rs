@@ -19,7 +19,7 @@ use dunlin_peers::timers;
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::proc_fd;
 use dunlin_proto::containers::{CONTAINERS, Container, ContainerId};
-use dunlin_proto::control::{Failure, FailureKind, RunSpec};
+use dunlin_proto::control::{Failure, FailureKind, RootUse, RunSpec};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::problem::Problem;
@@ -146,6 +146,9 @@ impl Containers {
                 "a container needs a volume, and these nodes share all their files",
                 "make the lab by `dunlin lab up --own-files`",
             );
+        }
+        if spec.options.root == RootUse::Kept {
+            return Ok(());
         }
         let settings = self.image(image).and_then(|(store, image)| store.settings(&image));
         Ok(bundle::check_root(&settings.map_err(failed)?, &spec.options, points)?)

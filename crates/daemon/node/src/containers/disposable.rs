@@ -10,8 +10,8 @@ use dunlin_proto::peer::Starter;
 use std::io;
 
 impl Containers {
-    /// Makes the container of a run, as [`Containers::make`] does. Such a service gets only its command, and its image goes to a
-    /// second node. Returns why that has failed, which stops no start.
+    /// Makes the container of a run, as [`Containers::make`] does. A service that gets a new container at each start gets only
+    /// its command here, and its image is copied to a second node. Returns the failure of that copy, which stops no start.
     pub fn prepare(&self, spec: &mut RunSpec, user: &Starter) -> Result<Option<Failure>, Failure> {
         let Some((_, id)) = spec.disposable() else {
             return self.make(spec, user).map(|()| None);

@@ -1,5 +1,6 @@
 //! Lists the programs of the cluster, for `dunlin ps --programs`, `top` and the web page.
 
+use super::programs::volumes_of;
 use crate::node::Node;
 use crate::supervisor::decode;
 use dunlin_peers::{RequestHandlers, request};
@@ -76,12 +77,7 @@ pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
         processes.sort_by_key(|it| (*it != first, *it));
         let mut row = ProgramRow::default();
         if let Some(run) = run {
-            let volumes = table
-                .register
-                .volumes
-                .iter()
-                .filter(|it| run.volumes.contains(&it.1.id));
-            row = with_volumes(node, volumes.map(|it| it.0.clone()).collect());
+            row = with_volumes(node, volumes_of(node, &run));
             (row.name, row.user, row.command) = (run.labels.name, run.user, run.command);
             row.restarts = run.instance.map(|it| it.number);
         }

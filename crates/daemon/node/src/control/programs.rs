@@ -104,7 +104,8 @@ impl Program {
     }
 }
 
-fn volumes_of(node: &Node, row: &RunRow) -> Vec<String> {
+/// The paths of the volumes of a run that still exist, with that of its container.
+pub fn volumes_of(node: &Node, row: &RunRow) -> Vec<String> {
     let table = node.tasks.peers.members.table();
     let own = table
         .register
