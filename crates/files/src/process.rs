@@ -4,6 +4,7 @@ use crate::control::LOG_NAME;
 use crate::wire::MAX_DATA;
 use dunlin_sys::namespace::{Fork, fork};
 use dunlin_sys::{allocator, fdpass, open_files};
+use rustix::fs::{FlockOperation, flock};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Resource, Rlimit};
 use std::ffi::CStr;
@@ -26,6 +27,8 @@ pub fn start(
         .create(true)
         .append(true)
         .open(state_dir.join(LOG_NAME))?;
+    // The service and all its children have this lock until they end. See `have_ended`.
+    flock(&log, FlockOperation::LockShared)?;
     let status = dunlin_sys::stall::apart([theirs.as_fd(), log.as_fd()], |[theirs, log]| {
         let mut command = Command::new(exe);
         command.arg(role).args(cgroup).current_dir("/");
@@ -38,6 +41,12 @@ pub fn start(
             "`dunlin {role}` has not started; see {LOG_NAME}"
         ))),
     }
+}
+
+/// Whether no process of a node's services is left.
+pub fn have_ended(state_dir: &Path) -> bool {
+    let log = std::fs::File::open(state_dir.join(LOG_NAME));
+    !log.is_ok_and(|log| flock(log, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK))
 }
 
 /// Forks. The child gets the descriptors of [`start`], and the parent must end.

@@ -90,6 +90,7 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
     end_listener(&state.join(dunlin_files::control::SOCKET_NAME)).map_err(failed("ending the file service"))?;
     // Everything in the nest ends with its PID 1.
     end_listener(&state.join(wire::SOCKET_NAME)).map_err(failed("ending the nest"))?;
+    await_services(state).map_err(failed("ending the shm service"))?;
     datapath::remove_devices(config).map_err(failed("removing the network devices"))?;
     remove_group(config).map_err(failed("removing the control group"))?;
     for name in FILES.into_iter().chain(applied::FILES).chain(machine::FILES) {
@@ -140,7 +141,19 @@ fn end_listener(path: &Path) -> io::Result<()> {
     end(sockopt::socket_peercred(&socket)?.pid, Signal::KILL, || true)
 }
 
-/// Removes the nest's control group. The services end with init, and may still be leaving it.
+/// The services end with init, a moment after it.
+fn await_services(state: &Path) -> io::Result<()> {
+    let have_ended = || dunlin_files::process::have_ended(state);
+    dunlin_peers::timers::wait_until(END_WITHIN, Duration::from_millis(10), have_ended)
+        .then_some(())
+        .ok_or_else(late)
+}
+
+fn late() -> io::Error {
+    io::Error::new(TimedOut, format!("it has not ended within {} s", END_WITHIN.as_secs()))
+}
+
+/// Removes the nest's control group. Processes that have ended may still be leaving it.
 fn remove_group(config: &NodeConfig) -> io::Result<()> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
     if let Ok(group) = cgroup::path(&mounts, &config.cluster, &config.name) {
@@ -167,7 +180,6 @@ fn end(pid: Pid, signal: Signal, is_meant: impl Fn() -> bool) -> io::Result<()> 
         sent => sent?,
     }
     let has_ended = dunlin_sys::poll::until(process, PollFlags::IN, Instant::now() + END_WITHIN)?;
-    let late = || io::Error::new(TimedOut, format!("it has not ended within {} s", END_WITHIN.as_secs()));
     has_ended.then_some(()).ok_or_else(late)
 }
 
