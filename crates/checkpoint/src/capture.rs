@@ -248,6 +248,7 @@ impl Source {
                     &dir,
                     &status,
                     (&answers, Tunables::read(&dir)?),
+                    None,
                     around,
                     &mut obstacles,
                 )?,

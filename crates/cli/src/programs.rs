@@ -152,6 +152,9 @@ fn json_container(it: &ContainerRow) -> Value {
         "tmpfs": it.tmpfs,
         "own_volumes": it.own_volumes,
         "ports": it.ports,
+        "network": if it.published.is_some() { "private" } else { "host" },
+        "address": it.address,
+        "published": Vec::from_iter(it.published.iter().flatten().map(ToString::to_string)),
         "health": it.health.as_ref().map(|health| json!({
             "state": health_word(health.state),
             "failures": health.failures,

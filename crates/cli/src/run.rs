@@ -5,6 +5,7 @@
 mod environment;
 mod mounts;
 mod options;
+mod ports;
 
 use crate::background;
 use crate::connect::lost;
@@ -289,7 +290,7 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
     options::check(&spec.options, target)?;
     let (mut made, mut has_started) = (None, false);
     if let Some(Container::New { id, image, .. }) = &mut spec.container {
-        (*image, made) = (images::get(image, target)?, Some(*id));
+        (*image, made) = (images::get(image, spec.options.published.is_some(), target)?, Some(*id));
     }
     let ended = converse(spec, target, &mut has_started);
     if let Some(id) = made.filter(|_| !has_started || removes && ended.is_ok()) {

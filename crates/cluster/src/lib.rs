@@ -10,6 +10,7 @@ pub mod custody;
 pub mod groups;
 pub mod lease;
 pub mod names;
+pub mod networks;
 pub mod page_map;
 pub mod ports;
 pub mod register;

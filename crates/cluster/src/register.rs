@@ -2,6 +2,7 @@
 
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
+use dunlin_proto::networks::PublishedPort;
 use dunlin_proto::register::{Bearer, Instance, Register, Service};
 use dunlin_proto::volumes::{Volume, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,8 @@ pub enum Amendment {
     Unname(BTreeSet<RunId>),
     /// [`Amendment::Replace`] for several instances, which one vote would otherwise outdate for the next.
     ReplaceAll(u64, Vec<(Instance, Option<Service>)>),
+    /// The private network with this name is that of this container, and has these ports in place of any other network.
+    Connect(String, String, Vec<PublishedPort>),
 }
 
 /// Why a name, a service or a volume is not added.
@@ -61,6 +64,8 @@ pub enum Objection {
     Overlap,
     /// There would be more than [`MAX_VOLUMES_OF_USER`] or [`MAX_VOLUMES`].
     TooManyVolumes,
+    /// No private address is free, or too many ports are published.
+    TooManyNetworks,
 }
 
 impl Amendment {
@@ -137,7 +142,11 @@ impl Amendment {
                     register.custodians.push((*maker, next));
                 }
             }
+            Amendment::Connect(name, container, ports) => {
+                crate::networks::connect(register, name, container, ports).ok_or(Objection::TooManyNetworks)?;
+            }
         }
+        crate::networks::tidy(register);
         Ok(())
     }
 }
@@ -182,4 +191,5 @@ pub(crate) fn tidy(register: &mut Register, nodes: &[ClusterNode]) {
     register
         .services
         .retain(|_, it| it.is_portable || find(&it.files).is_some());
+    crate::networks::tidy(register);
 }

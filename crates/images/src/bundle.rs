@@ -1,6 +1,7 @@
 //! The directory of a container, and its configuration for crun.
 
 mod data;
+mod names;
 
 pub use data::check_root;
 
@@ -8,18 +9,18 @@ use crate::confinement::{CAPABILITIES, SeccompFilter};
 use crate::settings::{self, HealthCheck, Process, Settings};
 use crate::store::Store;
 use crate::stored::{self, FIRST_VERSION, Image, ROOT, VERSION};
-use crate::{inside, users};
+use crate::users;
 use dunlin_proto::containers::{Container, ContainerId, MASKED_PATHS, READ_ONLY_PATHS};
 use dunlin_proto::control::{ContainerRow, Inspection, RootUse, RunOptions, RunSpec, Tmpfs, VolumeUse, WindowSize};
 use dunlin_proto::ids::Pid;
+use dunlin_proto::networks::PublishedPort;
 use dunlin_proto::problem::Problem;
 use dunlin_proto::register::Restart;
-use rustix::fs::{AtFlags, Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -32,7 +33,8 @@ pub const GROUPS: &str = "/sys/fs/cgroup";
 /// What a container was made with.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Bundle {
-    id: ContainerId,
+    /// Its directory has this name.
+    pub id: ContainerId,
     /// The id of its image.
     #[serde(default)]
     pub image: String,
@@ -62,6 +64,12 @@ pub struct Bundle {
     /// The service that makes a new container at each start.
     #[serde(default)]
     service: Option<RunSpec>,
+    /// The open ports of its private network. `None` if it has the cluster's.
+    #[serde(default)]
+    pub published: Option<Vec<PublishedPort>>,
+    /// That of the run which starts it.
+    #[serde(skip)]
+    pub name: Option<String>,
 }
 
 /// The directory of a container. `nest` is a path to the nest's root directory.
@@ -124,13 +132,15 @@ impl Bundle {
             tty: spec.tty,
             has_read_only_root: options.root == RootUse::ReadOnly,
             service: spec.disposable().map(|_| spec.clone()),
+            published: options.published.clone(),
+            name: None,
         };
         bundle.volumes.sort();
         bundle.change(nest, spec, &entry_point)?;
         bundle.make_own_volumes(&root);
-        copy_names(&File::open(nest)?, &root)?;
+        names::copy(&File::open(nest)?, &root)?;
         let has_plain_mounts = bundle.read_only.is_empty() && bundle.tmpfs.is_empty() && options.root == RootUse::Kept;
-        let suits_all = has_plain_mounts && bundle.chosen_signal.is_none();
+        let suits_all = has_plain_mounts && bundle.chosen_signal.is_none() && bundle.published.is_none();
         let version = if suits_all { FIRST_VERSION } else { VERSION };
         stored::write(&path.join(DESCRIPTION), version, &bundle)?;
         // A service starts from these files after a power cut.
@@ -203,6 +213,8 @@ impl Bundle {
             tmpfs: self.tmpfs.iter().map(|it| it.point.clone()).collect(),
             own_volumes: self.own_volumes(),
             ports: self.settings.iter().flat_map(|it| it.ports.clone()).collect(),
+            published: self.published.clone(),
+            address: None,
             health: None,
         });
     }
@@ -310,10 +322,13 @@ impl Bundle {
         );
         // A program finds its limits only in the root of its cgroup namespace, and the first process may be in another group.
         let is_joined = |kind| !["mount", "cgroup"].contains(&kind);
-        let namespaces = ["mount", "pid", "ipc", "uts", "cgroup"].map(|kind| match first.filter(|_| is_joined(kind)) {
-            Some(first) => json!({"type": kind, "path": format!("/proc/{first}/ns/{kind}")}),
+        let kinds = ["mount", "pid", "ipc", "uts", "cgroup"]
+            .into_iter()
+            .chain(self.published.as_ref().map(|_| "network"));
+        let namespaces = Vec::from_iter(kinds.map(|kind| match first.filter(|_| is_joined(kind)) {
+            Some(first) => json!({"type": kind, "path": format!("/proc/{first}/ns/{}", kind.trim_end_matches("work"))}),
             None => json!({"type": kind}),
-        });
+        }));
         let granted = if user.uid == 0 { &CAPABILITIES[..] } else { &[] };
         let capabilities = json!({"bounding": CAPABILITIES, "permitted": granted, "effective": granted});
         let mut all = json!({
@@ -328,6 +343,9 @@ impl Bundle {
             },
         });
         filter.add_to(&mut all);
+        if self.published.is_some() && first.is_none() {
+            all["hostname"] = self.host_name().into();
+        }
         if let Some(profile) = profile {
             all["process"]["apparmorProfile"] = profile.into();
         }
@@ -342,22 +360,4 @@ fn text(bytes: &[u8]) -> io::Result<String> {
 
 fn texts(all: &[Vec<u8>]) -> io::Result<Vec<String>> {
     all.iter().map(|it| text(it)).collect()
-}
-
-/// Gives a container the nest's names of hosts and name servers. No link of the image leads out of its root.
-fn copy_names(nest: &File, root: &File) -> io::Result<()> {
-    // Most images have these already. Any other failure shows in the next step.
-    let _ = rustix::fs::mkdirat(root, "etc", Mode::from_raw_mode(0o755));
-    let etc = inside::open(root, "etc", OFlags::DIRECTORY)?;
-    for name in ["hosts", "resolv.conf"] {
-        let Ok(original) = inside::open(nest, format!("etc/{name}"), OFlags::RDONLY) else {
-            continue;
-        };
-        let _ = rustix::fs::unlinkat(&etc, name, AtFlags::empty());
-        let how = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut copy = File::from(rustix::fs::openat(&etc, name, how, Mode::empty())?);
-        copy.write_all(io::read_to_string(original)?.as_bytes())?;
-        copy.set_permissions(Permissions::from_mode(0o644))?;
-    }
-    Ok(())
 }

@@ -133,15 +133,23 @@ pub struct OwnNamespace {
 }
 
 impl OwnNamespace {
-    pub(crate) fn read(kind: CarriedKind, file: &File) -> io::Result<OwnNamespace> {
+    /// The settings of a network that is among `unchanged` are not read again.
+    pub(crate) fn read(kind: CarriedKind, file: &File, unchanged: &[OwnNamespace]) -> io::Result<OwnNamespace> {
+        let id = file.metadata()?.ino();
         let settings = in_namespace(file.as_fd(), kind.flag(), || kind.settings().map(fs::read).collect())?;
         Ok(OwnNamespace {
             kind,
-            id: file.metadata()?.ino(),
+            id,
             settings,
             owner: owner_of(file)?.metadata()?.ino(),
             network: if kind == CarriedKind::Network {
-                Loopback::read(file)?
+                Loopback::read(
+                    file,
+                    unchanged
+                        .iter()
+                        .find(|it| it.id == id)
+                        .and_then(|it| it.network.as_ref()),
+                )?
             } else {
                 None
             },
@@ -151,6 +159,11 @@ impl OwnNamespace {
     /// Whether it is a network with more than a loopback device.
     pub(crate) fn is_connected(&self) -> bool {
         self.kind == CarriedKind::Network && self.network.is_none()
+    }
+
+    /// The address of a container's private network.
+    pub fn private_address(&self) -> Option<std::net::Ipv4Addr> {
+        self.network.as_ref()?.address
     }
 
     /// Its owner must have been made, unless that is the machine's.

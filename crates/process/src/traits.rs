@@ -101,6 +101,11 @@ impl Traits {
         self.own(CarriedKind::Network)
     }
 
+    /// The address of its container's private network.
+    pub fn private_address(&self) -> Option<std::net::Ipv4Addr> {
+        self.namespaces.iter().find_map(OwnNamespace::private_address)
+    }
+
     /// The id of its namespace of this kind, unless that is the nest's.
     pub fn own(&self, kind: CarriedKind) -> Option<u64> {
         Some(self.namespaces.iter().find(|it| it.kind == kind)?.id)

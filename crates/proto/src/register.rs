@@ -1,6 +1,8 @@
-//! What the voters keep beside the members: the drained nodes, the names, the services, the volumes and the custodians.
+//! What the voters keep beside the members: the drained nodes, the names, the services, the volumes, the custodians and
+//! the private networks.
 
 use crate::ids::{RunId, Slot};
+use crate::networks::PrivateNetwork;
 use crate::volumes::Volume;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +28,9 @@ pub struct Register {
     /// The names of the runs that are no services. An entry outlives its run for some seconds.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub names: BTreeMap<String, Bearer>,
+    /// The private networks of containers, by their host names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub networks: BTreeMap<String, PrivateNetwork>,
 }
 
 /// The run that has a name.

@@ -31,6 +31,7 @@ static long (*const clone_redirect)(struct __sk_buff *, __u32 ifindex, __u64 fla
 static long (*const redirect)(__u32 ifindex, __u64 flags) = (void *)BPF_FUNC_redirect;
 static long (*const redirect_peer)(__u32 ifindex, __u64 flags) = (void *)BPF_FUNC_redirect_peer;
 static long (*const redirect_neigh)(__u32 ifindex, void *params, int plen, __u64 flags) = (void *)BPF_FUNC_redirect_neigh;
+static long (*const tail_call)(struct __sk_buff *, void *programs, __u32 index) = (void *)BPF_FUNC_tail_call;
 static long (*const get_tunnel_key)(struct __sk_buff *, struct bpf_tunnel_key *, __u32 size, __u64 flags) = (void *)BPF_FUNC_skb_get_tunnel_key;
 static long (*const set_tunnel_key)(struct __sk_buff *, const struct bpf_tunnel_key *, __u32 size, __u64 flags) = (void *)BPF_FUNC_skb_set_tunnel_key;
 

@@ -6,19 +6,41 @@
 #include "passages.h"
 #include "rewrite.h"
 
-INLINE int into_nest(struct __sk_buff *skb, const struct config *c, struct packet *p, enum from from)
+/* Hands a packet to `private_in`. */
+INLINE int to_private(struct __sk_buff *skb, enum from from)
+{
+  skb->cb[0] = from;
+  tail_call(skb, &stages, PRIVATE_IN);
+  return drop(UNREACHABLE);
+}
+
+INLINE int enter_nest(struct __sk_buff *skb, const struct config *c, enum from from)
 {
   if (from == MACHINE)
     return NEXT; /* the packet is leaving by the nest's device already */
-  if (has_portals() && from != NEST) {
+  if (skb->pkt_type != 0)
+    skb_change_type(skb, 0); /* PACKET_HOST: accept it, whatever its hardware address was */
+  return redirect_peer(c->nest_if, 0);
+}
+
+INLINE int into_nest(struct __sk_buff *skb, const struct config *c, struct packet *p, enum from from)
+{
+  if (has_portals() && from != NEST && from != MACHINE) {
     __u16 portal = portal_named(p, p->dst);
     note_portal(c, p, portal);
     if (portal != NOWHERE && rewrite(skb, p, 0, inside(c, p)))
       return drop(ODD);
   }
-  if (skb->pkt_type != 0)
-    skb_change_type(skb, 0); /* PACKET_HOST: accept it, whatever its hardware address was */
-  return redirect_peer(c->nest_if, 0);
+  return p->family == 4 && has_networks() ? to_private(skb, from) : enter_nest(skb, c, from);
+}
+
+INLINE int to_park(const struct config *c)
+{
+  __u32 key = HELD;
+  __u64 *count = map_lookup(&counters, &key);
+  if (count)
+    (*count)++;
+  return redirect(c->park_if, 0);
 }
 
 INLINE int send_to(struct __sk_buff *skb, const struct config *c, __u16 number)
@@ -44,13 +66,8 @@ INLINE int send_to(struct __sk_buff *skb, const struct config *c, __u16 number)
 /* Sends a packet to a hop, or to the device where held packets wait. */
 INLINE int dispatch(struct __sk_buff *skb, const struct config *c, struct packet *p, __u16 hop, __u8 action, enum from from)
 {
-  if (action == HOLD && from != PARK) {
-    __u32 key = HELD;
-    __u64 *count = map_lookup(&counters, &key);
-    if (count)
-      (*count)++;
-    return redirect(c->park_if, 0);
-  }
+  if (action == HOLD && from != PARK)
+    return to_park(c);
   if (hop == c->self)
     return into_nest(skb, c, p, from);
   /* A packet that runs in a circle must end. */

@@ -49,7 +49,7 @@ INLINE int from_outside(struct __sk_buff *skb, const struct config *c, struct pa
   struct passage_key k;
   struct found f;
   int opening = is_opening(p);
-  if (p->kind == ERROR && !is_outside(c, p, p->inner_src))
+  if ((p->kind == ERROR && !is_outside(c, p, p->inner_src)) || is_withheld(c, p))
     return drop(CLOSED);
   outer_key(p, &k);
   if (is_client(p)) {
@@ -102,7 +102,7 @@ INLINE int at_outside_address(struct __sk_buff *skb, const struct config *c, str
   }
   struct passage_key k;
   outer_key(p, &k);
-  int is_machines = is_for_machine(skb, p, &k);
+  int is_machines = is_withheld(c, p) || is_for_machine(skb, p, &k);
   int must_knock = !is_machines && is_client(p) && (is_opening(p) || !living(&called, &k));
   /* The firewall sees only whole packets, so it needs the later fragments, too. */
   note_piece(p, ARRIVING, p->dst, is_machines || must_knock);

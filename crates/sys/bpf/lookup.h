@@ -1,6 +1,7 @@
 /* Finds the hop of an endpoint in the tables of steer.h, and learns from packets. */
 #pragma once
 
+#include "networks.h"
 #include "packet.h"
 #include "steer.h"
 
@@ -261,7 +262,8 @@ INLINE void learn_ends(struct __sk_buff *skb, const struct config *c, const stru
 {
   if (!is_of_programs(c, p, p->src)) {
     struct entry *before = entry_of(k);
-    if (f->action == FORWARD && f->via != FLOW && (!before || before->hop == f->hop))
+    int is_believed = !before || before->hop == f->hop || number_of(c, p, p->src);
+    if (f->action == FORWARD && f->via != FLOW && is_believed)
       learn(k, f->hop, 0);
     return;
   }

@@ -44,11 +44,11 @@ INLINE int at_node_address(struct __sk_buff *skb, const struct config *c, struct
     return to_second_look(skb, c, bare);
   }
   struct port_key port = {p->proto, p->family, p->dport};
-  if (p->kind != PORTS || !map_lookup(&ports, &port))
+  if (p->kind != PORTS || !map_lookup(&ports, &port) || is_withheld(c, p))
     return NEXT;
   /* A client with one of our own addresses would pass for a program or a machine of the cluster. */
   int is_forged = same(p->src, inside(c, p)) || is_outside(c, p, p->src) || portal_named(p, p->src) != NOWHERE;
-  if (is_forged || use_by_machine(skb, &k) != UNUSED) {
+  if (is_forged || number_of(c, p, p->src) || use_by_machine(skb, &k) != UNUSED) {
     map_delete(&knocks, &k);
     return NEXT;
   }

@@ -56,5 +56,6 @@ INLINE int refuse(struct __sk_buff *skb, const struct config *c, const struct pa
   if (skb_change_tail(skb, ETH_HLEN + size, 0) || skb_store(skb, ETH_HLEN, &error, size, 0))
     return drop(ODD);
   drop(UNREACHABLE);
-  return redirect_peer(c->nest_if, 0);
+  /* `park_in` finds out whether the sender is a container. */
+  return p->family == 4 && has_networks() ? redirect(c->park_if, BPF_F_INGRESS) : redirect_peer(c->nest_if, 0);
 }

@@ -8,6 +8,7 @@
 #include "gateway.h"
 #include "machine.h"
 #include "portal.h"
+#include "private.h"
 
 INLINE int is_muted(const struct packet *p)
 {
@@ -39,7 +40,7 @@ int nest_egress(struct __sk_buff *skb)
     struct found f;
     destination(&p, &k);
     find_receiver(c, &p, &k, &f);
-    if (f.hop != c->self || f.action == HOLD)
+    if (f.hop != c->self || f.action == HOLD || publication_at(c, &p, k.port))
       return NEXT;
     account(skb, &p, &f);
     if (is_opening(&p))
@@ -74,6 +75,22 @@ INLINE long swap_addresses(struct __sk_buff *skb, const struct config *c, struct
   return failed;
 }
 
+/* Notes where the sender of a SYN to a private address is. A SYN of this node can come back after a move, and the hop that
+ * has returned it is not its sender. */
+INLINE void learn_caller(struct __sk_buff *skb, const struct config *c, const struct packet *p, __u16 origin)
+{
+  struct flow_key k;
+  if (!is_opening(p) || !same(p->src, c->inside4))
+    return;
+  source(p, &k);
+  __u32 syn = tcp_number(skb, p, SEQUENCE);
+  struct entry *before = map_lookup(&learned, &k);
+  if (origin == c->self)
+    learn(&k, origin, syn);
+  else if (!before || before->own_syn != syn)
+    learn_source(c, p, origin);
+}
+
 /* Ingress of the host's end of that device: all other packets that leave the nest. */
 SEC("classifier")
 int nest_out(struct __sk_buff *skb)
@@ -87,8 +104,14 @@ int nest_out(struct __sk_buff *skb)
     return DROP;
   if (!same(p.src, inside(c, &p)))
     return drop(SPOOFED);
+  if (skb->pkt_type)
+    skb_change_type(skb, 0); /* PACKET_HOST: a container has addressed its packet to another device */
   if (is_answer(&p) && !is_of_programs(c, &p, p.dst))
     note_answer(skb, &p, c->self);
+  if (number_of(c, &p, p.dst)) {
+    learn_caller(skb, c, &p, c->self);
+    return to_private(skb, NEST);
+  }
   __u16 machine = machine_of(&p, p.dst);
   if (machine == c->self) {
     deliver_to_machine(skb, &p);
@@ -151,7 +174,7 @@ INLINE int is_probe(struct __sk_buff *skb, const struct packet *p, __u16 origin)
 /* Whether a packet has an address that only nodes use among themselves. */
 INLINE int is_of_nests(const struct config *c, const struct packet *p)
 {
-  return same(p->dst, inside(c, p)) || same(p->src, inside(c, p));
+  return same(p->dst, inside(c, p)) || same(p->src, inside(c, p)) || number_of(c, p, p->dst) || number_of(c, p, p->src);
 }
 
 INLINE int names_portal(const struct packet *p)
@@ -166,6 +189,10 @@ INLINE int from_node(struct __sk_buff *skb, const struct config *c, struct packe
     return drop(STRANGER);
   if (is_probe(skb, p, origin))
     return DROP;
+  if (number_of(c, p, p->dst)) {
+    learn_caller(skb, c, p, origin);
+    return to_private(skb, LINK);
+  }
   if (is_for_nest(c, p))
     return to_inside(skb, c, p, origin, LINK);
   if (is_answer(p))
@@ -269,6 +296,8 @@ int park_in(struct __sk_buff *skb)
   parse(skb, &p);
   if (!p.family)
     return drop(ODD);
+  if (number_of(c, &p, p.dst))
+    return to_private(skb, PARK);
   if (is_for_nest(c, &p))
     return to_inside(skb, c, &p, NOWHERE, PARK);
   if (is_outside(c, &p, p.dst))

@@ -7,7 +7,7 @@ pub mod fields;
 mod links;
 
 pub(crate) use links::{CONNECT4, CONNECT6, NETFILTER, attach_to_cgroup};
-pub use links::{Side, attach, attach_to_connect, attach_to_input, device_of};
+pub use links::{Side, attach, attach_for_good, attach_to_connect, attach_to_input, device_of};
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};

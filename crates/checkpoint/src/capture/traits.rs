@@ -93,6 +93,7 @@ pub(super) fn read_traits(
     dir: &ProcDir,
     status: &Status,
     (answers, tunables): (&ProcessAnswers, Tunables),
+    planned: Option<&Traits>,
     around: &Surroundings<'_>,
     obstacles: &mut Vec<Obstacle>,
 ) -> Result<Traits, CaptureError> {
@@ -142,7 +143,7 @@ pub(super) fn read_traits(
         login_uid: tunables.login_uid,
         settings: answers.settings.clone(),
         protection_keys: answers.protection_keys,
-        namespaces: around.carried_namespaces(pid, dir, obstacles)?,
+        namespaces: around.carried_namespaces(pid, dir, planned.map_or(&[], |it| &it.namespaces), obstacles)?,
         users: around.user_namespaces(dir)?,
         clock_owners: around.clock_owners(dir)?,
         for_children: around.for_children(dir)?,

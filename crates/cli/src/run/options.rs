@@ -1,10 +1,10 @@
 //! The options of `dunlin run` that need a later daemon than that of release 0.2.0.
 
-use super::mounts;
+use super::{mounts, ports};
 use crate::exit::{self, FAILED, Failed, USAGE};
 use crate::{Target, signals};
-use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, ValueEnum};
 use dunlin_proto::control::{FailureKind, ProgramRequest, Reply, Request, RootUse, RunOptions, Tmpfs};
 use dunlin_proto::peer::Starter;
 use std::process::Command;
@@ -33,9 +33,24 @@ pub struct OptionArgs {
     /// Give the service a new container at each start, so that it starts on another node when its own dies
     #[arg(long, requires_all = ["image", "restart"], conflicts_with = "read_only")]
     ephemeral: bool,
+    /// Give the container a network of its own, or that of the cluster [default: host; private with -p]
+    #[arg(long, value_enum, value_name = "KIND", requires = "image")]
+    network: Option<Network>,
+    /// Open a port of the container's private network at the cluster's addresses, or only at ADDRESS (repeatable)
+    #[arg(short, long, value_name = "[ADDRESS:]PORT:PORT[/udp]", requires = "image", value_parser = ports::published)]
+    publish: Vec<ports::Range>,
     /// End the program that has this --name, and take over its volumes; if the start fails, a service runs again as it was
     #[arg(long, requires_all = ["name", "detach"])]
     replace: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Network {
+    /// Its own address and 127.0.0.1; programs of the cluster reach it by its --name, and clients only by -p
+    #[value(alias = "bridge")]
+    Private,
+    /// The cluster's addresses, at which all its ports are open
+    Host,
 }
 
 /// Under this name, clap does not take it for a repeatable option.
@@ -74,7 +89,13 @@ impl OptionArgs {
             (None, self.user)
         };
         let (starter, variables) = of_machine.map(|it| account(&it)).transpose()?.unzip();
+        if self.network == Some(Network::Host) && !self.publish.is_empty() {
+            let message = "-p needs a private network, and --network host opens all ports\nhint: leave one of them out";
+            return Err(Failed::new(USAGE, message));
+        }
+        let is_private = self.network == Some(Network::Private) || !self.publish.is_empty();
         let options = RunOptions {
+            published: is_private.then(|| self.publish.concat()),
             stop_signal: self.stop_signal,
             starter,
             replaces: self.replace,

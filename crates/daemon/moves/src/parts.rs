@@ -24,6 +24,7 @@ use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::source::Plan;
+use dunlin_network::datapath::private::Belongings;
 use dunlin_peers::RequestHandlers;
 use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::descriptors::{Common, Files};
@@ -192,6 +193,7 @@ pub(super) struct Stopped<'a, 'b> {
 pub(super) struct Captured {
     pub(super) processes: Vec<FrozenProcess>,
     pub(super) sockets: Vec<FrozenSocket>,
+    pub(super) network: Option<Belongings>,
 }
 
 /// Captures stopped processes, and returns their states in the same order.
@@ -291,6 +293,7 @@ pub(super) struct Sent<'a> {
     /// The essence of each process, with its earlier plan.
     pub(super) processes: Vec<(&'a ProcessPlan, &'a Essence)>,
     pub(super) sockets: Vec<FrozenSocket>,
+    pub(super) network: Option<Belongings>,
 }
 
 /// A blank that has the state of its process.

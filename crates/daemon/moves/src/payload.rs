@@ -64,6 +64,9 @@ pub struct Prepared<P = Plan> {
 pub struct Frozen {
     /// The number of sockets.
     pub sockets: u32,
+    /// Whether the [`Belongings`](dunlin_network::datapath::private::Belongings) of a private network come last.
+    #[serde(default)]
+    pub has_network: bool,
 }
 
 /// What is sent of one process during the freeze.

@@ -26,7 +26,7 @@ pub(crate) struct IncomingRecord {
 
 impl Record for IncomingRecord {
     const KIND: &'static str = "destination";
-    const VERSION: u16 = 3;
+    const VERSION: u16 = 4;
 }
 
 /// A process that was rebuilt and waits for the decision.
@@ -38,6 +38,9 @@ pub(crate) struct WaitingProcess {
     pub(crate) arrival: ArrivalRecord,
     /// Its sockets, which are in repair.
     pub(crate) sockets: Vec<SocketRecord>,
+    /// Whether it is in the private network of a container.
+    #[serde(default)]
+    pub(crate) has_private_network: bool,
     /// The file locks that it must get before it runs.
     #[serde(default)]
     pub(crate) locks: Vec<(i32, dunlin_process::descriptors::FileLock)>,

@@ -29,6 +29,7 @@ pub mod outside;
 pub mod park;
 pub mod paths;
 mod portals;
+pub mod private;
 
 pub use beliefs::Undecided;
 pub use holds::Hold;
@@ -59,9 +60,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// How long the entry of a closed connection is kept, for packets that arrive late.
 const CLOSED_FOR: Duration = Duration::from_secs(60);
 
-/// The datapath of a node. Clones share one datapath.
+/// The datapath of a node. Clones share one datapath. It serves the sockets of the nest, or those of one [`private`] network.
 #[derive(Clone)]
-pub struct Datapath(Option<Arc<Inner>>);
+pub struct Datapath(Option<Arc<Inner>>, Option<Arc<private::Scope>>);
 
 pub(crate) struct Inner {
     own: Slot,
@@ -102,6 +103,7 @@ pub(crate) struct Inner {
     /// it.
     porter: OnceLock<Option<Porter>>,
     on_duty: Mutex<injector::Duty>,
+    private: Mutex<private::Known>,
 }
 
 /// Why the datapath refused an operation. Nothing was changed unless the variant says otherwise.
@@ -149,22 +151,23 @@ pub struct Entry {
 
 impl Datapath {
     /// That of a network namespace which no packet leaves.
-    pub const NONE: Datapath = Datapath(None);
+    pub const NONE: Datapath = Datapath(None, None);
 
     /// The datapath of a nest without a network. It steers nothing.
     pub fn none() -> Datapath {
-        Datapath(None)
+        Datapath(None, None)
     }
 
-    /// The inside addresses of the nest. `None` without a network.
+    /// The addresses that its sockets have. `None` without a network.
     pub fn inside(&self) -> Option<Inside> {
-        self.0.as_ref().map(|inner| inner.inside)
+        let of_nest = self.0.as_ref()?.inside;
+        Some(self.1.as_ref().map_or(of_nest, |scope| private::alone(scope.address)))
     }
 
     /// Called at the destination of a move before sockets with these endpoints are opened: keeps this node from
     /// announcing them while the move can still be aborted.
     pub fn expect(&self, endpoints: &[Endpoint]) {
-        if let Some(inner) = &self.0 {
+        if let Some(inner) = self.0.as_ref().filter(|_| self.1.is_none()) {
             inner.news.arriving(endpoints);
         }
     }
@@ -174,14 +177,11 @@ impl Datapath {
     /// hands them over.
     pub fn arrive(&self, endpoints: &[Endpoint]) -> Result<(), EdgeError> {
         let inner = self.inner()?;
+        // `settle` has steered the others.
+        let mut steered = self.steered(endpoints.iter().copied())?;
+        self.whole().iter().for_each(|it| _ = steered.remove(it));
         let _turn = inner.turn();
-        for endpoint in endpoints {
-            let name = name(endpoint);
-            let old = inner.entry_of(&name)?;
-            inner.set(&name, old, inner.own, false, next_epoch(old))?;
-        }
-        inner.news.arriving(endpoints);
-        Ok(())
+        inner.take(&Vec::from_iter(steered))
     }
 
     /// Steers an endpoint to a node, as a peer or this node has found out. Returns `false` if that was ignored, because
@@ -262,6 +262,7 @@ impl Datapath {
         for (name, _) in inner.tables.learned().map_err(failed())?.iter().filter(|(_, e)| old(e)) {
             inner.tables.unlearn(name).map_err(failed())?;
         }
+        inner.tidy_private().map_err(failed())?;
         let _turn = inner.turn();
         for (name, entry) in inner.tables.entries().map_err(failed())? {
             if name.peer.is_some() && old(&entry) {
@@ -300,6 +301,17 @@ impl Inner {
 
     fn turn(&self) -> MutexGuard<'_, Park> {
         lock(&self.park)
+    }
+
+    /// Steers endpoints to this node, with a new epoch. The caller has the lock of the table.
+    fn take(&self, endpoints: &[Endpoint]) -> Result<(), EdgeError> {
+        for endpoint in endpoints {
+            let name = name(endpoint);
+            let old = self.entry_of(&name)?;
+            self.set(&name, old, self.own, false, next_epoch(old))?;
+        }
+        self.news.arriving(endpoints);
+        Ok(())
     }
 
     fn entry_of(&self, name: &Name) -> Result<Option<steer::Entry>, EdgeError> {

@@ -1,26 +1,26 @@
 //! [`NetworkSubsystem`] builds the parts of this crate, and ties them into the life of the daemon.
 
-use crate::datapath::{Datapath, announce, gateway};
+use crate::datapath::{Datapath, EdgeError, announce, gateway};
 use crate::names;
 use crate::ports::{self, Ports};
 use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::failure;
 use dunlin_peers::timers;
+use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
+use dunlin_proto::networks::{MAX_PUBLISHED, PublishedPort};
 use dunlin_proto::problem::Problem;
-use dunlin_sys::namespace::in_network;
-use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::sockdiag::{CLOSED, LISTENING, SockDiag};
+use dunlin_sys::links;
+use dunlin_sys::sockdiag::{CLOSED, LISTENING};
 use dunlin_tasks::Tasks;
 use dunlin_tasks::calls::Handler;
 use dunlin_tasks::lifecycle::{Dependency, Evacuation, Inquiry, OpenObject, Phase, RemoteObjects, Subsystem};
 use dunlin_tasks::processes::NestProc;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,6 +72,61 @@ impl NetworkSubsystem {
             .collect()
     }
 
+    /// Fails if a new container could not have a private network with these ports. It changes nothing.
+    pub fn check_private(&self, ports: &[PublishedPort]) -> Result<(), Problem> {
+        if self.ports.is_none() {
+            let hint = "a [network] section in each node's configuration gives it one";
+            return Err(Problem::new(
+                "a private network needs the cluster's network, and it has none",
+                hint,
+            ));
+        }
+        let mut seen = BTreeSet::new();
+        for port in ports {
+            let is_new = seen.insert((port.proto, port.port, 0)) && seen.insert((port.proto, 0, port.target));
+            if !is_new || port.port == 0 || port.target == 0 || ports.len() > MAX_PUBLISHED {
+                let hint =
+                    format!("name up to {MAX_PUBLISHED} ports from 1 to 65535, and each only once on either side");
+                return Err(Problem::new(format!("-p {port} cannot be published"), hint));
+            }
+        }
+        let table = self.tasks.peers.members.table();
+        let mut known = BTreeSet::from_iter(table.nodes.iter().map(|it| it.address.ip()));
+        known.extend(
+            links::devices()
+                .unwrap_or_default()
+                .into_iter()
+                .flat_map(|it| it.addresses),
+        );
+        known.extend(self.datapath.outside_addresses());
+        match ports
+            .iter()
+            .filter_map(|it| it.address)
+            .find(|it| !known.contains(&(*it).into()))
+        {
+            Some(address) => Err(Problem::new(
+                format!("the cluster does not have the address {address}"),
+                "name 127.0.0.1, the outside address, or an address of the node that gets the command",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Gives the new namespace of a container its private network. `host` is the PID on the machine of its first process.
+    pub fn connect(&self, host: i32, container: (&str, ContainerId), ports: &[PublishedPort]) -> io::Result<()> {
+        let own = self
+            .ports
+            .as_ref()
+            .ok_or(EdgeError::NoNetwork)
+            .map_err(io::Error::other)?;
+        own.connect(&self.tasks, host, container, ports)
+    }
+
+    /// The lines of `/etc/hosts` for the private networks.
+    pub fn private_hosts(&self) -> String {
+        names::private_hosts(&self.tasks.config, &self.tasks.peers.members.table())
+    }
+
     fn is_gateway(&self) -> bool {
         self.datapath.gateway() == Some(self.tasks.peers.own())
     }
@@ -82,9 +137,8 @@ impl NetworkSubsystem {
         if !self.datapath.has_portals() && gateway.is_none() {
             return Ok(ways);
         }
-        let network = std::fs::File::open(ProcDir::process(self.tasks.nest.init_pid()).path("ns/net"))?;
         let mut inodes = BTreeMap::new();
-        for socket in in_network(network.as_fd(), || SockDiag::open()?.connections())? {
+        for socket in self.datapath.connections().map_err(io::Error::other)? {
             inodes.insert(
                 Endpoint::flow(Proto::Tcp, socket.local.port(), socket.remote),
                 socket.inode,

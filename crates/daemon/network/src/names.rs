@@ -12,6 +12,7 @@ use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::timers::{Next, Timer};
 use dunlin_proto::members::Members;
+use dunlin_proto::networks::{HOSTS_MARK, with_private_hosts};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::{namespace, steer};
 use rustix::fs::CWD;
@@ -85,7 +86,7 @@ pub fn furnish(config: &NodeConfig, members: &Members, nest: &Nest) -> io::Resul
         modified: SystemTime::UNIX_EPOCH,
     });
     let hosts = Text {
-        text: format!("{}{}", own_hosts(config, members), machine.text),
+        text: own_hosts(config, members) + &with_private_hosts(&machine.text, &private_hosts(config, members)),
         ..machine
     };
     files.push((HOSTS, write(&directory.join("hosts"), &hosts)?));
@@ -128,6 +129,17 @@ fn own_hosts(config: &NodeConfig, members: &Members) -> String {
         writeln!(text, "{} {}.{DOMAIN}", steer::machine(node.slot.0), node.name).expect("strings grow");
     }
     text
+}
+
+/// The lines for the private networks of containers.
+pub fn private_hosts(config: &NodeConfig, members: &Members) -> String {
+    let Some(network) = &config.network else {
+        return String::new();
+    };
+    let address = |number| steer::networks::address(network.inside, number);
+    let each = members.register.networks.iter();
+    each.map(|(name, it)| format!("{} {name}{HOSTS_MARK}\n", address(it.number)))
+        .collect()
 }
 
 /// The nest's `/etc/resolv.conf`. `None` if the machine's can be used, or no usable one is found.

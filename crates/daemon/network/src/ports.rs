@@ -14,6 +14,7 @@ mod closed;
 mod connected;
 mod lost;
 pub mod notified;
+mod published;
 
 use crate::datapath::Datapath;
 use closed::{Claimants, GetClosed};
@@ -99,6 +100,8 @@ pub struct Ports {
     /// The arbiter's table. `None` on other nodes, and until the others have told which ports they have.
     arbiter: Mutex<Option<Arbiter>>,
     ready: Condvar,
+    /// Held while a private network starts.
+    connecting: Mutex<()>,
 }
 
 /// The port is taken by this other node.
@@ -132,6 +135,7 @@ impl Ports {
             is_gathering: AtomicBool::new(false),
             arbiter: Mutex::new(None),
             ready: Condvar::new(),
+            connecting: Mutex::default(),
         });
         ports.follow_members()?;
         let timer = Timer::new("ports").polls(Duration::ZERO, ports.is_binding.when(|it| *it));

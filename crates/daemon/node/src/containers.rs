@@ -5,6 +5,7 @@
 mod disposable;
 mod groups;
 mod health;
+mod hosts;
 mod runtime;
 mod spares;
 
@@ -14,12 +15,13 @@ use dunlin_images::Image;
 use dunlin_images::bundle::{self, Bundle};
 use dunlin_images::confinement::SeccompFilter;
 use dunlin_images::store::{STORE, Store, remove_all};
+use dunlin_network::NetworkSubsystem;
 use dunlin_peers::failure::{failure, invalid, log, unreachable};
 use dunlin_peers::timers;
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::proc_fd;
 use dunlin_proto::containers::{CONTAINERS, Container, ContainerId};
-use dunlin_proto::control::{Failure, FailureKind, RootUse, RunSpec};
+use dunlin_proto::control::{Failure, FailureKind, RootUse, RunRow, RunSpec};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::problem::Problem;
@@ -53,6 +55,7 @@ pub struct Containers {
     catalog: Arc<Catalog>,
     roots: Arc<FileRoots>,
     volumes: Arc<Volumes>,
+    network: Arc<NetworkSubsystem>,
     /// Held while a directory is no volume yet.
     making: Mutex<()>,
     filter: Mutex<SeccompFilter>,
@@ -100,12 +103,14 @@ impl Containers {
         tasks: &Arc<Tasks>,
         (catalog, roots): (Arc<Catalog>, Arc<FileRoots>),
         volumes: Arc<Volumes>,
+        network: Arc<NetworkSubsystem>,
     ) -> Arc<Containers> {
         Arc::new(Containers {
             tasks: tasks.clone(),
             catalog,
             roots,
             volumes,
+            network,
             making: Mutex::default(),
             filter: Mutex::default(),
             watched: Mutex::default(),
@@ -152,6 +157,21 @@ impl Containers {
         }
         let settings = self.image(image).and_then(|(store, image)| store.settings(&image));
         Ok(bundle::check_root(&settings.map_err(failed)?, &spec.options, points)?)
+    }
+
+    /// The containers that run on this node, with the rows of their runs.
+    fn here(&self) -> BTreeMap<RunId, (ContainerId, RunRow)> {
+        let mut here = BTreeMap::new();
+        for (path, volume) in &self.tasks.peers.members.table().register.volumes {
+            let Some(id) = ContainerId::at(path) else { continue };
+            let users = self.catalog.users_of(volume.id).into_iter();
+            here.extend(
+                users
+                    .filter_map(|pid| self.catalog.bound(pid))
+                    .map(|row| (row.run, (id, row))),
+            );
+        }
+        here
     }
 
     /// Makes the new container of a run, if it has one. The run gets its volume and its command.
@@ -216,7 +236,8 @@ impl Containers {
         let first = match spec.container {
             None => return Ok(None),
             Some(Container::New { id, .. }) => {
-                let bundle = self.open(id).map_err(failed)?;
+                let mut bundle = self.open(id).map_err(failed)?;
+                bundle.name.clone_from(&spec.labels.name);
                 bundle.clear_tmpfs(&self.nests_root()).map_err(failed)?;
                 return Ok(Some((bundle, None)));
             }

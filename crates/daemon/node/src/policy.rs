@@ -29,7 +29,7 @@ impl Policy {
         tasks: &Arc<Tasks>,
         runs: &RunsSubsystem,
         storage: &StorageSubsystem,
-        network: &NetworkSubsystem,
+        network: &Arc<NetworkSubsystem>,
         moves: &MovesSubsystem,
     ) -> io::Result<Arc<Policy>> {
         let StorageSubsystem { roots, volumes, .. } = storage;
@@ -41,7 +41,12 @@ impl Policy {
             moves.preflight.clone(),
             roots.clone(),
         )?;
-        let containers = Containers::new(tasks, (runs.catalog.clone(), roots.clone()), volumes.clone());
+        let containers = Containers::new(
+            tasks,
+            (runs.catalog.clone(), roots.clone()),
+            volumes.clone(),
+            network.clone(),
+        );
         let launcher = Launcher::new(
             tasks,
             runs.runs.clone(),
@@ -69,7 +74,8 @@ impl Subsystem for Policy {
 
     /// The supervisor begins later, and not at all in a shutdown.
     fn start(&self) -> io::Result<()> {
-        self.containers.begin()?;
+        self.containers.begin_checks()?;
+        self.containers.begin_naming()?;
         self.balance.begin()
     }
 

@@ -184,6 +184,11 @@ impl Catalog {
         self.entries.lock().bound(pid).cloned()
     }
 
+    /// Whether there is such a row.
+    pub fn is_bound(&self, pid: Pid) -> bool {
+        self.entries.lock().bound(pid).is_some()
+    }
+
     /// All rows.
     pub fn rows(&self) -> Vec<RunRow> {
         self.entries.lock().rows().map(|(row, _)| row.clone()).collect()

@@ -1,13 +1,15 @@
-//! A network namespace with only a loopback device. It is compared with a new one, and the differences travel.
+//! A network namespace with only a loopback device, or the private network of a container. It is compared with a new one, and
+//! the differences travel.
 
 use dunlin_sys::links;
 use dunlin_sys::namespace::{in_network, loopback_up, new_network};
+use dunlin_sys::steer::networks::MAC;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -19,6 +21,9 @@ type Settings = BTreeMap<PathBuf, Vec<u8>>;
 pub(super) struct Loopback {
     is_up: bool,
     changed: Settings,
+    /// That of a private network. The datapath of the destination makes its device.
+    #[serde(default)]
+    pub(super) address: Option<Ipv4Addr>,
 }
 
 /// What no move makes again.
@@ -37,8 +42,8 @@ struct Fresh {
 }
 
 impl Loopback {
-    /// `None` if the namespace has more.
-    pub fn read(file: &File) -> io::Result<Option<Loopback>> {
+    /// `None` if the namespace has more. Reading its 600 settings takes about 9 ms, so those of `earlier` are kept.
+    pub fn read(file: &File, earlier: Option<&Loopback>) -> io::Result<Option<Loopback>> {
         let fresh = Fresh::get()?;
         in_network(file.as_fd(), || {
             let shape = Shape::here()?;
@@ -46,9 +51,11 @@ impl Loopback {
                 .settings
                 .iter()
                 .filter_map(|(path, usual)| Some((path.clone(), value_of(path).filter(|it| it != usual)?)));
-            Ok(fresh.shapes.contains(&shape).then(|| Loopback {
-                is_up: shape == fresh.shapes[1],
-                changed: changed.collect(),
+            let address = shape.private_address(&fresh.shapes[1])?;
+            Ok((address.is_some() || fresh.shapes.contains(&shape)).then(|| Loopback {
+                is_up: shape != fresh.shapes[0],
+                changed: earlier.map_or_else(|| changed.collect(), |it| it.changed.clone()),
+                address,
             }))
         })
     }
@@ -102,6 +109,28 @@ impl Fresh {
 }
 
 impl Shape {
+    /// The address of the calling thread's namespace, if that has just the device and the two routes of a private network
+    /// beyond `plain`. The datapath tells whether it is its own.
+    fn private_address(&self, plain: &Shape) -> io::Result<Option<Ipv4Addr>> {
+        /// The places in [`Shape::lists`] that the device leaves alone.
+        const UNCHANGED: [usize; 4] = [1, 3, 4, 5];
+        let [(_, true, _, addresses), others @ ..] = &self.devices[..] else {
+            return Ok(None);
+        };
+        let is_private = *others == plain.devices
+            && UNCHANGED.iter().all(|at| self.lists[*at] == plain.lists[*at])
+            && links::devices()?.first().is_some_and(|it| it.mac == MAC)
+            && fs::read_to_string("/proc/thread-self/net/route")?
+                .lines()
+                .skip(1)
+                .count()
+                == 2;
+        Ok(match addresses[..] {
+            [IpAddr::V4(address)] if is_private => Some(address),
+            _ => None,
+        })
+    }
+
     fn here() -> io::Result<Shape> {
         /// RTM_GETROUTE, RTM_GETRULE, RTM_GETQDISC and NFT_MSG_GETTABLE.
         const LISTS: [(Option<net::Protocol>, u16); 4] =

@@ -17,6 +17,8 @@ use dunlin_sys::namespace::users::owner_of;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::Mapping;
 use dunlin_sys::procfs::status::Status;
+use rustix::fs::StatVfsMountFlags;
+use rustix::thread::CapabilitySet;
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -229,11 +231,12 @@ impl Surroundings<'_> {
             .get_or_init(|| self.files.sandbox().is_some_and(|it| it.has_changed()))
     }
 
-    /// Reads the UTS, IPC, cgroup and network namespaces that move with a process.
+    /// Reads the UTS, IPC, cgroup and network namespaces that move with a process. `planned` are those of an earlier look.
     pub fn carried_namespaces(
         &self,
         pid: Pid,
         dir: &ProcDir,
+        planned: &[OwnNamespace],
         obstacles: &mut Vec<Obstacle>,
     ) -> io::Result<Vec<OwnNamespace>> {
         let (mut all, mut known) = (Vec::new(), self.findings.carried.borrow_mut());
@@ -245,8 +248,9 @@ impl Surroundings<'_> {
                     None if kind == CarriedKind::Ipc => self.lost_objects(pid, &link, &file)?,
                     found => found,
                 });
+                let is_sealed = planned.iter().any(|it| it.private_address().is_some()) && has_sealed_settings(dir);
                 let (own, why) = (
-                    OwnNamespace::read(kind, &file)?,
+                    OwnNamespace::read(kind, &file, if is_sealed { planned } else { &[] })?,
                     "it has devices, addresses, routes or filters beyond those of a plain loopback device",
                 );
                 obstacles.extend(own.is_connected().then(|| {
@@ -392,4 +396,12 @@ fn system_v_id(memory: Memory) -> Option<i32> {
         Memory::SystemV(id) => Some(id),
         Memory::Anonymous(_) | Memory::File(_) => None,
     }
+}
+
+/// Whether a process sees /proc/sys read-only and cannot mount another, as in a container with the usual capabilities.
+fn has_sealed_settings(dir: &ProcDir) -> bool {
+    const BOUNDING: usize = 3;
+    let may_mount = |status: Status| status.capabilities[BOUNDING] & CapabilitySet::SYS_ADMIN.bits() != 0;
+    dir.status().is_ok_and(|it| !may_mount(it))
+        && rustix::fs::statvfs(dir.path("root/proc/sys")).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::RDONLY))
 }

@@ -117,6 +117,12 @@ pub struct ContainerRow {
     pub own_volumes: Vec<String>,
     /// The ports that its image exposes, such as `80/tcp`.
     pub ports: Vec<String>,
+    /// The ports of its private network that are open. `None` if it has the cluster's network.
+    #[serde(default)]
+    pub published: Option<Vec<crate::networks::PublishedPort>>,
+    /// The address of that network.
+    #[serde(default)]
+    pub address: Option<std::net::Ipv4Addr>,
     /// `None` unless it runs and has a health check.
     pub health: Option<Health>,
 }

@@ -2,6 +2,7 @@
 
 use super::Limits;
 use crate::containers::{Container, ContainerId};
+use crate::networks::PublishedPort;
 use crate::register::Restart;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -107,6 +108,9 @@ pub struct RunOptions {
     /// What becomes of the writes to its container's own files.
     #[serde(default)]
     pub root: RootUse,
+    /// Gives its container a private network, which has these ports open.
+    #[serde(default)]
+    pub published: Option<Vec<PublishedPort>>,
 }
 
 /// What a container may do with the files of its image.
@@ -144,6 +148,7 @@ impl RunOptions {
             (self.skips_health_check, "--no-healthcheck"),
             (self.root == RootUse::ReadOnly, "--read-only"),
             (self.root == RootUse::Ephemeral, "--ephemeral"),
+            (self.published.is_some(), "--network private"),
         ];
         all.into_iter().filter(|it| it.0).map(|it| it.1.into()).collect()
     }

@@ -4,6 +4,7 @@ use super::{call, info};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
+const PROGRAM_ATTACH: u32 = 8;
 const LINK_CREATE: u32 = 28;
 
 pub(crate) const NETFILTER: u32 = 45;
@@ -23,6 +24,22 @@ pub enum Side {
     Egress,
 }
 
+impl Side {
+    fn hook(self) -> u32 {
+        match self {
+            Side::Ingress => TCX_INGRESS,
+            Side::Egress => TCX_EGRESS,
+        }
+    }
+}
+
+/// Like [`attach`], without a link. The program stays until the device is removed.
+pub fn attach_for_good(program: BorrowedFd<'_>, device: u32, side: Side) -> io::Result<()> {
+    let mut attr = [device, program.as_raw_fd() as u32, side.hook(), 0];
+    // SAFETY: the array has no pointers.
+    unsafe { call(PROGRAM_ATTACH, &mut attr).map(drop) }
+}
+
 /// Attaches a program to a device of the calling thread's network namespace, in front of all others. It stays until the
 /// last copy of the returned descriptor is closed or the device is removed.
 pub fn attach(program: BorrowedFd<'_>, device: u32, side: Side) -> io::Result<OwnedFd> {
@@ -39,10 +56,7 @@ pub fn attach(program: BorrowedFd<'_>, device: u32, side: Side) -> io::Result<Ow
     let mut attr = Link {
         program: program.as_raw_fd() as u32,
         device,
-        kind: match side {
-            Side::Ingress => TCX_INGRESS,
-            Side::Egress => TCX_EGRESS,
-        },
+        kind: side.hook(),
         flags: BEFORE,
         relative: 0,
         pad: 0,

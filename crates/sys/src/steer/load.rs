@@ -1,5 +1,6 @@
 //! Makes the tables, and loads programs for them.
 
+use super::networks::{self, NetworkTables};
 use super::tables::{NAMES, Tables};
 use crate::bpf::{self, Instruction, Map};
 use aya_obj::Object;
@@ -39,11 +40,19 @@ pub enum Program {
     MachineConnect6,
     /// Packets that have passed the machine's firewall.
     Admit,
+    /// Packets to private networks, and those that may be. Other programs lead to it.
+    PrivateIn,
+    /// Packets from private networks. [`Program::PrivateEdge`] leads to it.
+    PrivateOut,
+    /// Packets that come out of the machine's end of a private network's device.
+    PrivateEdge,
+    /// Packets that enter the container's end.
+    PrivateEgress,
 }
 
 impl Program {
     /// All programs.
-    pub const ALL: [Program; 10] = [
+    pub const ALL: [Program; 14] = [
         Program::NestEgress,
         Program::NestOut,
         Program::DeviceIn,
@@ -54,6 +63,10 @@ impl Program {
         Program::MachineConnect4,
         Program::MachineConnect6,
         Program::Admit,
+        Program::PrivateIn,
+        Program::PrivateOut,
+        Program::PrivateEdge,
+        Program::PrivateEgress,
     ];
 
     /// Its name in the object, its type, and the type of its attachment.
@@ -72,6 +85,10 @@ impl Program {
             Program::MachineConnect4 => ("machine_connect4", SOCKET_ADDRESS, bpf::CONNECT4),
             Program::MachineConnect6 => ("machine_connect6", SOCKET_ADDRESS, bpf::CONNECT6),
             Program::Admit => ("admit", NETFILTER, bpf::NETFILTER),
+            Program::PrivateIn => ("private_in", CLASSIFIER, 0),
+            Program::PrivateOut => ("private_out", CLASSIFIER, 0),
+            Program::PrivateEdge => ("private_edge", CLASSIFIER, 0),
+            Program::PrivateEgress => ("private_egress", CLASSIFIER, 0),
         }
     }
 }
@@ -86,20 +103,25 @@ pub fn fingerprint() -> u64 {
 
 impl Tables {
     /// Takes the first tables in the order of [`Tables::fds`], and makes the others. Without portals, their tables have
-    /// no room.
-    pub fn complete(mut fds: Vec<OwnedFd>, has_portals: bool) -> io::Result<Tables> {
-        if fds.len() < Tables::COUNT {
+    /// no room. `private` has all of [`NetworkTables::fds`], or none.
+    pub fn complete(mut fds: Vec<OwnedFd>, mut private: Vec<OwnedFd>, has_portals: bool) -> io::Result<Tables> {
+        if fds.len() < Tables::COUNT || private.is_empty() {
             let object = Object::parse(OBJECT).map_err(io::Error::other)?;
-            for (at, name) in NAMES.iter().enumerate().skip(fds.len()) {
-                let map = &object.maps[*name];
-                let is_used = has_portals || at < Tables::BEFORE_PORTALS;
+            let make = |name: &str, is_used: bool| {
+                let map = &object.maps[name];
                 let most = if is_used { map.max_entries() } else { 1 };
                 let made = Map::make([map.map_type(), map.key_size(), map.value_size(), most, map.map_flags()]);
                 let made = made.map_err(|e| io::Error::new(e.kind(), format!("the BPF map {name}: {e}")))?;
-                fds.push(made.as_fd().try_clone_to_owned()?);
+                made.as_fd().try_clone_to_owned()
+            };
+            for (at, name) in NAMES.iter().enumerate().skip(fds.len()) {
+                fds.push(make(name, has_portals || at < Tables::BEFORE_PORTALS)?);
+            }
+            for name in networks::NAMES.iter().skip(private.len()) {
+                private.push(make(name, true)?);
             }
         }
-        Tables::from_fds(fds)
+        Tables::from_fds(fds, NetworkTables::from_fds(private)?)
     }
 }
 
@@ -118,6 +140,7 @@ impl<'a> Programs<'a> {
         let mut object = Object::parse(OBJECT).map_err(io::Error::other)?;
         let maps = std::mem::take(&mut object.maps);
         let named = NAMES.into_iter().zip(tables.fds());
+        let named = named.chain(networks::NAMES.into_iter().zip(tables.private.fds()));
         let named = named.map(|(name, fd)| (name, fd.as_raw_fd(), &maps[name]));
         object.relocate_maps(named, &HashSet::new()).map_err(io::Error::other)?;
         Ok(Programs {

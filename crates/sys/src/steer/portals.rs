@@ -58,7 +58,7 @@ impl Tables {
 }
 
 /// Has a table hold exactly these entries.
-fn fill(table: &Map, wanted: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<()> {
+pub(super) fn fill(table: &Map, wanted: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<()> {
     for key in table.keys()?.iter().filter(|key| !wanted.contains_key(*key)) {
         table.remove(key)?;
     }

@@ -3,6 +3,7 @@
 use super::entries::{
     Config, Counters, Entry, Hop, Name, Site, address, flow_key, parse_flow, parse_port, port_key, u64_at,
 };
+use super::networks::NetworkTables;
 use crate::bpf::Map;
 use std::io;
 use std::net::IpAddr;
@@ -53,12 +54,14 @@ pub struct Tables {
     pieces: Map,
     pub(super) addresses: Map,
     pub(super) routes: Map,
+    /// Those of private networks.
+    pub private: NetworkTables,
     /// Whether the programs know that the table `flows` has entries. Before that they do not look into it.
     flows_enabled: AtomicBool,
 }
 
 impl Tables {
-    /// The descriptors, in the order that [`Tables::from_fds`] expects.
+    /// The descriptors, in the order that [`Tables::complete`] expects.
     pub fn fds(&self) -> Vec<BorrowedFd<'_>> {
         let all = [
             &self.config,
@@ -88,8 +91,7 @@ impl Tables {
     /// The number of tables in front of those that only portals use.
     pub const BEFORE_PORTALS: usize = 10;
 
-    /// Takes the descriptors in the order of [`Tables::fds`].
-    pub fn from_fds(fds: Vec<OwnedFd>) -> io::Result<Tables> {
+    pub(super) fn from_fds(fds: Vec<OwnedFd>, private: NetworkTables) -> io::Result<Tables> {
         let mut fds = fds.into_iter();
         let mut next = || Map::from_fd(fds.next().ok_or(io::ErrorKind::InvalidData)?);
         Ok(Tables {
@@ -110,6 +112,7 @@ impl Tables {
             pieces: next()?,
             addresses: next()?,
             routes: next()?,
+            private,
             flows_enabled: AtomicBool::new(false),
         })
     }

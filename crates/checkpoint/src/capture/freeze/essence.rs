@@ -148,8 +148,16 @@ impl Frozen {
         );
         steps::mark("descriptors");
         let (pid, dir) = (self.source.pid, &self.source.dir);
-        let traits = read_traits(pid, dir, &self.status, (&process, tunables), around, &mut obstacles)?;
         let (planned, was_sandboxed) = (&self.source.plan.image.traits, self.source.plan.mounts.is_some());
+        let traits = read_traits(
+            pid,
+            dir,
+            &self.status,
+            (&process, tunables),
+            Some(planned),
+            around,
+            &mut obstacles,
+        )?;
         if (&traits.namespaces, &traits.users, traits.for_children)
             != (&planned.namespaces, &planned.users, planned.for_children)
             || around.is_sandboxed(dir)? != was_sandboxed

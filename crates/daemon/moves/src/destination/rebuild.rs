@@ -15,6 +15,7 @@ use crate::records::WaitingProcess;
 use dunlin_checkpoint::restore::{Blank, Load};
 use dunlin_checkpoint::verify;
 use dunlin_cluster::relocation::Limits;
+use dunlin_network::datapath::private::Belongings;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
 use dunlin_process::steps;
@@ -57,7 +58,7 @@ impl RebuiltArrival {
     ) -> Result<RebuiltArrival, ArrivalError> {
         steps::begin(Instant::now());
         let state = site.spent.insert(prepared.state);
-        let Frozen { sockets } = payload::decode(payload)?;
+        let Frozen { sockets, has_network } = payload::decode(payload)?;
         state.set_patience(Limits::of(site.blanks.len()).parked);
         let mut all: Vec<Loading> = Vec::with_capacity(site.blanks.len());
         for process in prepared.processes {
@@ -76,6 +77,7 @@ impl RebuiltArrival {
             all.push((process, frozen));
         }
         let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;
+        let network = has_network.then(|| state.read()).transpose()?;
         steps::mark("reading the essence");
         let sent_ahead = site
             .blanks
@@ -83,7 +85,7 @@ impl RebuiltArrival {
             .zip(&mut all)
             .filter_map(|(blank, it)| Some((blank, it.1.ahead.as_mut()?)));
         Blank::edit_all(sent_ahead.map(|(blank, ahead)| (blank, &ahead.edits[..], &mut ahead.stale)));
-        site.load(&mut all, sockets)?;
+        site.load(&mut all, sockets, network)?;
         site.parts.iter_mut().try_for_each(|part| part.loaded(&site.blanks))?;
         let copies_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
         let mut spaces = site.paging.serve(copies_now).map_err(during(UNSERVED))?;
@@ -108,6 +110,7 @@ impl RebuiltArrival {
                 comm: prepared.target.comm.clone(),
                 arrival: arrival_of(site.id, &prepared, &frozen, members, &servers),
                 sockets: Vec::new(),
+                has_private_network: false,
                 locks: Vec::new(),
             };
             processes.push(RebuiltProcess {
@@ -131,13 +134,19 @@ const UNPREPARED: ArrivalError = ArrivalError::Pages("its memory was not prepare
 
 impl Site {
     /// Gives the blanks their descriptors, memory, threads and children.
-    fn load(&mut self, all: &mut [Loading], sockets: Vec<FrozenSocket>) -> Result<(), ArrivalError> {
+    fn load(
+        &mut self,
+        all: &mut [Loading],
+        sockets: Vec<FrozenSocket>,
+        network: Option<Belongings>,
+    ) -> Result<(), ArrivalError> {
         let processes = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
         let mut sent = Sent {
             file_root: self.file_root.as_ref(),
             first: all.first().map(|(_, frozen)| frozen),
             processes: processes.collect(),
             sockets,
+            network,
         };
         for part in &mut self.parts {
             part.freeze(&mut sent, &mut self.common)?;

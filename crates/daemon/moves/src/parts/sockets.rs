@@ -24,6 +24,7 @@ use dunlin_process::obstacle::obstacle;
 use dunlin_process::steps;
 use dunlin_proto::ids::MoveId;
 use dunlin_sys::links;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::FAMILY_V6;
 use dunlin_tasks::Tasks;
 use std::collections::BTreeMap;
@@ -64,6 +65,7 @@ impl Part for SocketsPart {
             datapath: self.datapath.clone(),
             arriving: Arriving::default(),
             own_network: None,
+            member: None,
             frozen: Vec::new(),
             unrecorded: BTreeMap::new(),
             kept: Vec::new(),
@@ -81,14 +83,34 @@ struct AtSource {
     leaving: Leaving,
 }
 
+impl AtSource {
+    /// The sockets of a move are all in the nest's network, or all in another namespace.
+    fn choose_datapath<'a>(&mut self, mut sources: impl Iterator<Item = &'a Source>) -> Result<(), CaptureError> {
+        let Some(member) = sources.find(|it| it.plan.image.traits.own_network().is_some()) else {
+            return Ok(());
+        };
+        let failed = |source: std::io::Error| CaptureError::Kernel {
+            what: "opening its private network",
+            source: source.into(),
+        };
+        self.datapath = match member.plan.image.traits.private_address() {
+            Some(_) if self.datapath.is_scoped() => return Ok(()),
+            Some(address) => {
+                let network = File::open(ProcDir::process(member.host).path("ns/net")).map_err(failed)?;
+                self.datapath.of_private(network.as_fd(), address).map_err(failed)?
+            }
+            None => Datapath::NONE,
+        };
+        Ok(())
+    }
+}
+
 impl SourcePart for AtSource {
     fn prepare(&mut self, outlook: &Outlook<'_>) -> Result<usize, CaptureError> {
         let hosts;
         let sources = || outlook.examined.iter().copied();
         (self.planned, hosts) = planned(sources().map(owner));
-        if sources().any(|it| it.plan.image.traits.own_network().is_some()) {
-            self.datapath = Datapath::NONE;
-        }
+        self.choose_datapath(sources())?;
         if self.planned.iter().any(|(.., socket)| socket.listening) {
             self.datapath.load_porter();
         }
@@ -125,6 +147,8 @@ impl SourcePart for AtSource {
                 .leaving
                 .capture(&self.datapath, self.plan.move_id, &owners, early)?;
         }
+        let belongings = self.leaving.belongings(&self.datapath, self.plan.move_id);
+        captured.network = belongings.map_err(LeaveError::from)?;
         steps::mark("sockets");
         Ok(())
     }
@@ -144,7 +168,7 @@ impl SourcePart for AtSource {
     }
 
     fn is_awaited(&self, stopped: &[Frozen]) -> bool {
-        have_sockets(stopped)
+        have_sockets(stopped) || self.datapath.is_scoped()
     }
 
     fn commit(&mut self, _: &[Frozen]) {
@@ -162,6 +186,8 @@ struct AtDestination {
     arriving: Arriving,
     /// The namespace of all its sockets, unless that is the nest's.
     own_network: Option<File>,
+    /// The PID on the machine of a process in its private network, if it has one.
+    member: Option<i32>,
     frozen: Vec<FrozenSocket>,
     /// The indexes of those that no record has yet, by key.
     unrecorded: BTreeMap<u64, usize>,
@@ -181,8 +207,15 @@ impl AtDestination {
 impl DestinationPart for AtDestination {
     /// Those that the process shares with an earlier one exist already.
     fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
-        if let Some(own) = plan.image.traits.own_network().and_then(|id| common.namespace(id)) {
-            (self.own_network, self.datapath) = (Some(own.try_clone()?), Datapath::NONE);
+        let traits = &plan.image.traits;
+        if let Some(own) = traits.own_network().and_then(|id| common.namespace(id)) {
+            if !self.datapath.is_scoped() {
+                let joined = traits
+                    .private_address()
+                    .map(|it| self.datapath.join_private(own.as_fd(), it));
+                self.datapath = joined.transpose()?.unwrap_or(Datapath::NONE);
+            }
+            self.own_network = Some(own.try_clone()?);
         }
         let sockets = || plan.image.files.sockets();
         if sockets().next().is_none() {
@@ -202,6 +235,9 @@ impl DestinationPart for AtDestination {
 
     fn freeze(&mut self, sent: &mut Sent<'_>, common: &mut Common) -> Result<(), ArrivalError> {
         self.frozen = take(&mut sent.sockets);
+        if let Some(belongings) = &sent.network {
+            self.datapath.take_belongings(belongings).map_err(other)?;
+        }
         self.unrecorded = self.frozen.iter().map(|it| it.key).zip(0..).collect();
         if !self.frozen.is_empty() || !self.arriving.is_empty() {
             let network = self.network()?;
@@ -219,22 +255,40 @@ impl DestinationPart for AtDestination {
     }
 
     fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        if process.essence.traits.private_address().is_some() {
+            record.has_private_network = true;
+            self.member.get_or_insert(record.host);
+        }
         if self.unrecorded.is_empty() {
             return Ok(());
         }
         let first = |key| self.frozen.get(self.unrecorded.remove(&key)?);
         record.sockets = recovery::kept(&self.arriving, first, process.blank.files());
-        if self.own_network.is_some() {
+        if self.own_network.is_some() && !self.datapath.is_scoped() {
             record.sockets.iter_mut().for_each(|it| it.endpoints.clear());
         }
         Ok(())
     }
 
     fn recover(&mut self, process: &WaitingProcess) {
+        if process.has_private_network && self.member.is_none() {
+            self.member = Some(process.host);
+            let found = self.datapath.of_member(process.host);
+            log(
+                "opening a private network",
+                found.map(|it| self.datapath = it.unwrap_or(Datapath::NONE)),
+            );
+        }
         self.kept.push((process.host, process.sockets.clone()));
     }
 
     fn commit(&mut self, _: &[Blank]) {
+        if let Some(member) = self.member {
+            log(
+                "steering a private network",
+                self.datapath.settle(member).map_err(std::io::Error::other),
+            );
+        }
         self.arriving.speak(&self.datapath);
         for (host, sockets) in &self.kept {
             let spoken = recovery::speak(&self.datapath, *host, sockets);
@@ -248,7 +302,7 @@ impl DestinationPart for AtDestination {
     }
 
     fn is_awaited(&self) -> bool {
-        !self.frozen.is_empty()
+        !self.frozen.is_empty() || self.member.is_some()
     }
 }
 

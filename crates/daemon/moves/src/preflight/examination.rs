@@ -191,7 +191,8 @@ impl Preflight {
         let hidden = hidden_features(&self.tasks.config);
         let process_set = sources.iter().map(|source| (source.pid, source.host));
         let mut all = quotas::obstacles(&self.tasks.nest, &self.tasks.peers, process_set, to)?;
-        all.extend(self.catalog.lost_option(sources.iter().map(|source| source.pid), to));
+        let has_private_network = |it: &&mut Source| (it.pid, it.plan.image.traits.private_address().is_some());
+        all.extend(self.catalog.lost_option(sources.iter().map(has_private_network), to));
         for source in sources.iter_mut() {
             let aimed = source.aim(&machine, (&hidden, self.tasks.nest.init_pid()), notes);
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);

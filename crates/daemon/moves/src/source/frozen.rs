@@ -137,6 +137,7 @@ impl FrozenMove {
         }
         let payload = payload::encode(&FrozenPayload {
             sockets: self.captured.sockets.len() as u32,
+            has_network: self.captured.network.is_some(),
         });
         self.spent = Some(around.into_namespace());
         Ok((members, payload))
@@ -244,7 +245,11 @@ impl FrozenMove {
     pub(crate) fn send_captured(&mut self) -> Result<u64, CaptureError> {
         /// The destination reads everything before it does anything else.
         const PATIENCE: Duration = Duration::from_secs(10);
-        let Captured { processes, sockets } = std::mem::take(&mut self.captured);
+        let Captured {
+            processes,
+            sockets,
+            network,
+        } = std::mem::take(&mut self.captured);
         let Some(mut state) = self.prepared.state.take() else {
             return Ok(0);
         };
@@ -256,6 +261,9 @@ impl FrozenMove {
         }
         for socket in sockets {
             bytes += state.write(&socket).map_err(unsent)?;
+        }
+        if let Some(network) = network {
+            bytes += state.write(&network).map_err(unsent)?;
         }
         state.flush().map_err(unsent)?;
         // Keep the connection, to know later whether everything was received.

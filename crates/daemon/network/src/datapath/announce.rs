@@ -17,7 +17,7 @@ use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::SocketNews;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::sockdiag::InetSocket;
+use dunlin_sys::sockdiag::{InetSocket, SockDiag};
 use news::{MAX_TOLD, Open};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -65,7 +65,7 @@ pub fn start(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()> {
     survey::start(inner, peers)?;
     let (nest, mut tidied) = (datapath.clone(), Instant::now());
     timers::every("port scan", peers, LOOK_EVERY, move |_| {
-        if let Err(e) = nest.scan() {
+        if let Err(e) = nest.drop_absent().and_then(|()| nest.scan()) {
             tracing::warn!("looking for sockets in the nest: {e}");
         }
         if tidied.elapsed() > TIDY_EVERY {
@@ -104,10 +104,11 @@ pub fn follow_members(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()>
 }
 
 impl Datapath {
-    /// The TCP connections of the nest, with the number of segments that each has sent. None without a network.
+    /// The TCP connections of the inside address, with the number of segments that each has sent. None without a network.
     pub fn connections(&self) -> Result<Vec<InetSocket>, EdgeError> {
         let Some(inner) = &self.0 else { return Ok(Vec::new()) };
         let listed = lock(&inner.diag).connections();
+        let listed = listed.and_then(|of_nest| Ok([of_nest, inner.translated(SockDiag::connections)?].concat()));
         listed.map_err(kernel("looking for", &"connections"))
     }
 
@@ -191,7 +192,7 @@ pub fn serve_peers(datapath: &Datapath, peers: &Arc<Peers>, handlers: &mut Reque
     survey::serve_peers(inner, handlers);
     let peers = Arc::downgrade(peers);
     handlers.add(inner, move |inner, from, SocketUpdate { mac, news }| {
-        let datapath = Datapath(Some(inner.clone()));
+        let datapath = Datapath(Some(inner.clone()), None);
         // News of ports must not wait for the check of connections.
         let (ports, connections): (Vec<_>, Vec<_>) = news.into_iter().partition(|news| {
             let (SocketNews::At { endpoint, .. } | SocketNews::Closed { endpoint }) = news;

@@ -47,9 +47,19 @@ impl Record for Form {
     const VERSION: u16 = 2;
 }
 
+/// With this record, init keeps the descriptors of [`Tables::private`].
+#[derive(Debug, Serialize, Deserialize)]
+struct PrivateTables;
+
+impl Record for PrivateTables {
+    const KIND: &'static str = "private-tables";
+    const VERSION: u16 = 1;
+}
+
 /// The links of this build's programs.
 pub struct Attached {
     shelf: Shelf<Form>,
+    private: Shelf<PrivateTables>,
     form: Form,
     /// Whether the nest's MTU left room for a tunnel when this daemon started.
     had_room: bool,
@@ -73,7 +83,8 @@ impl Attached {
             fixed: 0,
         };
         Attached {
-            shelf: Shelf::of(store),
+            shelf: Shelf::of(store.clone()),
+            private: Shelf::of(store),
             had_room: form.tunnel,
             form,
             park,
@@ -110,7 +121,8 @@ impl Attached {
                 attached.devices.extend(bpf::device_of(link.as_fd())?.zip(Some(link)));
             }
         }
-        let tables = Tables::complete(tables, network.node_addresses)?;
+        let private = attached.private.get(KEY)?.map_or(Vec::new(), |it| it.fds);
+        let tables = Tables::complete(tables, private, network.node_addresses)?;
         Ok(Some((tables, attached)))
     }
 
@@ -129,6 +141,7 @@ impl Attached {
         if !self.fixed.is_empty() {
             return Ok(());
         }
+        self.private.keep(KEY, &PrivateTables, &tables.private.fds())?;
         let programs = Programs::of(tables, self.form.has_portals)?;
         let (nest_if, park_if) = (devices::named(&names.nest)?.index, devices::named(&names.park)?.index);
         let attach = |program, device, side| bpf::attach(programs.load(program)?.as_fd(), device, side);

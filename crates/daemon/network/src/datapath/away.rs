@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
@@ -47,6 +47,8 @@ pub(super) struct AwayPorts {
     setting: File,
     /// When each port was last known to be in use elsewhere.
     ports: Watched<BTreeMap<u16, Instant>>,
+    /// Those that private networks use. Locked after `ports`.
+    private: Mutex<BTreeSet<u16>>,
 }
 
 impl AwayPorts {
@@ -61,18 +63,27 @@ impl AwayPorts {
         Ok(AwayPorts {
             setting,
             ports: Watched::new(ports),
+            private: Mutex::default(),
         })
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<u16, Instant>)) -> io::Result<()> {
         let mut ports = self.ports.lock();
-        let before = print_ports(ports.keys());
+        let text = |ports: &BTreeMap<u16, Instant>| {
+            print_ports(BTreeSet::from_iter(ports.keys().chain(&*lock(&self.private))).into_iter())
+        };
+        let before = text(&ports);
         change(&mut ports);
-        let after = print_ports(ports.keys());
+        let after = text(&ports);
         if before != after {
             self.setting.write_all_at(after.as_bytes(), 0)?;
         }
         Ok(())
+    }
+
+    /// Reserves these ports for private networks, in place of the earlier ones.
+    pub(super) fn set_private(&self, ports: BTreeSet<u16>) -> io::Result<()> {
+        self.change(|_| *lock(&self.private) = ports)
     }
 }
 
@@ -80,10 +91,11 @@ impl Datapath {
     /// Called at the source of a move before its sockets are read: reserves the ports that this node's kernel has
     /// chosen. `locals` has the local port of each socket, and whether the socket is connected.
     ///
-    /// A quarter of the node's range always remains free. Ports of connections beyond that are not reserved. Without a
-    /// network, nothing is.
+    /// A quarter of the node's range always remains free. Ports of connections beyond that are not reserved. Nothing is
+    /// without a network, or for a private one.
     pub fn reserve(&self, locals: impl Iterator<Item = (u16, bool)>) -> Result<(), EdgeError> {
-        self.0.as_ref().map_or(Ok(()), |inner| inner.reserve(locals))
+        let of_nest = self.0.as_ref().filter(|_| self.1.is_none());
+        of_nest.map_or(Ok(()), |inner| inner.reserve(locals))
     }
 }
 
@@ -97,7 +109,7 @@ impl Inner {
         }
         own.sort_by_key(|(_, is_connected)| *is_connected);
         let width = usize::from(self.slices.width());
-        let most = width - width / FREE_PART;
+        let most = (width - width / FREE_PART).saturating_sub(lock(&self.away.private).len());
         let now = Instant::now();
         let reserved = self.away.change(|ports| {
             for (port, _) in own {

@@ -22,7 +22,8 @@ impl Datapath {
     /// Called at the destination of a move before it rebuilds these connections.
     pub fn undecided(&self, connections: BTreeSet<Endpoint>) -> Arc<Undecided> {
         let undecided = Arc::new(Undecided(connections));
-        if let Some(inner) = &self.0 {
+        // No socket of a private network counts before it has settled.
+        if let Some(inner) = self.0.as_ref().filter(|_| self.1.is_none()) {
             let mut all = lock(&inner.undecided);
             all.retain(|it| it.strong_count() > 0);
             all.push(Arc::downgrade(&undecided));
@@ -88,7 +89,7 @@ impl Inner {
             .any(|it| it.0.contains(end))
     }
 
-    fn belief(&self, end: &Endpoint) -> io::Result<Belief> {
+    pub(super) fn belief(&self, end: &Endpoint) -> io::Result<Belief> {
         let name = name(end);
         let (learned, placed) = (self.tables.get_learned(&name)?, self.tables.get(&name)?);
         Ok(self.belief_from(&name, learned, placed, self.tables.get(&port_of(&name))?))
@@ -167,6 +168,7 @@ impl Inner {
                     .map(|it| Endpoint::flow(proto, it.local.port(), it.remote)),
             );
         }
+        open.extend(self.private_ends(&CONNECTED)?);
         let is_held = |name: &Name| self.tables.get(name).map(|entry| entry.is_some_and(|it| it.hold));
         let has = |end: &Endpoint| -> io::Result<Option<bool>> {
             let has_it = open.contains(end) && !self.is_undecided(end) || is_held(&name(end))?;

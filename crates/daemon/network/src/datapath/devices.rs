@@ -10,6 +10,7 @@ use dunlin_peers::config::{NetworkConfig, NodeConfig};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::links::{self, Device};
 use dunlin_sys::namespace;
+use dunlin_sys::steer::networks;
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -97,6 +98,41 @@ pub fn join(names: &Names, inner: BorrowedFd<'_>, mtu: u32) -> io::Result<()> {
     ))?;
     quiet(nest)?;
     ip(&format!("link set {nest} arp off\nlink set {nest} up\n"))
+}
+
+/// The name of the machine's end of a private network's device.
+pub fn private_name(network: BorrowedFd<'_>) -> io::Result<String> {
+    Ok(format!("dunlic-{:08x}", rustix::fs::fstat(network)?.st_ino))
+}
+
+/// Joins the new namespace of a container to its machine. The devices end with the namespace.
+pub fn join_private(
+    network: BorrowedFd<'_>,
+    [own, router]: [Ipv4Addr; 2],
+    [mtu, outside_mtu]: [u32; 2],
+) -> io::Result<()> {
+    let (name, mac) = (
+        private_name(network)?,
+        networks::MAC.map(|it| format!("{it:02x}")).join(":"),
+    );
+    let namespace = format!("/proc/{}/fd/{}", std::process::id(), network.as_raw_fd());
+    ip(&format!(
+        "link add name {name} address {mac} mtu {mtu} arp off type veth \
+         peer name {INNER} address {mac} mtu {mtu} netns {namespace}\n"
+    ))?;
+    quiet(&name)?;
+    ip(&format!("link set {name} up\n"))?;
+    namespace::in_network(network, || {
+        quiet(INNER)?;
+        // As with Docker, each user of the container may ping, and bind any port.
+        std::fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")?;
+        std::fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;
+        ip(&format!(
+            "link set lo up\nlink set {INNER} arp off\naddr add {own}/24 dev {INNER}\nlink set {INNER} up\n\
+             route add default via {router} mtu {}\n",
+            outside_mtu.min(mtu)
+        ))
+    })
 }
 
 /// Gives the machine an address for the nests, and the route to them. Both vanish with the device.

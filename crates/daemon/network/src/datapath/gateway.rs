@@ -54,10 +54,10 @@ pub fn serve_peers(datapath: &Datapath, handlers: &mut RequestHandlers) {
         outside::serve_peers(inner, handlers);
         paths::serve_peers(inner, handlers);
         handlers.add(inner, |inner, _, HasAddress| {
-            Ok(Datapath(Some(inner.clone())).has_outside_address())
+            Ok(Datapath(Some(inner.clone()), None).has_outside_address())
         });
         handlers.add(inner, |inner, _, ListFlows| {
-            flows(&Datapath(Some(inner.clone()))).map_err(nest_failure)
+            flows(&Datapath(Some(inner.clone()), None)).map_err(nest_failure)
         });
     }
 }
@@ -69,7 +69,7 @@ pub fn flows(datapath: &Datapath) -> io::Result<Vec<Endpoint>> {
     let connections = datapath.connections().map_err(io::Error::other)?.into_iter();
     let outside = connections.filter(|socket| {
         let (local, remote) = (socket.local.ip().to_canonical(), socket.remote.ip().to_canonical());
-        is_inside(local) && !is_inside(remote) && !remote.is_loopback()
+        is_inside(local) && !is_inside(remote) && !datapath.is_private(remote) && !remote.is_loopback()
     });
     let flow = |socket: dunlin_sys::sockdiag::InetSocket| {
         let mut remote = socket.remote;
@@ -148,7 +148,7 @@ impl Inner {
 
     /// Learns where the connections are that the number of their port does not tell.
     fn learn_flows(self: &Arc<Self>, peers: &Peers) {
-        let datapath = Datapath(Some(self.clone()));
+        let datapath = Datapath(Some(self.clone()), None);
         for (node, answer) in peers.ask_others(&ListFlows, LOOK_WITHIN) {
             let flows = match answer {
                 Ok(flows) => flows,

@@ -83,7 +83,10 @@ impl Datapath {
 
     /// Has the nest drop or pass what held connections send that have an SO_MARK. The end of their hold lets it pass, too.
     pub fn mute(&self, endpoints: &[Endpoint], is_muted: bool) -> Result<(), EdgeError> {
-        let Some(inner) = &self.0 else { return Ok(()) };
+        // No container may set a mark.
+        let (Some(inner), None) = (&self.0, &self.1) else {
+            return Ok(());
+        };
         let seen = if is_muted { steer::Entry::IS_MUTED } else { 0 };
         for endpoint in endpoints {
             let (_turn, name) = (inner.turn(), name(endpoint));

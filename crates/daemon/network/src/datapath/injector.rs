@@ -8,6 +8,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
 use dunlin_sys::socket::callers::{Caller, OnDuty};
 use dunlin_sys::socket::wire::{self, Frames};
+use dunlin_sys::steer::networks::MAC;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -27,6 +28,8 @@ pub struct Injector {
 pub struct Entrance {
     datapath: Arc<Inner>,
     injector: Injector,
+    /// The porter on the device of a private network. The nest has one for all its entrances.
+    own_porter: Option<OnDuty>,
 }
 
 /// The attached porter, and how many entrances use it. The kernel attaches a program to a device only once, and several
@@ -52,23 +55,30 @@ impl Datapath {
         let (Some(porter), Some(injector)) = (inner.porter(), self.injector(nest)?) else {
             return Ok(None);
         };
-        let mut duty = lock(&inner.on_duty);
-        if duty.porter.is_none() {
-            let watch = || porter.watch(&[devices::named(devices::INNER)?.index]);
-            duty.porter = Some(namespace::in_network(nest, watch)?);
+        let watch = || namespace::in_network(nest, || porter.watch(&[devices::named(devices::INNER)?.index]));
+        let own_porter = (injector.mac == MAC).then(watch).transpose()?;
+        if own_porter.is_none() {
+            let mut duty = lock(&inner.on_duty);
+            if duty.porter.is_none() {
+                duty.porter = Some(watch()?);
+            }
+            duty.entrances += 1;
         }
-        duty.entrances += 1;
         Ok(Some(Entrance {
             datapath: inner.clone(),
             injector,
+            own_porter,
         }))
     }
 
-    /// Opens an injector into the nest whose network namespace this is. `None` if it has no network.
+    /// Opens an injector into the network namespace of the nest, or into a private network. `None` if it has no network.
     pub fn injector(&self, nest: BorrowedFd<'_>) -> io::Result<Option<Injector>> {
         let Some(inner) = &self.0 else { return Ok(None) };
         let inside = namespace::in_network(nest, || devices::named(devices::INNER))?;
-        let outside = devices::named(&inner.names.nest)?;
+        let outside = match inside.mac == MAC {
+            true => devices::named(&devices::private_name(nest)?)?,
+            false => devices::named(&inner.names.nest)?,
+        };
         Ok(Some(Injector {
             frames: Frames::open(outside.index as i32)?,
             mac: inside.mac,
@@ -95,6 +105,9 @@ impl Entrance {
 
 impl Drop for Entrance {
     fn drop(&mut self) {
+        if self.own_porter.is_some() {
+            return;
+        }
         let mut duty = lock(&self.datapath.on_duty);
         duty.entrances -= 1;
         if duty.entrances == 0 {

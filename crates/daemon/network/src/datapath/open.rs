@@ -104,14 +104,16 @@ impl Datapath {
             away,
             porter: OnceLock::new(),
             on_duty: Mutex::default(),
+            private: Mutex::default(),
         });
         inner.check_outside().map_err(failed("configuring"))?;
         inner.follow_machine().map_err(failed("steering"))?;
+        inner.follow_register().map_err(failed("steering"))?;
         let renewed = lock(&inner.attached).renew(&inner.tables, &inner.names, nest);
         renewed.map_err(failed("steering"))?;
         machine::watch(&inner, changes).map_err(failed("serving"))?;
         holds::watch_strays(&inner).map_err(failed("serving"))?;
-        Ok(Datapath(Some(inner)))
+        Ok(Datapath(Some(inner), None))
     }
 
     /// Steers packets to the present gateway, and forgets the sockets of dead nodes.
@@ -120,6 +122,9 @@ impl Datapath {
         inner
             .follow_machine()
             .map_err(kernel("configuring", &"the nest's network"))?;
+        inner
+            .follow_register()
+            .map_err(kernel("configuring", &"the private networks"))?;
         self.forget_dead()
     }
 }
@@ -136,7 +141,7 @@ pub fn remove(config: &NodeConfig) -> io::Result<()> {
 }
 
 /// The MTU of the nest. A connection keeps its segment size when it moves, so it must fit every path from the start.
-fn mtu(network: &NetworkConfig, link: &Device) -> u32 {
+pub(super) fn mtu(network: &NetworkConfig, link: &Device) -> u32 {
     let room = match network.tunnel {
         Tunnel::Never => 0,
         Tunnel::Always | Tunnel::Auto => devices::TUNNEL_BYTES,
@@ -153,7 +158,7 @@ fn make(
     link: &Device,
     store: Arc<dyn Store>,
 ) -> io::Result<(Tables, Attached)> {
-    let tables = Tables::complete(Vec::new(), network.node_addresses)?;
+    let tables = Tables::complete(Vec::new(), Vec::new(), network.node_addresses)?;
     let mtu = mtu(network, link);
     devices::join(names, nest, mtu)?;
     let park = Tap::make(&names.park)?.as_fd().try_clone_to_owned()?;

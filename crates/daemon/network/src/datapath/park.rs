@@ -108,7 +108,11 @@ impl Park {
 
     /// The hold that the packet in the buffer belongs to.
     fn hold_of_packet(&mut self) -> Option<u64> {
-        let parsed = parse(&self.buffer[HEADER_BYTES..])?;
+        let frame = &self.buffer[HEADER_BYTES..];
+        if let Some(hold) = private_place(frame).and_then(|name| self.held.get(&name)) {
+            return Some(*hold);
+        }
+        let parsed = parse(frame)?;
         let flow = match parsed {
             Parsed::Later(fragment) => *self.fragments.get(&fragment)?,
             Parsed::Whole(flow, _) => flow,
@@ -193,6 +197,20 @@ pub fn parse(frame: &[u8]) -> Option<Parsed> {
         }
         _ => None,
     }
+}
+
+/// The entry that steers a frame if its destination is a private address, as `place_of` in `bpf/networks.h`.
+fn private_place(frame: &[u8]) -> Option<Name> {
+    const SYN_ACK_RST: u8 = 0x16;
+    let ip = frame.get(14..).filter(|_| u16_at(frame, 12) == Some(0x0800))?;
+    let flags = ip.get(usize::from(ip.first()? & 15) * 4 + 13);
+    let is_opening = ip.get(9) == Some(&6) && u16_at(ip, 6)? & 0x1fff == 0 && flags? & SYN_ACK_RST == 2;
+    name(
+        false,
+        if is_opening { 6 } else { 17 },
+        0,
+        SocketAddr::new(v4(ip, 16)?, 0),
+    )
 }
 
 /// The endpoint that a packet from `source` is for.

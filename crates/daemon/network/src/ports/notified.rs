@@ -58,12 +58,19 @@ fn decide(ports: &Ports, call: &Call, before_listen: &BeforeListen) -> Response 
         .is_exclusive
         .then(|| ports.connected_elsewhere(&wanted.ports))
         .flatten();
+    // The kernel does not know of the ports that this node's containers have published.
+    let published = ports.datapath.published();
+    let user = user.or(wanted
+        .ports
+        .iter()
+        .any(|it| published.contains(it))
+        .then(|| ports.peers.own()));
     match user.map_or_else(|| ports.claim(&wanted.ports, wanted.open), |node| Err(Taken(node))) {
         Ok(()) => Response::Continue,
         Err(Taken(node)) => {
             ports.claimants.begin(tid, call.id(), &[]);
             let node = ports.peers.name(node);
-            tracing::info!(%tid, port = %wanted.ports[0], %node, "a program wants a port that another node has");
+            tracing::info!(%tid, port = %wanted.ports[0], %node, "a program wants a port that is taken");
             fail(Errno::ADDRINUSE)
         }
     }

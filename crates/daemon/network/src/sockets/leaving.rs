@@ -8,6 +8,7 @@ mod early;
 mod lone;
 mod sealed;
 
+use crate::datapath::private::Belongings;
 use crate::datapath::{Datapath, EdgeError, Hold};
 use crate::sockets::callers::{Callers, may_have_overflowed};
 use crate::sockets::endpoints;
@@ -19,7 +20,7 @@ use dunlin_process::descriptors::glimpse::in_two;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
 use dunlin_process::descriptors::{DescriptionKind, Files};
 use dunlin_process::obstacle;
-use dunlin_proto::endpoint::Endpoint;
+use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_sys::foothold::Table;
 use dunlin_sys::socket::tcp::{self};
@@ -85,6 +86,8 @@ pub struct Leaving {
     /// The descriptions that the destination has, by key.
     planned: BTreeMap<u64, Socket>,
     holds: Vec<Hold>,
+    /// The endpoints of the sockets, and the entries that are held for them. They differ in a private network.
+    own: BTreeSet<Endpoint>,
     held: BTreeSet<Endpoint>,
     /// The connections that the datapath mutes.
     muted: Vec<Endpoint>,
@@ -154,10 +157,26 @@ impl Leaving {
         self.planned = planned.collect();
         datapath.reserve(self.planned.values().filter_map(own_port))?;
         let endpoints = self.planned.values().flat_map(endpoints::of).collect();
-        self.hold_more(datapath, by, endpoints)
+        self.hold_more(datapath, by, endpoints)?;
+        self.hold_entries(datapath, by, datapath.whole())
     }
 
     fn hold_more(&mut self, datapath: &Datapath, by: MoveId, news: BTreeSet<Endpoint>) -> Result<(), EdgeError> {
+        self.own.extend(&news);
+        self.hold_entries(datapath, by, datapath.steered(news.into_iter())?)
+    }
+
+    /// What a private network sends beside its sockets. Call it after [`Leaving::capture`].
+    pub fn belongings(&mut self, datapath: &Datapath, by: MoveId) -> Result<Option<Belongings>, EdgeError> {
+        if datapath.is_scoped() {
+            // A socket gets a mask for each peer to which it has sent since the hold.
+            let ports = self.own.iter().filter(|it| it.proto == Proto::Udp);
+            self.hold_more(datapath, by, ports.copied().collect())?;
+        }
+        datapath.belongings(&self.own, &self.held)
+    }
+
+    fn hold_entries(&mut self, datapath: &Datapath, by: MoveId, news: BTreeSet<Endpoint>) -> Result<(), EdgeError> {
         if datapath.inside().is_none() {
             return Ok(());
         }
@@ -200,8 +219,10 @@ impl Leaving {
             }
             if !changed {
                 let closed_ends = lone::closed_ends(&self.taken, &frozen, &self.planned)?;
-                let mut portals = datapath.portals(&self.held)?;
-                let mut hints = datapath.hints(&self.held)?;
+                let (mut portals, mut hints) = match datapath.is_scoped() {
+                    true => Default::default(),
+                    false => (datapath.portals(&self.held)?, datapath.hints(&self.held)?),
+                };
                 for (taken, frozen) in self.taken.iter().zip(&mut frozen) {
                     if !taken.mute()? {
                         let socket = taken.look.changed.as_ref().or(self.planned.get(&taken.key));
@@ -373,6 +394,7 @@ impl Leaving {
             tracing::error!(%error, "held packets could not be {how}");
         }
         self.held.clear();
+        self.own.clear();
         self.callers.close();
     }
 

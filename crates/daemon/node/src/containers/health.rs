@@ -12,7 +12,7 @@ use dunlin_peers::timers::{self, Timer};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{ExitStatus, Health, HealthState, RunRow, RunSpec};
-use dunlin_proto::ids::{Pid, RunId};
+use dunlin_proto::ids::Pid;
 use dunlin_proto::members::Members;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
@@ -63,7 +63,7 @@ impl Containers {
     }
 
     /// Starts to check the containers of this node.
-    pub fn begin(self: &Arc<Self>) -> io::Result<()> {
+    pub fn begin_checks(self: &Arc<Self>) -> io::Result<()> {
         let any = self.tasks.peers.members.when_changed_or(has_containers);
         Timer::new("health")
             .polls(DUE_EVERY, any)
@@ -87,16 +87,7 @@ impl Containers {
     }
 
     fn begin_due_checks(self: &Arc<Self>) {
-        let mut here = BTreeMap::<RunId, _>::new();
-        for (path, volume) in &self.tasks.peers.members.table().register.volumes {
-            let Some(id) = ContainerId::at(path) else { continue };
-            let rows = self
-                .catalog
-                .users_of(volume.id)
-                .into_iter()
-                .filter_map(|pid| self.catalog.bound(pid));
-            here.extend(rows.map(|row| (row.run, (id, row))));
-        }
+        let here = self.here();
         let (mut all, now) = (lock(&self.watched), Instant::now());
         all.retain(|run, _| here.contains_key(run));
         for (run, (id, row)) in here {

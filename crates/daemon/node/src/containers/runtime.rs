@@ -99,6 +99,15 @@ impl Containers {
             {
                 root.keep_mount_points(&table)?;
             }
+            if first.is_none() {
+                if let Some(ports) = &bundle.published {
+                    self.network.connect(host, (&bundle.host_name(), bundle.id), ports)?;
+                }
+                let lines = self.network.private_hosts();
+                if !lines.is_empty() {
+                    self.name_hosts(bundle, &lines);
+                }
+            }
             spec.controlling_tty
                 .then(|| self.tasks.surrogates.control_by_input(host))
                 .transpose()?;
@@ -121,7 +130,7 @@ impl Containers {
         let look = || {
             (
                 lock(&self.tasks.busy).contains_key(&first),
-                self.catalog.bound(first).is_some(),
+                self.catalog.is_bound(first),
             )
         };
         match timers::retry(patience, LOOK_EVERY, look, |(is_busy, is_here)| *is_busy && *is_here) {

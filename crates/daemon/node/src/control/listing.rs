@@ -70,14 +70,21 @@ pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
         RunPart {
             run,
             mut processes,
-            ports,
+            mut ports,
         },
     ) in runs
     {
         processes.sort_by_key(|it| (*it != first, *it));
         let mut row = ProgramRow::default();
         if let Some(run) = run {
-            row = with_volumes(node, volumes_of(node, &run));
+            let volumes = volumes_of(node, &run);
+            let networks = table
+                .register
+                .networks
+                .values()
+                .filter(|it| volumes.contains(&it.container));
+            ports.extend(networks.flat_map(|it| &it.ports).map(|it| (it.port, it.proto)));
+            row = with_volumes(node, volumes);
             (row.name, row.user, row.command) = (run.labels.name, run.user, run.command);
             row.restarts = run.instance.map(|it| it.number);
         }

@@ -166,7 +166,16 @@ pub fn inspect(node: &Node, caller: Caller, word: &str, stream: &UnixStream) -> 
             Err(Failure { message, hint, .. }) => warn(stream, Problem { what: message, hint }),
         }
         let health = pid.and_then(|pid| node.policy.containers.health().remove(&pid));
-        found.container.iter_mut().for_each(|it| it.health.clone_from(&health));
+        let table = node.tasks.peers.members.table();
+        let network = table
+            .register
+            .networks
+            .values()
+            .find(|it| it.container == id.directory());
+        let address = network.and_then(|it| node.network.datapath.private_address(it.number));
+        if let Some(container) = &mut found.container {
+            (container.health, container.address) = (health, address);
+        }
     }
     Ok(found)
 }

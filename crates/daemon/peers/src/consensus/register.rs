@@ -3,6 +3,7 @@
 use super::Consensus;
 use crate::failure::invalid;
 use crate::{LOOK_WITHIN, RequestHandlers, request};
+use dunlin_cluster::networks::{MAX_NETWORKS, MAX_PORTS};
 use dunlin_cluster::register::{Amendment, MAX_SERVICES_OF_USER, MAX_VOLUMES, MAX_VOLUMES_OF_USER, Objection};
 use dunlin_proto::OLDEST_PROTOCOL;
 use dunlin_proto::control::Failure;
@@ -77,6 +78,10 @@ impl Consensus {
                     let why = format!("a user has at most {each} volumes, and a cluster {all}, half of them for root");
                     invalid(why, "`dunlin volumes release` ends one")
                 }
+                Err(Objection::TooManyNetworks) => invalid(
+                    format!("a cluster has at most {MAX_NETWORKS} private networks, and {MAX_PORTS} published ports"),
+                    "`dunlin images prune` removes those of ended containers",
+                ),
                 Err(Objection::TooLarge) => invalid(
                     "the arguments and environments of all services together are too large",
                     "`dunlin stop` ends one; `env -i dunlin run` makes a small one",

@@ -33,9 +33,16 @@ impl Catalog {
     }
 
     /// The obstacle for these processes at such a node, which was away or no member when they were started.
-    pub fn lost_option(&self, mut process_set: impl Iterator<Item = Pid>, to: Slot) -> Option<Obstacle> {
-        let pid = process_set.find(|pid| self.bound(*pid).is_some_and(|it| it.is_signal_chosen))?;
-        let why = "it has an earlier dunlin, which lacks --stop-signal";
+    /// Each comes with whether it has a private network.
+    pub fn lost_option(&self, mut process_set: impl Iterator<Item = (Pid, bool)>, to: Slot) -> Option<Obstacle> {
+        let has_signal = |pid| self.bound(pid).is_some_and(|it| it.is_signal_chosen);
+        let (pid, is_private) = process_set.find(|(pid, is_private)| *is_private || has_signal(*pid))?;
+        let option = if is_private {
+            "--network private"
+        } else {
+            "--stop-signal"
+        };
+        let why = format!("it has an earlier dunlin, which lacks {option}");
         is_old(&self.tasks.peers.ask(to, &KnowsOptions))
             .then(|| obstacle(pid, "node", self.tasks.peers.name(to), why, HINT))
     }

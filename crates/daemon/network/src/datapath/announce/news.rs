@@ -62,7 +62,7 @@ impl News {
         self.tell(&news);
     }
 
-    pub(super) fn tell(&self, news: &[SocketNews]) {
+    pub(crate) fn tell(&self, news: &[SocketNews]) {
         self.tell_some(news, |_| true);
     }
 
@@ -97,7 +97,7 @@ impl News {
     }
 
     /// Waits until all peers that answer have got all news. Returns `false` if that takes longer than `within`.
-    pub(super) fn wait_told(&self, within: Duration) -> bool {
+    pub(crate) fn wait_told(&self, within: Duration) -> bool {
         let untold = |board: &Board| {
             let waits = |(peer, queue): (&Slot, &VecDeque<SocketNews>)| {
                 !board.away.contains(peer) && (!queue.is_empty() || board.sending.contains(peer))

@@ -115,11 +115,13 @@ impl Inner {
 }
 
 /// The ports of the inside address that sockets in these states have, with the inodes of the sockets. Datagram ports of the
-/// node's own slice are left out, because every node knows from the number where they are.
+/// node's own slice are left out, because every node knows from the number where they are. The published ports of this node's
+/// containers are added, without inodes.
 pub fn ports(datapath: &Datapath, of: &[(Proto, &[u8])]) -> Result<BTreeMap<Endpoint, BTreeSet<u32>>, EdgeError> {
     let inner = datapath.inner()?;
+    let published = datapath.published().into_iter();
+    let mut found = BTreeMap::from_iter(published.map(|port| (port, BTreeSet::new())));
     let mut diag = lock(&inner.diag);
-    let mut found = BTreeMap::<_, BTreeSet<u32>>::new();
     for (proto, states) in of {
         let listed = diag.list_both(proto.number(), states);
         for socket in listed.map_err(kernel("looking for sockets of", proto))? {

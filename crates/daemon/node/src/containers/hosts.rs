@@ -1,0 +1,50 @@
+//! Keeps the names of the private networks in the `/etc/hosts` of this node's containers.
+
+use super::Containers;
+use dunlin_images::bundle::Bundle;
+use dunlin_peers::timers::Timer;
+use dunlin_proto::ids::RunId;
+use dunlin_sys::mutex::lock;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A container may arrive with older names.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+impl Containers {
+    /// Starts to follow the register.
+    pub fn begin_naming(self: &Arc<Self>) -> io::Result<()> {
+        let any = self
+            .tasks
+            .peers
+            .members
+            .when_changed_or(|table| !table.register.networks.is_empty());
+        let (mut written, mut current) = (String::new(), BTreeSet::<RunId>::new());
+        Timer::new("hosts").polls(LOOK_EVERY, any).run(self, move |this| {
+            let (lines, here) = (this.network.private_hosts(), this.here());
+            if lines.is_empty() && written.is_empty() {
+                return;
+            }
+            current.retain(|run| lines == written && here.contains_key(run));
+            for (run, (id, row)) in here {
+                if !current.contains(&run)
+                    && !lock(&this.tasks.busy).contains_key(&row.pid)
+                    && let Ok(bundle) = this.open(id)
+                {
+                    this.name_hosts(&bundle, &lines);
+                    current.insert(run);
+                }
+            }
+            written = lines;
+        })
+    }
+
+    /// A container that has spoilt its file runs without the names.
+    pub(super) fn name_hosts(&self, bundle: &Bundle, lines: &str) {
+        if let Err(error) = bundle.set_private_hosts(&self.nests_root(), lines) {
+            tracing::warn!(%error, container = bundle.id.directory(), "a container does not learn the names of the others");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The `/etc/hosts` and `/etc/resolv.conf` of a container. No link of its image leads out of its root.
+
+use super::Bundle;
+use crate::inside;
+use dunlin_proto::networks::with_private_hosts;
+use rustix::fs::{self, AtFlags, Mode, OFlags};
+use std::fs::{File, Permissions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+/// A larger `/etc/hosts` is left alone.
+const MAX_HOSTS_BYTES: u64 = 16 << 20;
+
+/// Gives a container the nest's names of hosts and name servers.
+pub(super) fn copy(nest: &File, root: &File) -> io::Result<()> {
+    // Most images have this already. Any other failure shows in the next step.
+    let _ = fs::mkdirat(root, "etc", Mode::from_raw_mode(0o755));
+    let etc = inside::open(root, "etc", OFlags::DIRECTORY)?;
+    for name in ["hosts", "resolv.conf"] {
+        if let Ok(original) = inside::open(nest, format!("etc/{name}"), OFlags::RDONLY) {
+            write(&etc, name, &io::read_to_string(original)?)?;
+        }
+    }
+    Ok(())
+}
+
+fn write(etc: &File, name: &str, text: &str) -> io::Result<File> {
+    let _ = fs::unlinkat(etc, name, AtFlags::empty());
+    let how = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    let mut file = File::from(fs::openat(etc, name, how, Mode::empty())?);
+    file.write_all(text.as_bytes())?;
+    file.set_permissions(Permissions::from_mode(0o644)).map(|()| file)
+}
+
+impl Bundle {
+    /// The name of its private network: that of its run, or else its id.
+    pub fn host_name(&self) -> String {
+        self.name.clone().unwrap_or_else(|| format!("{:016x}", self.id.0))
+    }
+
+    /// Gives its `/etc/hosts` these lines for the private networks, and keeps the others. A reader sees the old file or the new.
+    pub fn set_private_hosts(&self, nest: &Path, lines: &str) -> io::Result<()> {
+        const NEXT: &str = ".hosts.dunlin";
+        let etc = inside::open(&self.root(nest)?, "etc", OFlags::DIRECTORY)?;
+        // The container may have put a device or a pipe there.
+        let found = inside::open(&etc, "hosts", OFlags::PATH | OFlags::NOFOLLOW)?;
+        if !found
+            .metadata()
+            .is_ok_and(|it| it.is_file() && it.len() < MAX_HOSTS_BYTES)
+        {
+            return Err(io::Error::other("its /etc/hosts is no plain file"));
+        }
+        let old = io::read_to_string(File::open(inside::path_of(&found))?.take(MAX_HOSTS_BYTES))?;
+        let new = with_private_hosts(&old, lines);
+        if new != old {
+            write(&etc, NEXT, &new)?.sync_data()?;
+            fs::renameat(&etc, NEXT, &etc, "hosts")?;
+        }
+        Ok(())
+    }
+}
