@@ -1,4 +1,4 @@
-"""What a container costs: its clients' pause in a move, its freeze, its start, programs that it starts, and a failover. The peer is podman."""
+"""What a container costs: its clients' pause in a move, its freeze, its start, programs that it starts, a failover, and a published port. The peer is podman."""
 
 import contextlib
 import functools
@@ -11,7 +11,7 @@ from statistics import median
 
 from drive.bench import main
 from drive.lab import PYTHON, WORKLOADS, Broken, Lab, Workload
-from drive.outside import addresses, again, client, run
+from drive.outside import Server, addresses, again, client, run
 from drive.report import Row, row
 
 HERE = Path(__file__).parent
@@ -27,7 +27,10 @@ def milliseconds(command: Command, *words: str) -> float:
 
 @contextlib.contextmanager
 def docks(lab: Lab, name: str) -> Iterator[tuple[Lab, Command, str]]:
-    """A lab whose nodes have their own files, podman with a store of its own, and the id of an image that both have."""
+    """A lab whose nodes have their own files, podman with a store of its own, and the id of an image that both have.
+
+    The verb `beside` of podman runs a command in its namespaces.
+    """
     run(HERE.parent / "scripts/make-image", lab.work / "layout", name)
     # Debian's crun cannot checkpoint, and refuses a machine with both versions of control groups.
     settings = ["--runtime=runc", "--cgroup-manager=cgroupfs", "--events-backend=none", "--storage-driver=overlay"]
@@ -41,6 +44,9 @@ def docks(lab: Lab, name: str) -> Iterator[tuple[Lab, Command, str]]:
 
         def podman(verb: str, *words: str) -> str:
             more = ["--network=host", "--ulimit=nofile=4096", "--ulimit=nproc=4096", "--user=0"] if verb == "run" else []
+            if verb == "beside":
+                return str(run(*enter, *words))
+            more = more[1:] if "-p" in words else more
             return str(run(*enter, "env", "-C", lab.work, path, "podman", *settings, verb, *more, *words))
 
         try:
@@ -118,5 +124,49 @@ def failover(lab: Lab, quick: bool) -> Iterator[Row]:
     yield row("failover", "until redis answers again", "s", answered, against="s until the death is noticed", reference=median(noticed), at_most=2, goal="≤ 2")
 
 
+def published(lab: Lab, quick: bool) -> Iterator[Row]:
+    """redis at a published port. Each client is one pair of veth devices away from the server's machine."""
+    link = """unshare --net sleep 9999 >/dev/null 2>&1 & sleep 0.5; ip link add out type veth peer name in netns $!
+        ip address add 192.0.2.1/24 dev out; ip link set out up
+        nsenter --net --target $! sh -ec 'ip address add 192.0.2.2/24 dev in; ip link set in up'; echo $!"""
+    with docks(lab, "redis") as (apart, podman, image):
+        apart.call("run", "-d", "-p", "6380:6379", "--image", image, "--", *REDIS)
+        podman("run", "-d", "-p", "6380:6379", image, *REDIS)
+        beyond = ("beside", "nsenter", "--net", "--target", podman("beside", "sh", "-ec", link).strip())
+        ways: list[tuple[Command, str]] = [
+            (functools.partial(client, apart), addresses(apart)[0]),
+            (functools.partial(podman, *beyond), "192.0.2.1"),
+        ]
+        for figure, size, count in (("GET of 3 bytes", 3, 200_000), ("GET of 256 KiB", 256 << 10, 10_000)):
+            load = ("redis-benchmark", "-p", "6380", "--csv", "-d", str(size), "-h")
+            own: list[float] = []
+            peer: list[float] = []
+            for _ in range(3 if quick else 9):
+                for (call, address), samples in zip(ways, (own, peer), strict=True):
+                    again(functools.partial(call, *load, address, "-t", "set", "-n", "1"), "filling redis")
+                    samples.append(float(call(*load, address, "-t", "get", "-n", str(count)).splitlines()[1].split('"')[3]))
+            yield row("published", figure, "per s", own, against="podman, per s", reference=median(peer), at_least=1, goal="≥ 1")
+
+
+def private(lab: Lab, quick: bool) -> Iterator[Row]:
+    """A redis with a published port and 50 idle clients moves in turns with one that has the cluster's network."""
+    run(HERE.parent / "scripts/make-image", lab.work / "layout", "redis")
+    with Lab(lab.dunlin, 3, ["--own-files"]) as apart, contextlib.ExitStack() as clients:
+        image, both = ("--image", f"oci:{lab.work}/layout:redis", "--", *REDIS), []
+        for port, options in (("7000", ("-p", "7000:7000")), ("7001", ())):
+            both.append(Workload(None, int(apart.call("run", "-d", *options, *image, "--port", port))))
+            server = ("-h", addresses(apart)[0], "-p", port)
+            again(functools.partial(client, apart, "redis-cli", *server, "ping"), "the start of redis")
+            idle = [lab.dunlin, "--lab", apart.name, "lab", "exec", "client", "--", "redis-benchmark", *server, "-I", "-c", "50"]
+            clients.enter_context(Server(idle, wait=False))
+        own: list[float] = []
+        plain: list[float] = []
+        for node in ["n2", "n3", "n1"] * (2 if quick else 7):
+            for redis, samples in zip(both, (own, plain), strict=True):
+                time.sleep(1)
+                samples.append(apart.move(redis, node)["freeze_ms"])
+    yield row("private", "freeze of redis", "ms", own, against="on the cluster's network, ms", reference=median(plain), at_most=1.3, goal="≤ 1.3")
+
+
 if __name__ == "__main__":
-    main("containers", __doc__, [pause, freeze, start, failover])
+    main("containers", __doc__, [pause, freeze, start, failover, published, private])

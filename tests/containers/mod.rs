@@ -9,6 +9,7 @@ mod listing;
 mod moves;
 mod options;
 mod podman;
+mod private;
 mod sandboxes;
 mod servers;
 mod settings;

@@ -18,32 +18,45 @@ PROGRAMS = {
     "web": "nginx -p /srv/web -c nginx.conf -e stderr",
     "job": "bash job",
 }
-SERVICES = [*PROGRAMS, "box"]
+AMCHECK = ("pg_amcheck", "-U", "postgres", "--install-missing", "--heapallindexed")
 # The dependencies of `dunlin ps` whose loss a program does not notice.
 HARMLESS = {"home", "streams"}
 
 
 class Stack:
+    services = (*PROGRAMS, "box")
+    # The steps of steps.py that do not suit it.
+    spared = ()
+
     def __init__(self, lab, work):
         self.lab, self.work, self.clients = lab, work, all_clients(lab)
         self.pids, self.rounds = {}, 0
 
+    def make_image(self, name):
+        subprocess.run([HERE.parents[1] / "scripts/make-image", self.work / "image", name], check=True)
+        subprocess.run(["umoci", "config", "--image", f"{self.work}/image:{name}", "--clear=config.entrypoint"], check=True)
+        return f"oci:{self.work}/image:{name}"
+
     def start(self):
         shutil.copytree(HERE / "files", self.work / "files")
-        subprocess.run([HERE.parents[1] / "scripts/make-image", self.work / "image", "redis"], check=True)
-        image = f"{self.work}/image:redis"
-        subprocess.run(["umoci", "config", "--image", image, "--clear=config.entrypoint"], check=True)
-        self.lab.up()
+        self.start_services()
         self.start_twin()
+        for client in self.clients:
+            client.start()
+        self.check(set(self.services), "n1")
+
+    def start_services(self):
+        image = self.make_image("redis")
+        self.lab.up()
         run = ["--node", "n1", "run", "--env", f"INSIDE={self.lab.inside}"]
         self.lab.must(*run, self.work / "files/install")
         service = [*run, "-d", "--restart", "always", "--name"]
         for name, command in PROGRAMS.items():
             self.lab.must(*service, name, "--volume", f"/srv/{name}", "--cwd", f"/srv/{name}", *shlex.split(command))
-        self.lab.must(*service, "box", "--image", f"oci:{image}", "--", "sh", "-c", (HERE / "files/redis").read_text())
-        for client in self.clients:
-            client.start()
-        self.check(set(SERVICES), "n1")
+        self.lab.must(*service, "box", "--image", image, "--", "sh", "-c", (HERE / "files/redis").read_text())
+
+    def owner_of(self, _container):
+        return "box"
 
     def start_twin(self):
         """It runs on the outside host, so it ends with the lab."""
@@ -63,7 +76,7 @@ class Stack:
     def processes(self, asked):
         """The rows of `ps` for each service, its first process first."""
         rows, found = self.lab.json("--node", asked, "ps"), {}
-        for name in SERVICES:
+        for name in self.services:
             found[name], parents = [], [row for row in rows if row["name"] == name]
             if len({row["pid"] for row in parents}) > 1:
                 raise Broken(f"{name} runs twice: {parents}")
@@ -76,7 +89,7 @@ class Stack:
         """The services whose volume is on a node, or on its way there."""
         volumes = self.lab.json("--node", asked, "volumes")
         here = [it for it in volumes if node in (it["node"], it["copying_to"])]
-        return {Path(it["path"]).name if it["path"].startswith("/srv/") else "box" for it in here}
+        return {Path(it["path"]).name if it["path"].startswith("/srv/") else self.owner_of(it["path"]) for it in here}
 
     def needing(self, node, asked):
         """The services that the loss of a node may harm, by what dunlin tells."""
@@ -129,7 +142,7 @@ class Stack:
         self.until_served(self.clients)
         (self.until_job_advances if "job" in harmed else self.check_job)(node)
         pids = self.first_pids(node)
-        for name in set(SERVICES) - harmed:
+        for name in set(self.services) - harmed:
             if pids.get(name) != self.pids.get(name):
                 raise Broken(f"{name} has ended without a cause, as process {self.pids.get(name)}")
         self.pids = pids
@@ -150,6 +163,8 @@ class Stack:
             for client in self.clients:
                 if client.wrong or not outside.submit(client.has_equal_content).result():
                     raise Broken(f"{client.name} differs from its twin: {client.wrong or 'in its data'}")
-        self.lab.must("lab", "exec", "client", "--", "pg_amcheck", "-h", self.lab.outside, "-U", "postgres",
-                      "--install-missing", "--heapallindexed", "postgres")
+        self.check_database()
         say(f"equal to the twin: {sum(it.confirmed for it in self.clients)} answers, {self.rounds} builds, all data")
+
+    def check_database(self):
+        self.lab.must("lab", "exec", "client", "--", *AMCHECK, "-h", self.lab.outside, "postgres")

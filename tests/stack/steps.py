@@ -6,7 +6,6 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from lab import NODES, Broken, say, until_none
-from stack import SERVICES
 
 REFUSED = 4
 # Each round has these steps, in an order of its own.
@@ -19,7 +18,7 @@ class Step:
     def __init__(self, stack, seed, counts: Counter):
         self.stack, self.lab, self.counts, self.chance = stack, stack.lab, counts, random.Random(seed)
         self.processes = stack.processes("n1")
-        self.name, self.second = self.chance.sample(SERVICES, 2)
+        self.name, self.second = self.chance.sample(stack.services, 2)
         self.aim_at(self.chance.choice([self.place(self.name), self.chance.choice(NODES)]))
 
     def aim_at(self, node):
@@ -98,7 +97,7 @@ class Step:
         say(f"  {self.node} shuts down")
         self.lab.shut_down(self.node)
         pids = self.stack.first_pids(self.asked)
-        ended = {name for name in SERVICES if pids.get(name) != self.stack.pids[name]}
+        ended = {name for name in self.stack.services if pids.get(name) != self.stack.pids[name]}
         harmed = exposed & (ended | self.stack.needing(self.node, self.asked))
         self.counts["rescue", "done"] += len(exposed - harmed)
         self.counts["rescue", "refused"] += len(harmed)

@@ -8,13 +8,13 @@ import os
 
 from ledgers import Postgres, Redis
 
-HOST = os.environ["INSIDE"]
+DB, CACHE = (os.environ.get("INSIDE", name) for name in ("db", "cache"))
 by_era = {}
 
 
 def application(request, respond):
     _, era, number = request["PATH_INFO"].split("/")
-    ledgers = by_era.pop(era, None) or [Postgres(HOST, "app"), Redis(HOST, 6380, "app")]
+    ledgers = by_era.pop(era, None) or [Postgres(DB, "app"), Redis(CACHE, 6380, "app")]
     by_era.clear()
     are_new, answers = zip(*(ledger.enter(int(number)) for ledger in ledgers))
     by_era[era] = ledgers
