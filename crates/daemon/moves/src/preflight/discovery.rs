@@ -222,7 +222,7 @@ impl Preflight {
 
     /// Whether a process may be a helper for one request, such as the sandbox in which sshd checks a login.
     fn may_end_soon(&self, (pid, host): (Pid, i32)) -> bool {
-        self.catalog.bound(pid).is_none() && is_younger(host, Duration::from_secs(5))
+        !self.catalog.is_bound(pid) && is_younger(host, Duration::from_secs(5))
     }
 
     /// What the capture engine must know of the other processes of the nest.
@@ -251,7 +251,7 @@ impl Preflight {
                     .map(|one| one.memory),
             );
         }
-        let moving = process_set.iter().map(|(_, host)| *host).collect();
+        let moving = Vec::from_iter(process_set.iter().map(|(_, host)| *host));
         let files = self.files.in_root(file_root);
         let asker = purpose.asker();
         let view = View {
@@ -263,7 +263,7 @@ impl Preflight {
             asker,
             outsiders: Default::default(),
         };
-        let inside = self.datapath.inside();
+        let inside = self.datapath.inside_of(&moving);
         Surroundings::new(identify, moving, staying, others, inside, Box::new(view), files)
     }
 

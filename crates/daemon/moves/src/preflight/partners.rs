@@ -155,7 +155,7 @@ impl Partners {
     /// The processes that have neither a parent nor a run of their own.
     fn daemons_outside(&self, process_set: &[Member]) -> Vec<Member> {
         let mut all = children_of(self.nest.init_pid());
-        all.retain(|it| self.is_program(it.0) && self.catalog.bound(it.0).is_none() && !process_set.contains(it));
+        all.retain(|it| self.is_program(it.0) && !self.catalog.is_bound(it.0) && !process_set.contains(it));
         all.retain(|it| self.has_started(it.1));
         all
     }

@@ -4,13 +4,13 @@
 //! costs a round trip, and waits in the link's queue behind the pages of post-copy. If that adds up to a stall, the memory
 //! is sent ahead. So is forked memory, which only then stays shared.
 
-use crate::asker::Asker;
 use crate::source::Mover;
 use dunlin_cluster::balance::FULL;
 use dunlin_peers::speed::Speed;
 use dunlin_process::memory::forked;
 use dunlin_process::memory::working_set::{self, LEAST_PAGES, WATCHED_FOR};
 use dunlin_proto::control::{MoveMode, MoveRequest};
+use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::processes::capacity::Memory;
 use std::time::Duration;
@@ -44,11 +44,10 @@ fn demand(reason: impl Into<String>) -> Choice {
 }
 
 impl Mover {
-    /// Measures the link and the processes, as far as the choice depends on them. `None` if the processes or the destination
-    /// cannot be found; the move itself then tells why.
-    pub(super) fn choose_mode(&self, request: &MoveRequest, asker: Asker) -> Option<Choice> {
+    /// Measures the link and the processes, as far as the choice depends on them. `None` if the destination cannot be
+    /// found; the move itself then tells why.
+    pub(super) fn choose_mode(&self, request: &MoveRequest, members: &[(Pid, i32)]) -> Option<Choice> {
         let to = self.tasks.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
-        let members = self.preflight.process_set(request.pid, request.tree, asker).ok()?;
         if !members
             .iter()
             .all(|(pid, _)| self.preflight.has_pages_within(*pid, ARRIVED_WITHIN))

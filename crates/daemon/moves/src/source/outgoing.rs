@@ -25,6 +25,9 @@ use dunlin_sys::random;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// A search that is so young serves the first attempt too. It takes a few calls for each process of the node.
+const FOUND_JUST_NOW: Duration = Duration::from_millis(10);
+
 /// A move away from this node.
 pub(crate) struct Outgoing<'a> {
     context: Context,
@@ -77,7 +80,10 @@ impl<'a> Outgoing<'a> {
             let message = format!("the daemon of {} is ending", mover.tasks.config.name);
             return Err(failure(FailureKind::Unreachable, message, Some("ask again when it is back")).into());
         }
-        let members = mover.preflight.process_set(pid, request.tree, asker)?;
+        let members = match history.found.take().filter(|(at, _)| at.elapsed() < FOUND_JUST_NOW) {
+            Some((_, members)) => members,
+            None => mover.preflight.process_set(pid, request.tree, asker)?,
+        };
         mover.preflight.has_room_for(&members)?;
         let id = MoveId {
             source: mover.here,

@@ -49,8 +49,11 @@ impl Mover {
     /// The obstacle that the pause of this move would be longer than the request allows.
     pub fn too_long(&self, request: &MoveRequest, asker: Asker) -> Vec<Obstacle> {
         let mut request = request.clone();
-        if request.is_auto && request.max_pause_ms.is_some() {
-            request.mode = self.choose_mode(&request, asker).map_or(request.mode, |it| it.mode);
+        if request.is_auto
+            && request.max_pause_ms.is_some()
+            && let Ok(members) = self.preflight.process_set(request.pid, request.tree, asker)
+        {
+            request.mode = self.choose_mode(&request, &members).map_or(request.mode, |it| it.mode);
         }
         match self.admit(&request, asker, false) {
             Err(MoveOutcome::Refused(obstacles)) => obstacles,

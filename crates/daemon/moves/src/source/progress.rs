@@ -41,6 +41,8 @@ pub(crate) struct MoveHistory {
     pub(crate) was_hindered: bool,
     /// Whether the move is aborted in place of its commit.
     pub(super) is_trial: bool,
+    /// The processes for which the mode was chosen, and when they were found.
+    pub(super) found: Option<(Instant, Vec<(Pid, i32)>)>,
     /// The volumes that go ahead.
     pub(super) copies: CopiesAhead,
     /// The process, as events name it.
@@ -55,6 +57,7 @@ impl MoveHistory {
             asked: Instant::now(),
             mode_reason: None,
             tie: None,
+            found: None,
             pre_copies: 0,
             copies: CopiesAhead::default(),
             is_keeperless: false,

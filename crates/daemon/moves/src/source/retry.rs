@@ -79,9 +79,15 @@ impl Mover {
         }
         let mut history = MoveHistory::new(program(&self.tasks.nest, request.pid), is_trial);
         self.add_hard_ties(&mut request, asker, &mut history);
-        if let Some(choice) = request.is_auto.then(|| self.choose_mode(&request, asker)).flatten() {
-            (request.mode, history.mode_reason) = (choice.mode, Some(choice.reason));
-            history.is_for_forks = choice.is_for_forks;
+        if request.is_auto
+            && let Ok(members) = self.preflight.process_set(request.pid, request.tree, asker)
+        {
+            let found_at = Instant::now();
+            if let Some(choice) = self.choose_mode(&request, &members) {
+                (request.mode, history.mode_reason) = (choice.mode, Some(choice.reason));
+                history.is_for_forks = choice.is_for_forks;
+            }
+            history.found = Some((found_at, members));
         }
         let mut attempts = Attempts::new(request.tree);
         loop {

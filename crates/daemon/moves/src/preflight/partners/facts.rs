@@ -60,7 +60,7 @@ impl<'a> NodeFacts<'a> {
 
     /// Most sessions are those of runs, which saves the question to init.
     fn run_of(&self, session: Pid) -> Pid {
-        let is_run = self.partners.catalog.bound(session).is_some();
+        let is_run = self.partners.catalog.is_bound(session);
         let founder = (!is_run).then(|| self.partners.nest.founder_of(session).ok()?);
         founder.flatten().unwrap_or(session)
     }

@@ -51,7 +51,7 @@ impl Partners {
     pub fn groups(&self) -> io::Result<Vec<Group>> {
         let mut facts = NodeFacts::new(self);
         let mut all = Vec::from_iter(facts.runs().keys().copied());
-        all.sort_by_cached_key(|it| self.catalog.bound(it.0).is_none());
+        all.sort_by_cached_key(|it| !self.catalog.is_bound(it.0));
         let (mut groups, mut covered) = (Vec::new(), BTreeSet::new());
         for process in all {
             let Some(head) = (!covered.contains(&process)).then(|| self.head_of(process)) else {
@@ -91,7 +91,7 @@ impl Partners {
     /// The tree of a process, with all that this asker takes along.
     pub(crate) fn tree_of(&self, process: Member, asker: Asker) -> io::Result<Vec<Member>> {
         let mut facts = NodeFacts::new(self);
-        facts.is_whole_run = self.catalog.bound(process.0).is_some();
+        facts.is_whole_run = self.catalog.is_bound(process.0);
         let reach = match asker {
             Asker::Balancer => Reach::Tree,
             Asker::User { .. } => Reach::Program,
