@@ -127,21 +127,23 @@ def gateway(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 def record(lab: Lab, quick: bool) -> Iterator[Row]:
-    """Two equal file systems take turns. Init does not see the second, which is mounted in another mount namespace."""
+    """Three equal file systems take turns. Init sees only the first. The third has a bare watch, which is the floor."""
     own = Lab(lab.dunlin, 1)
     own.options = ("--own-files", "--shared", str(own.work))
     ext4 = f"image=$(mktemp -p {own.work}); mkfs.ext4 -qF $image 256M >&2; mount $image $0"
     with own:
         for kind, steps in (("ext4", ext4), ("tmpfs", "mount -t tmpfs none $0")):
-            recorded, plain = f"/mnt/{kind}-recorded", f"/mnt/{kind}-plain"
+            recorded, plain, bare = (f"/mnt/{kind}-{it}" for it in ("recorded", "plain", "bare"))
             mount = f"sh -ec 'mkdir $0; {steps}'"
             own.call("run", "--cwd", "/", "--", "sh", "-c", f"{mount} {recorded}")
-            rounds = f"{mount} {plain} && {own.work}/small_files {20 if quick else 200} {recorded} {plain}"
+            work = f"{own.work}/small_files {20 if quick else 200} {recorded} {plain} {bare}"
+            rounds = f"{mount} {plain} && {mount} {bare} && {own.work}/bare_watch {bare} {work}"
             lines = own.call("run", "--cwd", "/", "--", "unshare", "-m", "sh", "-c", rounds).splitlines()
             times = [[float(us) for us in line.split()] for line in lines]
-            goal = {"ratio": median(one / other for one, other in times), "at_most": MOST_RECORDING, "goal": f"≤ {MOST_RECORDING}"}
-            without = median(other for _, other in times)
-            yield row("record", f"a file of 1 KiB on {kind}", "µs", [one for one, _ in times], against="µs without", reference=without, **goal)
+            goal = {"ratio": median(one / other for one, other, _ in times), "at_most": MOST_RECORDING, "goal": f"≤ {MOST_RECORDING}"}
+            without = median(it[1] for it in times)
+            goal["note"] = f"a bare watch has {median(floor / other for _, other, floor in times):.3f}"
+            yield row("record", f"a file of 1 KiB on {kind}", "µs", [it[0] for it in times], against="µs without", reference=without, **goal)
 
 
 if __name__ == "__main__":
