@@ -121,6 +121,8 @@ impl Tape {
         let after = (before ^ SECOND) & SECOND;
         self.write(self.half(after), bytes);
         self.word(STATE_AT).store(after | bytes.len() as u64, Ordering::Release);
+        // The next replacement returns to the half of the last read, whose data would seem new again.
+        self.word(BASE_AT).store(u64::MAX, Ordering::Release);
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         // This only gives memory back, so a failure does no harm.
         let _ = fallocate(&self.memfd, hole, self.half(before) as u64, self.half_bytes as u64);
@@ -229,6 +231,9 @@ mod tests {
         assert_eq!((&landed[..7], base), (&b"landed\0"[..], 6));
         tape.replace(b"all").unwrap();
         assert_eq!((other.log(), other.landed()), (b"all".to_vec(), None));
+        tape.replace(b"a longer one").unwrap();
+        assert_eq!(other.landed(), None);
+        tape.replace(b"all").unwrap();
         rustix::io::write(&writer, b"x").unwrap();
         tape.land(&reader).unwrap();
         tape.append(b"!").unwrap();
