@@ -9,6 +9,7 @@ mod links;
 pub(crate) use links::{CONNECT4, CONNECT6, NETFILTER, attach_to_cgroup};
 pub use links::{Side, attach, attach_for_good, attach_to_connect, attach_to_input, device_of};
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
@@ -153,6 +154,14 @@ impl Map {
             }
         }
         Ok(keys.into_iter().collect())
+    }
+
+    /// Has the table hold exactly these entries.
+    pub fn fill(&self, wanted: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<()> {
+        for key in self.keys()?.iter().filter(|key| !wanted.contains_key(*key)) {
+            self.remove(key)?;
+        }
+        wanted.iter().try_for_each(|(key, value)| self.set(key, value))
     }
 
     /// Shows each key of a hash map with its value. It takes one system call for thousands of them.

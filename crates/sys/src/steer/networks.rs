@@ -1,7 +1,6 @@
 //! The tables of private networks (bpf/networks.h, which explains the words).
 
 use super::entries::{Name, flow_key, parse_flow, u64_at};
-use super::portals::fill;
 use crate::bpf::Map;
 use std::collections::BTreeMap;
 use std::io;
@@ -161,7 +160,7 @@ impl NetworkTables {
                 entries.insert([[it.proto, number], port.to_be_bytes()].concat(), value.concat());
             }
         }
-        fill(&self.published, &entries)
+        self.published.fill(&entries)
     }
 
     /// All masks.

@@ -2,9 +2,7 @@
 
 use super::entries::{NOWHERE, Name, address, family, flow_key, parse_flow};
 use super::tables::Tables;
-use crate::bpf::Map;
 use crate::links::{MAX_ROUTES, Route};
-use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
@@ -15,7 +13,7 @@ impl Tables {
             let family = u32::from(family(own.is_ipv6()));
             (address(*own).to_vec(), family.to_ne_bytes().to_vec())
         };
-        fill(&self.addresses, &all.iter().map(entry).collect())
+        self.addresses.fill(&all.iter().map(entry).collect())
     }
 
     /// Sets the IPv6 routes by which programs leave the machine, at most [`MAX_ROUTES`].
@@ -25,7 +23,7 @@ impl Tables {
             let value = [&route.source.octets()[..], &route.device.to_ne_bytes(), &[0; 4]].concat();
             (key, value)
         };
-        fill(&self.routes, &all.iter().take(MAX_ROUTES).map(entry).collect())
+        self.routes.fill(&all.iter().take(MAX_ROUTES).map(entry).collect())
     }
 
     /// The hop at whose address the world sees a connection of this nest. `None` if it goes by the gateway, or stays in the
@@ -55,14 +53,6 @@ impl Tables {
         let peer = flow.peer.ok_or(io::ErrorKind::InvalidInput)?;
         self.portals.remove(&flow_key(flow, peer)).map(drop)
     }
-}
-
-/// Has a table hold exactly these entries.
-pub(super) fn fill(table: &Map, wanted: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<()> {
-    for key in table.keys()?.iter().filter(|key| !wanted.contains_key(*key)) {
-        table.remove(key)?;
-    }
-    wanted.iter().try_for_each(|(key, value)| table.set(key, value))
 }
 
 fn hop(value: &[u8]) -> Option<u16> {
