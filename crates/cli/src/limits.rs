@@ -1,4 +1,4 @@
-//! `--memory` and `--cpus`: their values, and how commands tell of them.
+//! `--memory`, `--borrow` and `--cpus`: their values, and how commands tell of them.
 
 use dunlin_peers::config::parse_size;
 use dunlin_proto::control::Limits;
@@ -9,6 +9,8 @@ use serde::Serialize;
 pub struct JsonLimits {
     cpus: Option<f64>,
     memory_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    borrow_bytes: Option<u64>,
 }
 
 impl From<Limits> for JsonLimits {
@@ -16,6 +18,7 @@ impl From<Limits> for JsonLimits {
         JsonLimits {
             cpus: limits.cpu_percent.map(|percent| f64::from(percent) / 100.0),
             memory_bytes: limits.memory_bytes,
+            borrow_bytes: limits.borrow_bytes,
         }
     }
 }

@@ -98,7 +98,7 @@ pub struct Target {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run a program on a node
-    Run(run::RunArgs),
+    Run(Box<run::RunArgs>),
     /// Start your shell ($SHELL), so that all its jobs can move
     Shell {
         /// Give it a name, which commands take in place of its PID
@@ -431,7 +431,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         return exit::print(&Cli::described().render_help().to_string());
     };
     match command {
-        Command::Run(args) => run::run(args, target),
+        Command::Run(args) => run::run(*args, target),
         Command::Ps {
             json, programs: true, ..
         } => listing::ps(json, target),

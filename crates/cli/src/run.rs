@@ -85,6 +85,9 @@ pub struct RunArgs {
     /// Limit the memory of its processes on each node, such as 512M or 1.5G; the kernel kills one if they need more
     #[arg(long, value_name = "SIZE", value_parser = limits::memory_bytes, allow_hyphen_values = true)]
     memory: Option<u64>,
+    /// Let it use so much memory of other nodes, such as 4G, when its node or its --memory runs out
+    #[arg(long, value_name = "SIZE", value_parser = limits::memory_bytes, allow_hyphen_values = true)]
+    borrow: Option<u64>,
     /// Limit the CPU time of its processes on each node to that of so many CPUs, such as 0.5 or 2
     #[arg(long, value_name = "N", value_parser = limits::cpu_percent, allow_negative_numbers = true)]
     cpus: Option<u32>,
@@ -287,7 +290,7 @@ pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> 
 
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
     let (removes, mut spec) = (args.rm, spec(args, target.names_daemon())?);
-    options::check(&spec.options, target)?;
+    options::check(&spec, target)?;
     let (mut made, mut has_started) = (None, false);
     if let Some(Container::New { id, image, .. }) = &mut spec.container {
         (*image, made) = (images::get(image, spec.options.published.is_some(), target)?, Some(*id));
@@ -434,6 +437,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             memory_bytes: args.memory,
             tasks: None,
             swap_bytes: None,
+            borrow_bytes: args.borrow,
         },
         placement: match &args.on[..] {
             [] if args.apart.is_some() => Placement::Best(vec![]),

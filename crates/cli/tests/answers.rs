@@ -28,6 +28,7 @@ fn row(pid: i32) -> ProcessRow {
         }),
         rss_bytes: 4096,
         pages_elsewhere: [("n1".to_owned(), 12)].into(),
+        lent: None,
         lost_ports: [].into(),
         segments: vec![dunlin_proto::control::SegmentRow {
             id: "01-7".into(),

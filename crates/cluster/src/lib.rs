@@ -9,6 +9,7 @@ pub mod balance;
 pub mod custody;
 pub mod groups;
 pub mod lease;
+pub mod loans;
 pub mod names;
 pub mod networks;
 pub mod page_map;

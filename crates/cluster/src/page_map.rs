@@ -13,6 +13,7 @@
 
 mod bits;
 mod changes;
+mod lending;
 mod order;
 mod requests;
 mod windows;
@@ -21,6 +22,7 @@ mod wire;
 #[cfg(test)]
 mod tests;
 
+pub use lending::{Lending, Lot};
 pub use requests::Target;
 pub use windows::SHARED;
 
@@ -69,7 +71,7 @@ pub enum MapError {
 pub enum Place {
     /// Here, or never written and so read as zeros. Only the kernel knows which.
     NotAway,
-    /// Elsewhere, in an image that a move left behind.
+    /// Elsewhere, in an image that a move left behind, or in a loan.
     Away {
         /// The image that has it.
         image: ImageId,
@@ -99,6 +101,8 @@ pub struct PageMap {
     order: Order,
     /// Every image that ever held a page of this map.
     images: BTreeSet<ImageId>,
+    /// Set while the process drops pages that a loan has.
+    lending: Option<Lending>,
 }
 
 /// Registered memory. A region stays when all its pages are here, because it has to be unregistered at the end.

@@ -8,11 +8,11 @@
 //! caused an event continues only after that. So a page that was dropped is never fetched, and a page that is elsewhere
 //! is never forgotten.
 
-use dunlin_cluster::page_map::{MapError, PAGE, PageMap, SHARED};
+use dunlin_cluster::page_map::{Lending, MapError, PAGE, PageMap, SHARED};
 use dunlin_proto::form;
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::{ClientId, MapImage};
-use dunlin_sys::pagemap::{self, Query};
+use dunlin_sys::pagemap::{self, Kinds, Query};
 use dunlin_sys::tape::Tape;
 use dunlin_sys::uffd::{Change, changes};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -36,6 +36,8 @@ enum Record {
     Forked,
     /// No page of this image is needed any more, so the image may be gone.
     Done(ImageId),
+    /// Until the next record of this kind, removed pages are lent like this.
+    Lending(Option<Lending>),
 }
 
 /// Why a journal cannot be continued.
@@ -122,7 +124,14 @@ impl Journal {
                     map = PageMap::from_image(&image)?;
                     images.into_iter().for_each(|image| map.expect(image));
                 }
-                Record::Done(image) => map.keep_only(image, 0, u64::MAX, &[]),
+                Record::Done(image) => {
+                    map.keep_only(image, 0, u64::MAX, &[]);
+                    if image.is_loan() {
+                        map.forget_image(image);
+                    }
+                }
+                Record::Lending(Some(lending)) => map.begin_lending(lending)?,
+                Record::Lending(None) => map.end_lending(),
                 Record::Forked => {}
                 Record::Remap(from, to, len) => apply(&mut map, Change::Remap { from, to, len }),
                 Record::Remove(start, end) => apply(&mut map, Change::Remove { start, end }),
@@ -163,6 +172,11 @@ impl Journal {
         self.note(&Record::Done(image), map);
     }
 
+    /// Records that the map has begun or ended lending. The last read must have had no event.
+    pub(crate) fn lending_changed(&mut self, map: &PageMap) {
+        self.note(&Record::Lending(map.lending().cloned()), map);
+    }
+
     /// Rewrites the log if it has outgrown the map. Must not be called before the last batch of events is dealt with.
     pub(crate) fn compact(&mut self, map: &PageMap) {
         if self.tape.len() > SHORT_BYTES.max(TIMES_LONGER * self.base_bytes)
@@ -180,9 +194,7 @@ impl Journal {
     }
 
     fn note(&mut self, record: &Record, map: &PageMap) {
-        let bytes = form::encode(record).unwrap_or_default();
-        let framed = [&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat();
-        if self.tape.append(&framed).is_err() {
+        if !framed(record).is_ok_and(|it| self.tape.append(&it).is_ok()) {
             self.renew(map);
         }
     }
@@ -190,8 +202,8 @@ impl Journal {
     /// Replaces the log by a map.
     pub fn rewrite(&mut self, map: &PageMap) -> io::Result<()> {
         let begin = Record::Begin(self.client.0, map.to_image(), map.images().collect());
-        let bytes = form::encode(&begin)?;
-        let framed = [&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat();
+        let lending = map.lending().map(|it| framed(&Record::Lending(Some(it.clone()))));
+        let framed = [framed(&begin)?, lending.transpose()?.unwrap_or_default()].concat();
         self.base_bytes = framed.len();
         let written = match self.tape.is_empty() {
             true => self.tape.append(&framed),
@@ -212,7 +224,7 @@ pub(crate) fn apply(map: &mut PageMap, change: Change) {
     match change {
         Change::Fork => {}
         Change::Remap { from, to, len } => map.remap(from, to, len),
-        Change::Remove { start, end } => map.settle(start, (end - start) / PAGE),
+        Change::Remove { start, end } => map.remove(start, end),
         Change::Unmap { start, end } => map.unmap(start, end),
     }
 }
@@ -225,8 +237,26 @@ pub(crate) fn settle_present(map: &mut PageMap, pagemap: &File) -> io::Result<()
             let range = range.map_err(io::Error::from)?;
             map.settle(range.start, (range.end - range.start) / PAGE);
         }
+        // A program with loans is served for so long that the kernel may put its pages into swap.
+        let in_swap = Query {
+            all_of: Kinds::SWAPPED,
+            ..Query::HERE
+        };
+        for range in pagemap::scan(pagemap, start, start + pages * PAGE, in_swap) {
+            let range = range.map_err(io::Error::from)?;
+            for page in (range.start..range.end).step_by(PAGE as usize) {
+                if pagemap::entries(pagemap, page, 1)?.any(pagemap::Entry::has_content) {
+                    map.settle(page, 1);
+                }
+            }
+        }
     }
     Ok(())
+}
+
+fn framed(record: &Record) -> io::Result<Vec<u8>> {
+    let bytes = form::encode(record)?;
+    Ok([&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat())
 }
 
 fn entries(log: &[u8]) -> impl Iterator<Item = Result<Record, JournalError>> + '_ {

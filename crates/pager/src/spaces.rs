@@ -23,7 +23,7 @@ mod store;
 use crate::journal::Journal;
 pub use claims::Claims;
 use claims::{Command, FamilyHandle, Probe};
-use dunlin_cluster::page_map::PageMap;
+use dunlin_cluster::page_map::{Lending, Lot, PageMap};
 use dunlin_proto::control::Quantiles;
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::ClientId;
@@ -67,6 +67,20 @@ pub enum Finish {
     Gone,
     /// Somebody [withdrew](SpaceHandle::withdraw) it.
     Withdrawn,
+}
+
+/// Why an address space cannot begin to lend pages.
+#[derive(Debug, thiserror::Error)]
+pub enum LendError {
+    /// The pager has let it go.
+    #[error("the pager no longer serves its address space")]
+    Finished,
+    /// All pages of the loan have come back, so its holders may drop it.
+    #[error("the loan is released")]
+    Released,
+    /// The kernel does not register a mapping.
+    #[error("{0}")]
+    Refused(String),
 }
 
 /// Learns what happens to address spaces. The methods are called on the pager's own thread, so they must not block or
@@ -164,7 +178,7 @@ pub struct Withdrawn {
 pub struct Progress {
     /// The pages that were elsewhere at the beginning, including those that turned out to have no content.
     pub pages_total: u64,
-    /// The pages that are still elsewhere.
+    /// The pages that are still to come. Those in loans count neither here nor in the total.
     pub pages_left: u64,
     /// The pages that arrived while a thread waited for them.
     pub pages_faulted: u64,
@@ -263,14 +277,24 @@ impl Pager {
         family::resume(&self.shared, survivors, connect, observer)
     }
 
+    /// The address space of a process whose PID on this machine the pager knows. After an exec, it is the later one.
+    pub fn space_at(&self, pid: i32) -> Option<SpaceHandle> {
+        self.shared
+            .spaces()
+            .values()
+            .rev()
+            .find(|space| space.pid() == Some(pid))
+            .cloned()
+    }
+
     /// The address space of a process, by its PID on this machine. The PID of a child that was forked while pages were
     /// missing is not known at first. The pager finds it by looking in which process a page appears when it installs
     /// one. This needs pages to arrive, so the search ends after `patience`.
     pub fn space_of(&self, pid: i32, patience: Duration) -> Option<SpaceHandle> {
-        let spaces = self.spaces();
-        if let Some(known) = spaces.iter().find(|space| space.pid() == Some(pid)) {
-            return Some(known.clone());
+        if let Some(known) = self.space_at(pid) {
+            return Some(known);
         }
+        let spaces = self.spaces();
         let (send, receive) = channel();
         let mut asked = BTreeSet::new();
         for space in spaces.iter().filter(|space| space.pid().is_none()) {
@@ -282,13 +306,14 @@ impl Pager {
                     pagemap,
                     answer,
                     suspect: None,
+                    until: Instant::now() + patience,
                 }));
             }
         }
         // If no family has an address space without a PID, or all end, there is no sender left and the wait ends at
         // once.
         drop(send);
-        receive.recv_timeout(patience).ok()
+        receive.recv_timeout(patience).ok().or_else(|| self.space_at(pid))
     }
 
     /// Whether this node needs an image: for an address space that is served, or for a [`Withdrawn`] one. `Some(false)`:
@@ -344,6 +369,61 @@ impl SpaceHandle {
     /// The number of missing pages in each image.
     pub fn pages_elsewhere(&self) -> BTreeMap<ImageId, u64> {
         self.shared.status().away.clone()
+    }
+
+    /// The same for the loans alone, as long as the pager serves the address space.
+    pub fn loans(&self) -> BTreeMap<ImageId, u64> {
+        let status = self.shared.status();
+        let loans = status
+            .away
+            .iter()
+            .filter(|it| it.0.is_loan() && status.finished.is_none());
+        loans.map(|(loan, pages)| (*loan, *pages)).collect()
+    }
+
+    /// Waits until no page is to come but those of loans. Returns false if that takes longer than `timeout`.
+    pub fn wait_moved(&self, timeout: Duration) -> bool {
+        let has_moved =
+            |it: &stats::Status| it.finished.is_some() || !it.away.is_empty() && it.away.keys().all(|it| it.is_loan());
+        self.shared.wait(timeout, |it| has_moved(it).then_some(())).is_some()
+    }
+
+    /// Registers the mappings. Until [`SpaceHandle::end_lending`], the pages that the process drops in the returned lots are in
+    /// the loan, so no thread may run the program. The loan has no room for the other lots. `is_new` tells that it is empty.
+    pub fn begin_lending(&self, lending: Lending, is_new: bool) -> Result<Vec<Lot>, LendError> {
+        let (answer, receive) = channel();
+        let space = self.id();
+        self.family.send(Command::BeginLending {
+            space,
+            lending,
+            is_new,
+            answer,
+        });
+        receive.recv().unwrap_or(Err(LendError::Finished))
+    }
+
+    /// The program may run when this has returned. It does nothing if no lending has begun.
+    pub fn end_lending(&self) {
+        let (done, receive) = channel();
+        self.family.send(Command::EndLending(self.id(), done));
+        let _ = receive.recv();
+    }
+
+    /// Fetches about so many pages of a loan that no thread waits for, in place of those that an earlier call has left.
+    pub fn recall_loan(&self, loan: ImageId, pages: u64) {
+        self.family.send(Command::RecallLoan(loan, pages));
+    }
+
+    /// Until that time, its family has no bulk, and each fault gets only one page, after this pause.
+    pub fn slow_down(&self, pause: Duration, until: Instant) {
+        self.family.send(Command::SlowDown(pause, until));
+    }
+
+    /// The runs of missing pages, as image, first address and number of pages.
+    pub fn missing(&self) -> Vec<(ImageId, u64, u64)> {
+        let (answer, receive) = channel();
+        self.family.send(Command::Missing(self.id(), answer));
+        receive.recv().unwrap_or_default()
     }
 
     /// Waits until the work is over. `None` if that takes longer than `timeout`.

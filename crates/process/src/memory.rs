@@ -9,6 +9,7 @@ pub mod forked;
 pub mod frames;
 pub mod hugepages;
 pub mod ldt;
+pub mod lendable;
 pub mod listing;
 pub mod marks;
 mod pinned;

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use drains::{DrainRequest, PlannedGroup};
 pub use failures::{Failure, FailureKind, Obstacle};
-pub use limits::{Limits, Quota};
+pub use limits::{Lent, Limits, Quota};
 pub use moves::{
     MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, PauseForecast, Quantiles, Side, Step, WaitFor, Waits,
 };
@@ -497,6 +497,9 @@ pub struct ProcessRow {
     pub rss_bytes: u64,
     /// How many pages of 4 KiB are still on other nodes, by the name of the node.
     pub pages_elsewhere: BTreeMap<String, u64>,
+    /// What it has lent by `--borrow`. Those pages count as elsewhere, too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lent: Option<Lent>,
     /// Its ports that another node has given to a program while this one was cut off, each with the name of that node. Nobody
     /// reaches the process there.
     #[serde(default)]

@@ -108,13 +108,37 @@ impl fmt::Display for MoveId {
     }
 }
 
-/// The pages of one process that one move left behind on one node.
+/// The pages of one process that one move left behind on one node, or a [loan](ImageId::loan).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ImageId {
     /// The node that holds the pages.
     pub holder: Slot,
     /// Drawn at random by the holder.
     pub nonce: u64,
+}
+
+impl ImageId {
+    /// Marks the holder of a loan. No slot has this bit.
+    const LOAN: u16 = 1 << 15;
+
+    /// The id of pages that a program has lent to these nodes, which may be the same. It has 48 bits of `random`.
+    pub fn loan([first, second]: [Slot; 2], random: u64) -> ImageId {
+        ImageId {
+            holder: Slot(first.0 | Self::LOAN),
+            nonce: u64::from(second.0) << 48 | random >> 16,
+        }
+    }
+
+    /// Whether its pages stay where they are until the program needs them.
+    pub fn is_loan(self) -> bool {
+        self.holder.0 & Self::LOAN != 0
+    }
+
+    /// The nodes that have each of its pages.
+    pub fn holders(self) -> impl Iterator<Item = Slot> {
+        let (first, second) = (Slot(self.holder.0 & !Self::LOAN), Slot((self.nonce >> 48) as u16));
+        std::iter::once(first).chain((self.is_loan() && second != first).then_some(second))
+    }
 }
 
 /// Shared memory that processes on several nodes may use.

@@ -18,7 +18,7 @@ use dunlin_process::tracee::note::Note;
 use dunlin_process::tracee::pending::bring_back;
 use dunlin_process::tracee::registers::abort_sequence;
 use dunlin_process::tracee::stop::{PATIENCE, stop_all, stop_all_within};
-use dunlin_process::tracee::{SCRIPT_MASK, STEP_MASK, death_signal, ended, writes};
+use dunlin_process::tracee::{SCRIPT_MASK, STEP_MASK, death_signal, ended, parked, writes};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, inject, syscall_instruction};
 use dunlin_sys::nr;
@@ -70,8 +70,21 @@ impl Abandoned {
 
     /// Lets the process run on where it was. If it was stopped by a signal, it stays stopped. A thread may be in an
     /// injected call that waits for a page from another node; this lasts `patience` at most.
-    pub fn run_on(self, patience: Duration) -> Result<(), CaptureError> {
+    ///
+    /// `end_lending` is for a process that may be dropping lent pages. It is called when no such call can follow, also after the
+    /// death of this daemon, and the program does not run yet.
+    pub fn run_on(self, patience: Duration, end_lending: Option<&dyn Fn()>) -> Result<(), CaptureError> {
         let mut threads = stop_all_within(self.host, patience)?;
+        if let Some(end_lending) = end_lending {
+            for thread in &mut threads {
+                let now = thread.own().registers;
+                if self.foothold.arena.has(now.rip, now.rsp) {
+                    thread.own_mut().registers = parked(&self.foothold, &now);
+                    thread.give_back()?;
+                }
+            }
+            end_lending();
+        }
         let first = threads.iter().position(|thread| thread.tid() == self.host);
         let mut leader = threads.swap_remove(first.ok_or(CaptureError::Gone)?);
         bring_back(&leader, self.pid, &self.foothold)?;

@@ -115,8 +115,9 @@ impl OptionArgs {
 }
 
 /// Fails by name if a daemon would drop one of these options.
-pub fn check(options: &RunOptions, target: &Target) -> Result<(), Failed> {
-    let flags = options.flags();
+pub fn check(spec: &dunlin_proto::control::RunSpec, target: &Target) -> Result<(), Failed> {
+    let mut flags = spec.options.flags();
+    flags.extend(spec.limits.borrow_bytes.map(|_| "--borrow".into()));
     if flags.is_empty() {
         return Ok(());
     }

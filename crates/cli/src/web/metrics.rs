@@ -21,6 +21,12 @@ struct OfNode {
     node: String,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct OfLoan {
+    node: String,
+    lender: String,
+}
+
 type Gauges = Family<OfNode, Gauge<f64, AtomicU64>>;
 
 /// One figure of each node: its name, its meaning and its value.
@@ -115,10 +121,15 @@ pub fn text(cluster: &Cluster) -> String {
     register(&mut registry, "node_up", "1 if the node answers", None, up);
     let following = Gauges::default();
     for row in &cluster.nodes {
-        let left = cluster
-            .processes
-            .iter()
-            .filter_map(|process| process.pages_elsewhere.get(&row.name));
+        let left = cluster.processes.iter().filter_map(|process| {
+            let lent = process.lent.as_ref().and_then(|it| it.holders.get(&row.name));
+            Some(
+                process
+                    .pages_elsewhere
+                    .get(&row.name)?
+                    .saturating_sub(*lent.unwrap_or(&0)),
+            )
+        });
         let bytes = left.sum::<u64>() as f64 * PAGE_BYTES;
         following.get_or_create(&of(&row.name)).set(bytes);
     }
@@ -130,12 +141,40 @@ pub fn text(cluster: &Cluster) -> String {
         Some(Unit::Bytes),
         following,
     );
+    register_loans(&mut registry, cluster);
     let balancing: Gauge = Gauge::default();
     balancing.set(i64::from(cluster.balancing == Balancing::On));
     registry.register("balancing", "1 if nodes send programs away by themselves", balancing);
     let mut text = String::new();
     encode(&mut text, &registry).expect("strings grow");
     text
+}
+
+/// A cluster in which no program borrows has no such lines.
+fn register_loans(registry: &mut Registry, cluster: &Cluster) {
+    let (lent, faults) = (Family::<OfLoan, Gauge<f64, AtomicU64>>::default(), Gauges::default());
+    let borrowers = Vec::from_iter(
+        cluster
+            .processes
+            .iter()
+            .filter_map(|it| Some((&it.node, it.lent.as_ref()?))),
+    );
+    for (node, its) in &borrowers {
+        faults
+            .get_or_create(&OfNode { node: (*node).clone() })
+            .inc_by(its.faults as f64);
+        for (lender, pages) in &its.holders {
+            let (node, lender) = ((*node).clone(), lender.clone());
+            lent.get_or_create(&OfLoan { node, lender })
+                .inc_by(*pages as f64 * PAGE_BYTES);
+        }
+    }
+    if !borrowers.is_empty() {
+        let help = "Memory of the node's programs that the lender holds";
+        register(registry, "node_memory_borrowed", help, Some(Unit::Bytes), lent);
+        let help = "Pages for which the node's present borrowers have waited";
+        register(registry, "node_borrower_faults", help, None, faults);
+    }
 }
 
 fn register(registry: &mut Registry, name: &str, help: &str, unit: Option<Unit>, metric: impl Metric) {

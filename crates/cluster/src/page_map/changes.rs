@@ -129,7 +129,7 @@ impl PageMap {
     }
 
     /// Clears pages `from..to` of one region in one image, or in all, and drops the layers that became empty.
-    fn clear(&mut self, at: u64, from: u64, to: u64, of: Option<ImageId>) {
+    pub(super) fn clear(&mut self, at: u64, from: u64, to: u64, of: Option<ImageId>) {
         let region = self.regions.get_mut(&at).expect("the caller has seen it");
         let (away, asked, by_source) = (&mut self.away, &mut self.asked, &mut self.by_source);
         region.layers.retain_mut(|layer| {

@@ -63,6 +63,16 @@ impl PageMap {
         }
     }
 
+    /// Whether any of these pages is marked as requested.
+    pub fn is_asked(&self, want: Want) -> bool {
+        let mut is_asked = false;
+        self.pieces(want, |region, page, _, mask| {
+            let mut layers = self.regions[&region].layers.iter();
+            is_asked |= layers.any(|it| it.image == want.image && it.asked.window(page) & mask != 0);
+        });
+        is_asked
+    }
+
     /// Marks every page as not requested.
     pub fn forget_asked(&mut self) {
         for layer in self.regions.values_mut().flat_map(|r| &mut r.layers) {

@@ -7,6 +7,7 @@ use crate::Needs;
 use crate::kept_images::parked;
 use crate::records::{IncomingRecord, Left, OutgoingRecord};
 use dunlin_checkpoint::capture::abandoned::{Abandoned, fetch_from_refuge, is_abandoned_clone};
+use dunlin_pager::spaces::SpaceHandle;
 use dunlin_peers::failure::log;
 use dunlin_process::error::CaptureError;
 use dunlin_process::tracee::stop::{PATIENCE, stop_all};
@@ -144,9 +145,10 @@ impl Leftovers {
                     tracing::error!(%pid, %error, "what was to become a process waits where it is");
                 }
             } else {
+                let space = self.tasks.pager.space_at(host);
                 log(
                     "continuing a process",
-                    as_tracer("run on", || let_run_on(pid, host, PATIENCE)),
+                    as_tracer("run on", || let_borrower_run_on(pid, host, PATIENCE, space)),
                 );
             }
         }
@@ -220,13 +222,19 @@ fn is_unborn(host: i32) -> bool {
 /// Continues a process that an earlier daemon has stopped. Does nothing if it runs already. `patience` limits the wait for
 /// its pages.
 pub(super) fn let_run_on(pid: Pid, host: i32, patience: Duration) {
+    let_borrower_run_on(pid, host, patience, None);
+}
+
+/// The same for a process that may have been stopped to lend pages of this address space.
+fn let_borrower_run_on(pid: Pid, host: i32, patience: Duration, space: Option<SpaceHandle>) {
+    let end_lending = space.map(|it| move || it.end_lending());
     match dunlin_network::sockets::recovery::put_back(host) {
         Ok(0) => {}
         Ok(sockets) => tracing::info!(%pid, sockets, "sockets of a process that was held go on"),
         Err(error) => tracing::error!(%pid, %error, "sockets of a process that was held"),
     }
     let done = Abandoned::find(pid, host).and_then(|found| match found {
-        Some(abandoned) => abandoned.run_on(patience),
+        Some(abandoned) => abandoned.run_on(patience, end_lending.as_ref().map(|it| it as &dyn Fn())),
         None => Ok(()),
     });
     match done {

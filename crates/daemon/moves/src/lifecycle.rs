@@ -4,6 +4,8 @@ use crate::commits::Commits;
 use crate::ends::ExitForwarder;
 use crate::failover::Failover;
 use crate::leftovers::Leftovers;
+use crate::memory::borrowing::Borrowing;
+use crate::memory::loans::Loans;
 use crate::memory::{Arrivals, Keepers, advice, copies};
 use crate::parts::Parts;
 use crate::recovery::Recovery;
@@ -51,6 +53,8 @@ pub struct MovesSubsystem {
     tasks: Arc<Tasks>,
     segments: Arc<SharedMemory>,
     arrivals: Arc<Arrivals>,
+    borrowing: Arc<Borrowing>,
+    loans: Arc<Loans>,
     commits: Arc<Commits>,
     parts: Arc<Parts>,
     recovery: Arc<Recovery>,
@@ -130,6 +134,8 @@ impl MovesSubsystem {
                 commits.clone(),
             ),
             written: WrittenFiles::new(tasks, needs, files.clone()),
+            borrowing: Borrowing::new(tasks, arrivals.clone()),
+            loans: Loans::new(tasks),
             tasks: tasks.clone(),
             segments: shm.segments.clone(),
             mover,
@@ -162,17 +168,20 @@ impl Subsystem for MovesSubsystem {
         self.parts.serve_peers(handlers);
         self.destination.serve_peers(handlers);
         self.arrivals.serve_peers(handlers);
+        self.loans.serve_peers(handlers);
         self.failover.serve_peers(handlers);
     }
 
     fn restore(&self) -> io::Result<()> {
         self.parts.start()?;
+        self.loans.restore()?;
         self.commits.restore()?;
         self.recovery.recover()
     }
 
     fn start(&self) -> io::Result<()> {
         self.recovery.finish()?;
+        self.borrowing.start()?;
         self.relatives.start()?;
         self.failover.start()?;
         self.tasks.home.carry_out(&*self.router);

@@ -107,6 +107,8 @@ impl Upkeep {
 
     /// Whether a move is under way, or a process still has pages on another node.
     fn is_busy(&self) -> bool {
-        !self.router.sources().is_empty() || !self.router.destinations().is_empty() || !self.pager.spaces().is_empty()
+        !self.router.sources().is_empty()
+            || !self.router.destinations().is_empty()
+            || self.pager.spaces().iter().any(|it| !it.wait_moved(Duration::ZERO))
     }
 }

@@ -70,6 +70,9 @@ pub struct NodeConfig {
     /// What the programs of this node may use together. By default, as much as the machine has.
     #[serde(default, deserialize_with = "values::limits")]
     pub limits: Limits,
+    /// How many bytes of its memory the node lends to programs of other nodes. By default, half of it.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "values::size")]
+    pub lend_bytes: Option<u64>,
     /// How many seconds a machine that shuts down has to send its programs to other nodes. With 0, they all end.
     #[serde(
         default,
@@ -190,6 +193,7 @@ impl NodeConfig {
             clock_offset_seconds: 0,
             limits: Limits::default(),
             drain_seconds: None,
+            lend_bytes: None,
             native_shm: false,
             cpu: CpuConfig::default(),
             network: None,

@@ -300,6 +300,7 @@ impl Locator {
             &self.tasks.lost_ports,
             load.then_some(&*self.tasks.meter),
         )?;
+        dunlin_tasks::lent::fill_in(&self.tasks, &mut rows);
         if let Some(find) = self.find_dependencies.get().filter(|_| load) {
             find(&mut rows);
             self.tasks.quotas.fill_in(&mut rows)?;

@@ -9,6 +9,7 @@
 pub mod calls;
 pub mod home;
 mod intake;
+pub mod lent;
 pub mod lifecycle;
 pub mod processes;
 pub mod surrogates;

@@ -360,6 +360,7 @@ pub fn rows(
                 .collect(),
             lost_ports: lock(lost_ports).get(&pid).cloned().unwrap_or_default(),
             segments: Vec::new(),
+            lent: None,
             depends_on: BTreeMap::new(),
             limits: Default::default(),
             moves: resident.map_or(0, |r| r.moves),

@@ -74,6 +74,7 @@ impl ForeignGroups {
                 .filter(|it| *it > 0),
             cpu_percent: lowest(own.cpu_percent.map(u64::from), cpu_percent).and_then(|it| it.max(1).try_into().ok()),
             memory_bytes: memory,
+            borrow_bytes: own.borrow_bytes,
             tasks: lowest(own.tasks.map(u64::from), |it| number(it, "pids.max", "")).and_then(|it| it.try_into().ok()),
         };
         let mut id = DefaultHasher::new();
@@ -164,7 +165,8 @@ mod tests {
                 cpu_percent: Some(50),
                 memory_bytes: Some(5000),
                 tasks: Some(9),
-                swap_bytes: Some(700)
+                swap_bytes: Some(700),
+                borrow_bytes: None,
             }
         );
         assert_eq!(found.other_limit(), None);

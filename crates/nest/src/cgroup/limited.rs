@@ -21,6 +21,7 @@ pub fn quota_of(group: &Path) -> Option<Quota> {
         memory_bytes: parts.next()?.parse().ok(),
         tasks: parts.next().and_then(|it| it.parse().ok()),
         swap_bytes: parts.next().and_then(|it| it.parse().ok()),
+        borrow_bytes: parts.next().and_then(|it| it.parse().ok()),
     };
     Some(Quota { id, limits })
 }
@@ -59,9 +60,12 @@ impl LimitedGroup {
     pub(crate) fn name(Quota { id, limits }: Quota) -> String {
         let word = |limit: Option<u64>| limit.map_or("max".into(), |it| it.to_string());
         let (cpu, memory) = (word(limits.cpu_percent.map(u64::from)), word(limits.memory_bytes));
-        let swap = limits.swap_bytes.map_or(String::new(), |it| format!("-{it}"));
+        let rest = match limits.borrow_bytes {
+            Some(borrow) => format!("-{}-{borrow}", word(limits.swap_bytes)),
+            None => limits.swap_bytes.map_or(String::new(), |it| format!("-{it}")),
+        };
         format!(
-            "{LIMITED}{id:x}-{cpu}-{memory}-{}{swap}",
+            "{LIMITED}{id:x}-{cpu}-{memory}-{}{rest}",
             word(limits.tasks.map(u64::from))
         )
     }
@@ -133,6 +137,17 @@ impl LimitedGroup {
         bytes.unwrap_or(0)
     }
 
+    /// Its memory limit, and how much of that is free or only caches files.
+    pub fn memory_left(&self) -> Option<(u64, u64)> {
+        let (bytes, hierarchy, group) = self.memory()?;
+        let used = match hierarchy {
+            Hierarchy::Unified(_) => number(group, "memory.current", "")?,
+            Hierarchy::Old(_) => number(group, "memory.usage_in_bytes", "")?,
+        };
+        let cached = number(group, "memory.stat", "inactive_file ").unwrap_or(0);
+        Some((bytes, bytes.saturating_sub(used.saturating_sub(cached))))
+    }
+
     /// How many processes the kernel has killed at its memory limit, since the last call of any daemon.
     pub fn take_kills(&self) -> io::Result<u64> {
         let Some(kills) = self.kills().filter(|kills| *kills > 0) else {
@@ -182,6 +197,7 @@ mod tests {
             memory_bytes: Some(1 << 30),
             tasks: None,
             swap_bytes: Some(7),
+            borrow_bytes: None,
         };
         let quota = Quota { id: 0xab, limits };
         let find = |of_kernel, of_unit| {

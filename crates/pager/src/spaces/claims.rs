@@ -1,13 +1,14 @@
 //! How other threads talk to the thread of a family, and how they keep its images from being released.
 
-use super::{SpaceHandle, SpaceId, Withdrawn};
+use super::{LendError, SpaceHandle, SpaceId, Withdrawn};
 use crate::bell::Bell;
+use dunlin_cluster::page_map::{Lending, Lot};
 use dunlin_proto::ids::ImageId;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Keeps images from being released while no pager fetches their pages. See [`Withdrawn`].
 pub struct Claims {
@@ -52,6 +53,21 @@ pub(super) enum Command {
         space: SpaceId,
         answer: Sender<Vec<(ImageId, u64, u64)>>,
     },
+    /// Answer with the missing pages.
+    Missing(SpaceId, Sender<Vec<(ImageId, u64, u64)>>),
+    /// See [`SpaceHandle::begin_lending`].
+    BeginLending {
+        space: SpaceId,
+        lending: Lending,
+        is_new: bool,
+        answer: Sender<Result<Vec<Lot>, LendError>>,
+    },
+    /// The channel is closed when the journal has that.
+    EndLending(SpaceId, Sender<()>),
+    /// See [`SpaceHandle::slow_down`].
+    SlowDown(Duration, Instant),
+    /// Fetch so many pages of a loan.
+    RecallLoan(ImageId, u64),
     /// Begin to fetch all pages at this time, at the latest.
     PostCopy(Instant),
     /// Find the address space of a process. The answer comes when an arriving page has shown it, or never.
@@ -66,6 +82,8 @@ pub(super) struct Probe {
     pub(super) answer: Sender<SpaceHandle>,
     /// The address space in which a page was installed when one appeared in this process.
     pub(super) suspect: Option<SpaceId>,
+    /// When the caller stops waiting.
+    pub(super) until: Instant,
 }
 
 /// A channel to the thread of one family.

@@ -9,6 +9,7 @@
 mod backing;
 mod commands;
 mod early;
+mod lending;
 mod recovery;
 mod shared;
 mod standby;
@@ -16,6 +17,7 @@ mod start;
 mod supply;
 
 use super::claims::{Claims, Command, FamilyHandle, Probe};
+use super::link::Link;
 use super::needs::Need;
 use super::space::{Outcome, Space};
 use super::stats::Shared;
@@ -69,9 +71,24 @@ pub(super) struct Holder {
     rests: Option<Rests>,
     /// Whether the journals record that no page of the image is needed any more.
     done: bool,
+    /// How many more pages the bulk may fetch, if it is a loan.
+    recalled: u64,
 }
 
 impl Holder {
+    fn new(link: Link, need: Need) -> Holder {
+        Holder {
+            store: Box::new(link),
+            need,
+            claim: Arc::new(()),
+            bulk_waits_since: None,
+            overtaken: 0,
+            rests: None,
+            done: false,
+            recalled: 0,
+        }
+    }
+
     /// How much longer the bulk has to wait.
     pub(super) fn bulk_delay(&self, now: Instant) -> Option<Duration> {
         let since = self.bulk_waits_since.filter(|_| self.store.is_urgent())?;
@@ -119,6 +136,8 @@ pub(super) struct Family {
     /// Whether some shared memory was elsewhere when this was last checked.
     is_shared_away: bool,
     backing: backing::Backing,
+    /// The pause of each fault, and until when.
+    slowed: Option<(Duration, Instant)>,
 }
 
 impl Family {
@@ -158,7 +177,13 @@ impl Family {
         for holder in self.holders.values() {
             timeout = timeout.into_iter().chain(holder.bulk_delay(now)).min();
         }
-        let due = [self.post_copy_at, self.tidy_at, self.rested_at, self.publish_at];
+        let due = [
+            self.post_copy_at,
+            self.tidy_at,
+            self.rested_at,
+            self.publish_at,
+            self.slowed.map(|it| it.1),
+        ];
         let due = due.into_iter().flatten();
         timeout = due.map(|at| at.saturating_duration_since(now)).chain(timeout).min();
         if busy {
@@ -271,6 +296,7 @@ impl Family {
             return;
         }
         self.last_life_check = Instant::now();
+        self.probes.retain(|it| it.until > self.last_life_check);
         for index in (0..self.spaces.len()).rev() {
             if !self.spaces[index].uffd.is_alive() {
                 self.finish(index, Finish::Gone);
@@ -296,7 +322,7 @@ impl Family {
                 continue;
             }
             let away = away(&space.map, &shared);
-            if away.is_empty() && !space.has_waiting() && space.ahead.is_none() {
+            if away.is_empty() && !space.has_waiting() && space.ahead.is_none() && space.map.lending().is_none() {
                 // Those that share memory are complete at the same moment. The others' faults must not wait for all of them.
                 if std::mem::replace(&mut has_finished_one, true) {
                     self.is_finishing = true;
@@ -309,8 +335,8 @@ impl Family {
                 if self.read_events(&[id]) == 0 && self.index_of(id) == Some(index) {
                     self.finish(index, Finish::Drained);
                 }
-            } else if space.shared.status().away != *away {
-                space.shared.status().away = away.into_owned();
+            } else {
+                space.shared.publish(&away);
             }
         }
         self.tidy_at
@@ -329,7 +355,8 @@ impl Family {
             return;
         }
         let needed = self.spaces.iter().flat_map(|space| space.map.per_image().keys());
-        let needed: BTreeSet<ImageId> = needed.copied().collect();
+        let filling = self.spaces.iter().filter_map(|space| Some(space.map.lending()?.loan));
+        let needed: BTreeSet<ImageId> = needed.copied().chain(filling).collect();
         for (image, holder) in &mut self.holders {
             if !needed.contains(image) && Arc::strong_count(&holder.claim) == 1 {
                 // Record this before the release, because a later daemon may find the image gone.

@@ -11,7 +11,7 @@ mod runs;
 use super::stats::Shared;
 use crate::journal::{Journal, apply};
 use ahead::{STREAMS, Stream};
-use dunlin_cluster::page_map::{PAGE, PageMap, Place, SHARED, Want};
+use dunlin_cluster::page_map::{Lending, MapError, PAGE, PageMap, Place, SHARED, Want};
 use dunlin_proto::ids::ImageId;
 use dunlin_sys::uffd::{Change, Event, Installed, Stop, Uffd, UffdError};
 use dunlin_sys::vmcopy;
@@ -164,7 +164,29 @@ impl Space {
 
     /// Records that no page of an image is needed any more.
     pub(super) fn done_with(&mut self, image: ImageId) {
+        if image.is_loan() {
+            self.map.forget_image(image);
+        }
         self.journal.done_with(image, &self.map);
+    }
+
+    /// Whether it can take no more pages elsewhere.
+    pub(super) fn is_ending(&self) -> bool {
+        self.unregistered || self.is_given_up || self.ahead.is_some() || !self.uffd.is_alive()
+    }
+
+    pub(super) fn begin_lending(&mut self, lending: Lending) -> Result<(), MapError> {
+        self.map.begin_lending(lending)?;
+        self.journal.lending_changed(&self.map);
+        Ok(())
+    }
+
+    pub(super) fn end_lending(&mut self) {
+        if self.map.lending().is_some() {
+            self.map.end_lending();
+            self.journal.lending_changed(&self.map);
+            self.shared.publish(self.map.per_image());
+        }
     }
 
     /// Wakes the threads whose faults were read by an earlier pager, so that they fault again.
@@ -345,6 +367,8 @@ impl Space {
                     done += PAGE as usize;
                     chunk = data.len();
                 }
+                // The kernel reports a removal before it drops the pages.
+                Some(Stop::Exists) if self.map.lending().is_some() => return Ok(Outcome::Changing),
                 // The page exists already (a guard page, for example) or can never exist, so no thread needs this copy.
                 Some(Stop::NotRegistered | Stop::Exists) | None => {
                     self.map.settle(at, 1);

@@ -37,7 +37,7 @@ impl Shared {
         Shared {
             id,
             started: Instant::now(),
-            total: away.values().sum(),
+            total: to_come(away),
             faulted: AtomicU64::new(0),
             pushed: AtomicU64::new(0),
             zeroed: AtomicU64::new(0),
@@ -59,6 +59,21 @@ impl Shared {
     pub(super) fn update(&self, change: impl FnOnce(&mut Status)) {
         change(&mut self.status());
         self.changed.notify_all();
+    }
+
+    /// Waiters are told only if an image has come or gone.
+    pub(super) fn publish(&self, away: &BTreeMap<ImageId, u64>) {
+        let mut status = self.status();
+        if status.away.keys().eq(away.keys()) {
+            status
+                .away
+                .values_mut()
+                .zip(away.values())
+                .for_each(|(old, new)| *old = *new);
+        } else {
+            status.away = away.clone();
+            self.changed.notify_all();
+        }
     }
 
     pub(super) fn finish(&self, how: Finish) {
@@ -100,7 +115,7 @@ impl Shared {
             .map_or_else(|| self.started.elapsed(), |(_, took)| *took);
         Progress {
             pages_total: self.total,
-            pages_left: status.away.values().sum(),
+            pages_left: to_come(&status.away),
             pages_faulted: faulted,
             pages_pushed: pushed,
             pages_zeroed: self.zeroed.load(Ordering::Relaxed),
@@ -113,4 +128,8 @@ impl Shared {
             trouble: status.trouble,
         }
     }
+}
+
+fn to_come(away: &BTreeMap<ImageId, u64>) -> u64 {
+    away.iter().filter(|it| !it.0.is_loan()).map(|it| it.1).sum()
 }

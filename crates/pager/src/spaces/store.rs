@@ -1,8 +1,7 @@
 //! The interface between a pager and the place where missing pages come from.
 //!
 //! The pager reads the events of an address space and installs pages. A [`Store`] fetches the pages and reports what
-//! arrived. The only store so far is an *image*, the pages that a move left behind. Stores for shared segments and for
-//! lent pages are planned.
+//! arrived. Its pages are those of an *image*: a move has left them behind, or the program has lent them.
 
 use super::stock::Stock;
 use crate::pool::Pool;

@@ -1,8 +1,9 @@
-//! Makes system calls in one thread of a running program, so that the pages of its shared memory can leave this node.
+//! Makes system calls in one thread of a running program, so that its pages can leave this node.
 //!
-//! The other threads run on. The program notices nothing but the effect of the calls.
+//! The other threads run on, unless they are [parked](Injection::parking). The program notices nothing but the effect of the calls.
 
 use super::install::{InstallError, Installer};
+use super::parked;
 use super::pause::Pause;
 use super::trap::Trap;
 use crate::error::CaptureError;
@@ -10,9 +11,9 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{Foothold, take_descriptor};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::ptrace::Options;
+use dunlin_sys::ptrace::{Options, TraceError};
 use dunlin_sys::restart;
-use dunlin_sys::script::Script;
+use dunlin_sys::script::{MAX_HELD, Script};
 use dunlin_sys::uffd::Uffd;
 use std::fs::OpenOptions;
 use std::io;
@@ -23,6 +24,7 @@ pub const ERESTARTNOINTR: i32 = -restart::ERESTARTNOINTR as i32;
 
 const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 const O_CLOEXEC_NONBLOCK: u64 = 0o2_004_000;
+const MADV_DONTNEED: u64 = 4;
 const O_RDWR: u64 = 2;
 const SIG_IGN: u64 = 1;
 
@@ -102,6 +104,36 @@ impl<'a> Injection<'a> {
         succeeded(self.attempt(number, arguments)?)
     }
 
+    /// Calls `work` while this thread and the `others` would wait for the next daemon if this one died.
+    pub fn parking<T>(&self, others: &mut [Pause], work: impl FnOnce() -> T) -> Result<T, CaptureError> {
+        if others.len() >= MAX_HELD {
+            return Err(refused("it has too many threads"));
+        }
+        let before = self.pause.registers()?;
+        let park = || -> Result<(), TraceError> {
+            for (slot, thread) in others.iter().enumerate() {
+                self.foothold.arena.hold(slot + 1, thread.own());
+                thread.block_signals()?;
+                thread.set_registers(&parked(&self.foothold, &thread.own().registers))?;
+            }
+            self.pause.set_registers(&parked(&self.foothold, &before))
+        };
+        let done = park().map(|()| work());
+        // Each gets its state back, also after an error of another: the loop is about to be unmapped.
+        let each = others.iter_mut().map(|it| it.give_back());
+        each.fold(self.pause.set_registers(&before), Result::and)?;
+        Ok(done?)
+    }
+
+    /// Makes the process drop the pages of these ranges, each with its start and its end.
+    pub fn drop_pages(&self, runs: &[(u64, u64)]) -> Result<(), CaptureError> {
+        let mut script = Script::new(&self.foothold.arena);
+        for (start, end) in runs {
+            script.call("madvise", nr::MADVISE, &[*start, end - start, MADV_DONTNEED]);
+        }
+        Ok(script.run(&self.pause).map(drop)?)
+    }
+
     /// Opens a file for reading and writing, with the program's own rights. Returns the descriptor's number.
     pub fn open(&self, path: &[u8]) -> Result<u64, CaptureError> {
         let mut script = Script::new(&self.foothold.arena);
@@ -148,7 +180,7 @@ fn succeeded(result: i64) -> Result<u64, CaptureError> {
     u64::try_from(result).map_err(|_| refused(io::Error::from_raw_os_error(-result as i32)))
 }
 
-/// The error of a step by which shared memory is served.
+/// The error of a step by which memory is served.
 pub fn refused(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> CaptureError {
     CaptureError::Kernel {
         what: "serving its shared memory",

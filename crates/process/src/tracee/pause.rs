@@ -17,6 +17,7 @@ use dunlin_sys::foothold::{FootholdError, syscall_instruction};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::{Options, Running, Stop, TraceError};
 use dunlin_sys::refuge::{Others, Refuge};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::{Deref, DerefMut};
 use std::time::{Duration, Instant};
@@ -56,6 +57,35 @@ impl Pause {
             Err(FootholdError::NoVdso) => return Err(without_vdso(pid)),
             at => Refuge::find(host, at?)?,
         };
+        Pause::stop(pid, host, refuge, release)
+    }
+
+    /// Stops all threads of a process but `except`, also those that are made meanwhile. They have no refuge, so they must make
+    /// no calls.
+    pub fn of_other_threads(host: i32, except: Option<i32>) -> Result<Vec<Pause>, CaptureError> {
+        let dir = ProcDir::process(host);
+        let pid = Pid(dir.status()?.nest_pid());
+        let (mut all, mut known) = (Vec::new(), BTreeSet::from_iter(except));
+        loop {
+            let new = Vec::from_iter(dir.threads()?.into_iter().filter(|it| known.insert(*it)));
+            if new.is_empty() {
+                return Ok(all);
+            }
+            for tid in new {
+                match Pause::stop(pid, tid, None, || ()) {
+                    Ok(pause) => all.push(pause),
+                    Err(_) if ProcDir::process(tid).is_exiting() => {}
+                    Err(error) => {
+                        all.into_iter().for_each(|it| drop(it.end()));
+                        return Err(error);
+                    }
+                }
+            }
+        }
+    }
+
+    fn stop(pid: Pid, host: i32, refuge: Option<Refuge>, release: impl FnOnce()) -> Result<Pause, CaptureError> {
+        let dir = ProcDir::process(host);
         let claim = waker::claim(host);
         let mut sleeps = Sleeps::default();
         sleeps.look(host, host);

@@ -1,6 +1,7 @@
 //! Limits of CPU time, memory and tasks.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 /// The most that the processes of a nest or of a run may use together. By default, as much as the machine has.
@@ -18,6 +19,9 @@ pub struct Limits {
     /// Swap beside limited memory, in bytes. Only the containers of another runtime get any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swap_bytes: Option<u64>,
+    /// How many bytes of other nodes' memory a run may use when its own run out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub borrow_bytes: Option<u64>,
 }
 
 impl Limits {
@@ -34,10 +38,24 @@ impl Limits {
     /// Whether a run may ask for these.
     pub fn is_valid(self) -> bool {
         self.cpu_percent.is_none_or(|it| Self::CPU_PERCENT.contains(&it))
-            && self.memory_bytes.is_none_or(|it| Self::MEMORY_BYTES.contains(&it))
+            && [self.memory_bytes, self.borrow_bytes]
+                .iter()
+                .flatten()
+                .all(|it| Self::MEMORY_BYTES.contains(it))
             && self.tasks.is_none()
             && self.swap_bytes.is_none()
     }
+}
+
+/// The pages that a process has lent to other nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lent {
+    /// How many pages of 4 KiB. Most have two holders.
+    pub pages: u64,
+    /// How many of them each node holds, by its name.
+    pub holders: BTreeMap<String, u64>,
+    /// For how many pages its threads have waited on this node, since its daemon has served it.
+    pub faults: u64,
 }
 
 /// The limits of one run. Its processes share them on each node.

@@ -48,6 +48,7 @@ fn process(pid: i32, node: &str, wanted: u32) -> ProcessRow {
         saved_uid: None,
         lost_ports: Default::default(),
         segments: Default::default(),
+        lent: None,
         moves: 0,
         user: "root".into(),
         uid: Some(0),

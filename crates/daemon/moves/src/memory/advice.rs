@@ -18,6 +18,7 @@ use dunlin_tasks::calls::{Call, Handler};
 use std::sync::Arc;
 use std::time::Duration;
 
+const EAGAIN: i32 = 11;
 const EOPNOTSUPP: i32 = 95;
 const IOV_MAX: u64 = 1024;
 /// How often to check whether the process still exists.
@@ -85,9 +86,26 @@ fn await_pages(nest: &Nest, pager: &Pager, call: &Call) -> Response {
     let Some(space) = host().and_then(|host| pager.space_of(host, CHECK_EVERY)) else {
         return Response::Continue;
     };
-    while space.wait_finished(CHECK_EVERY).is_none() && host().is_some() {
+    while !space.wait_moved(CHECK_EVERY) && host().is_some() {
         if call.is_interrupted().unwrap_or(true) {
             return Response::Errno(ERESTARTNOINTR);
+        }
+    }
+    if HIDING_ADVICE.contains(&(call.number(place_of_advice(call.nr)) as u32)) {
+        let named = match call.nr {
+            nr::MADVISE => call.number(0)..call.number(0).saturating_add(call.number(1)),
+            _ => 0..u64::MAX,
+        };
+        // Lent pages come only if they are touched.
+        let runs = space
+            .missing()
+            .into_iter()
+            .map(|(_, start, pages)| start..start + pages * PAGE);
+        let mut pages = runs
+            .flat_map(|it| it.step_by(PAGE as usize))
+            .filter(|it| named.contains(it));
+        if !pages.all(|page| call.read(page, &mut [0]).is_ok()) {
+            return Response::Errno(EAGAIN);
         }
     }
     Response::Continue

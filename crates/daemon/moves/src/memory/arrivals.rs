@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 /// A process that came by a move.
 #[derive(Clone)]
@@ -139,6 +140,20 @@ impl Arrivals {
         lock(&self.all).get(&pid).cloned()
     }
 
+    /// The address space of a process that can move on with pages elsewhere. One that was forked cannot while it lacks pages of
+    /// a move, because only its parent's entry has the moves of their images.
+    pub(crate) fn space_of(&self, pid: Pid, host: i32) -> Option<SpaceHandle> {
+        let arrived = self.get(pid).and_then(|it| it.space);
+        let is_served = arrived.as_ref().is_some_and(|it| it.progress().finished.is_none());
+        let lending = || {
+            self.tasks
+                .pager
+                .space_at(host)
+                .filter(|it| it.progress().pages_left == 0)
+        };
+        (!is_served).then(lending).flatten().or(arrived)
+    }
+
     /// All entries.
     pub(crate) fn all(&self) -> Vec<(Pid, Arrival)> {
         let all = lock(&self.all);
@@ -155,7 +170,8 @@ impl Arrivals {
     /// How many pages have come of a process that arrived here.
     fn post_copy_here(&self, pid: Pid) -> Option<PostCopy> {
         let arrival = self.get(pid)?;
-        let progress = arrival.space.as_ref()?.progress();
+        let space = arrival.space.as_ref()?;
+        let (has_moved, progress) = (space.wait_moved(Duration::ZERO), space.progress());
         Some(PostCopy {
             pages_total: progress.pages_total,
             pages_left: progress.pages_left,
@@ -164,7 +180,7 @@ impl Arrivals {
             bytes_per_second: progress.bytes_per_second as u64,
             fault_us: progress.fault_us,
             waited_ms: Some(progress.waited.as_secs_f64() * 1e3),
-            finished: progress.finished.is_some(),
+            finished: has_moved,
             verified_pages: arrival.verified_pages,
             steps: arrival.steps,
             told_after_us: arrival.told_after_us,
@@ -175,9 +191,15 @@ impl Arrivals {
     pub(crate) fn connect(&self) -> Arc<Connect> {
         let peers = self.tasks.peers.clone();
         Arc::new(move |image: ImageId| {
+            // If one holder of a loan does not answer, a later attempt takes the other.
+            let living = Vec::from_iter(image.holders().filter(|it| !image.is_loan() || !peers.is_dead(*it)));
+            let chosen = dunlin_sys::random()
+                .checked_rem(living.len() as u64)
+                .ok_or(io::ErrorKind::NotFound)?;
             let open = || {
-                let purpose = Purpose::Pages(image);
-                peers.open(image.holder, purpose).map_err(io::Error::other)
+                peers
+                    .open(living[chosen as usize], Purpose::Pages(image))
+                    .map_err(io::Error::other)
             };
             Ok(Connections {
                 faults: open()?,
@@ -187,12 +209,12 @@ impl Arrivals {
     }
 }
 
-/// Counts the pages of an address space that are on other nodes, by node.
+/// Counts the pages of an address space that moves have left on other nodes, by node.
 pub(crate) fn elsewhere(space: SpaceHandle) -> Arc<dyn Fn() -> BTreeMap<Slot, u64> + Send + Sync> {
     Arc::new(move || {
         let mut by_node = BTreeMap::new();
         if space.progress().finished.is_none() {
-            for (image, pages) in space.pages_elsewhere() {
+            for (image, pages) in space.pages_elsewhere().into_iter().filter(|it| !it.0.is_loan()) {
                 *by_node.entry(image.holder).or_insert(0) += pages;
             }
         }

@@ -32,7 +32,7 @@ struct Beside {
 
 impl Record for Beside {
     const KIND: &'static str = "uffd";
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 }
 
 // The test of stored forms needs the literal above.

@@ -2,6 +2,7 @@
 //!
 //! Also reserves the processes for the move, so that no other move touches them.
 
+use crate::EXAMINATION;
 use crate::asker::Asker;
 use crate::outcome::MoveOutcome;
 use crate::parts::sockets::owner;
@@ -48,8 +49,6 @@ impl Purpose {
     }
 }
 
-/// The nonce that stands for an examination, in place of a real move.
-pub(crate) const EXAMINATION: u64 = 0;
 /// How long the health check of a container may take to give way. It is an obstacle after that.
 const CHECK_ENDS_WITHIN: Duration = Duration::from_secs(10);
 /// Running processes are not examined at one moment, so a short connection between two can show only one end.
@@ -182,7 +181,7 @@ impl Preflight {
             self.find(pid).is_ok_and(|it| is_outside(it.1))
         }));
         for source in &sources {
-            let watched = source.is_watched() && self.arrivals.get(source.pid).is_none_or(|a| a.space.is_none());
+            let watched = source.is_watched() && !self.is_served(source.pid, source.host);
             if watched {
                 obstacles.push(obstacle(
                     source.pid,

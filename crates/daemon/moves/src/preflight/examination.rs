@@ -1,11 +1,12 @@
 //! Finds the obstacles of a move without moving anything: for `dunlin can-move`, and before each move.
 
+use crate::EXAMINATION;
 use crate::asker::Asker;
 use crate::attempts::Attempts;
 use crate::machine::{GetMachine, hidden_features};
 use crate::outcome::MoveOutcome;
 use crate::preflight::Preflight;
-use crate::preflight::discovery::{EXAMINATION, Purpose};
+use crate::preflight::discovery::Purpose;
 use crate::requests::Examine;
 use dunlin_checkpoint::capture::Source;
 use dunlin_peers::failure::{failure, unreachable};
@@ -135,7 +136,7 @@ impl Preflight {
         MoveOutcome::refuse(self.examine_there(&mut sources, terms, to, &mut Notes::new())?)?;
         // Their keepers may be below the surrogates that the destination has to end.
         for source in sources.iter().filter(|source| source.plan.image.lineage.needs_new_task) {
-            self.await_pages(
+            self.await_images(
                 source.pid,
                 "a confined program needs all its pages before it moves again",
                 "",
@@ -143,7 +144,7 @@ impl Preflight {
         }
         for source in sources.iter().filter(|source| source.is_aimed_at_unlike()) {
             self.await_pages(
-                source.pid,
+                (source.pid, source.host),
                 "before it goes to an unlike machine, it needs all its pages",
                 "",
             )?;
@@ -162,11 +163,41 @@ impl Preflight {
     /// Waits until a process has all pages of its last move. Returns `false` if some are still missing.
     pub(crate) fn has_pages_within(&self, pid: Pid, patience: Duration) -> bool {
         let space = self.arrivals.get(pid).and_then(|arrival| arrival.space);
-        space.is_none_or(|space| space.wait_finished(patience).is_some())
+        space.is_none_or(|space| space.wait_moved(patience))
+    }
+
+    /// Whether a process has pages in loans. Its writes cannot be tracked then.
+    pub(crate) fn has_loans(&self, host: i32) -> bool {
+        self.tasks.pager.space_at(host).is_some_and(|it| !it.loans().is_empty())
+    }
+
+    /// Whether the pages that a watched process lacks can follow it to another node.
+    pub(super) fn is_served(&self, pid: Pid, host: i32) -> bool {
+        const SEARCH_WITHIN: Duration = Duration::from_millis(200);
+        if self.may_borrow(host) {
+            self.tasks.pager.space_of(host, SEARCH_WITHIN);
+        }
+        self.arrivals.space_of(pid, host).is_some()
+    }
+
+    /// Whether the run of a process has `--borrow`.
+    pub(crate) fn may_borrow(&self, host: i32) -> bool {
+        let quota = self.tasks.nest.grouping_of(host).ok().and_then(|it| it.quota);
+        quota.is_some_and(|it| it.limits.borrow_bytes.is_some())
+    }
+
+    /// Like [`Preflight::await_images`], and fails if the process has lent pages.
+    pub(crate) fn await_pages(&self, (pid, host): (Pid, i32), why: &str, alternative: &str) -> Result<(), Failure> {
+        if self.has_loans(host) {
+            let message = format!("process {pid} was not moved: it has lent pages to other nodes, and {why}");
+            let hint = format!("keep it on this node{alternative}");
+            return Err(failure(FailureKind::Other, message, Some(&hint)));
+        }
+        self.await_images(pid, why, alternative)
     }
 
     /// Waits up to a minute for those pages. A failure tells `why` they are needed, and the user's `alternative`.
-    pub(crate) fn await_pages(&self, pid: Pid, why: &str, alternative: &str) -> Result<(), Failure> {
+    fn await_images(&self, pid: Pid, why: &str, alternative: &str) -> Result<(), Failure> {
         if self.has_pages_within(pid, Duration::from_secs(60)) {
             return Ok(());
         }
@@ -191,8 +222,11 @@ impl Preflight {
         let hidden = hidden_features(&self.tasks.config);
         let process_set = sources.iter().map(|source| (source.pid, source.host));
         let mut all = quotas::obstacles(&self.tasks.nest, &self.tasks.peers, process_set, to)?;
-        let has_private_network = |it: &&mut Source| (it.pid, it.plan.image.traits.private_address().is_some());
-        all.extend(self.catalog.lost_option(sources.iter().map(has_private_network), to));
+        let option = |it: &&mut Source| {
+            let private = it.plan.image.traits.private_address().map(|_| "--network private");
+            (it.pid, private.or(self.may_borrow(it.host).then_some("--borrow")))
+        };
+        all.extend(self.catalog.lost_option(sources.iter().map(option), to));
         for source in sources.iter_mut() {
             let aimed = source.aim(&machine, (&hidden, self.tasks.nest.init_pid()), notes);
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);

@@ -48,6 +48,10 @@ impl Mover {
     /// found; the move itself then tells why.
     pub(super) fn choose_mode(&self, request: &MoveRequest, members: &[(Pid, i32)]) -> Option<Choice> {
         let to = self.tasks.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
+        // No page is lent during a move, so it must be short.
+        if members.iter().any(|it| self.preflight.may_borrow(it.1)) {
+            return Some(demand("it may borrow memory"));
+        }
         if !members
             .iter()
             .all(|(pid, _)| self.preflight.has_pages_within(*pid, ARRIVED_WITHIN))

@@ -191,11 +191,17 @@ impl FrozenMove {
         let arrival = mover.arrivals.get(pid);
         let mut map = None;
         let mut images = Vec::new();
-        if let Some(arrival) = &arrival
-            && let Some(Ok(withdrawn)) = arrival.space.as_ref().map(|space| space.withdraw())
+        if let Some(Ok(withdrawn)) = mover
+            .arrivals
+            .space_of(pid, frozen.source.host)
+            .map(|space| space.withdraw())
         {
             map = Some(withdrawn.map.to_image());
-            images = arrival.images.iter().map(|(image, by)| (*image, *by)).collect();
+            images = arrival
+                .iter()
+                .flat_map(|it| &it.images)
+                .map(|(image, by)| (*image, *by))
+                .collect();
             self.held.withdrawn.insert(pid, withdrawn);
         }
         let ahead = stale.map(|stale| PreCopied {

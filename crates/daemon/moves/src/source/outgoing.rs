@@ -138,9 +138,9 @@ impl<'a> Outgoing<'a> {
                 ", or use --mode demand"
             };
             // Writes cannot be tracked while pages are missing.
-            for (pid, _) in &prepared.process_set.members {
+            for member in &prepared.process_set.members {
                 let why = "its pages are still coming from elsewhere";
-                mover.preflight.await_pages(*pid, why, alternative)?;
+                mover.preflight.await_pages(*member, why, alternative)?;
             }
         }
         let process_set = &mut prepared.process_set;

@@ -51,6 +51,8 @@ impl Balance {
         let has_waited = elapsed == 0 || waited.is_none_or(|waited| waited * 1000 > elapsed * WAITS);
         let grown = before.map_or(0, |before| now.memory_used.saturating_sub(before.memory_used));
         let used = before.map_or(0, |before| now.used_us.saturating_sub(before.used_us));
+        // A program that has to borrow is better off on a node where all of it fits.
+        let lent: u64 = dunlin_tasks::lent::lacking(&self.tasks).values().sum();
         let load = NodeLoad {
             capacity: capacity::cpus(&self.tasks.config),
             wanted: match has_waited {
@@ -58,7 +60,7 @@ impl Balance {
                 false => (used * 1000 / elapsed) as u32,
             },
             memory_bytes: memory.total,
-            used_bytes: now.memory_used + grown * 1_000_000 / elapsed.max(1) * GROWS_FOR,
+            used_bytes: now.memory_used + lent + grown * 1_000_000 / elapsed.max(1) * GROWS_FOR,
         };
         Ok((load, has_waited))
     }

@@ -201,6 +201,9 @@ impl Balance {
         for pid in pids {
             lives.extend(self.proc.life(pid)?.map(|life| (pid, life)));
         }
+        for (pid, bytes) in dunlin_tasks::lent::lacking(&self.tasks) {
+            lives.entry(pid).and_modify(|life| life.memory_bytes += bytes);
+        }
         let load = |pid: &Pid| loads.programs.get(pid).copied().unwrap_or_default();
         let mut busy: Vec<Pid> = lives
             .keys()

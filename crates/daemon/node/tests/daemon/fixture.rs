@@ -50,6 +50,7 @@ pub fn nodes<const N: usize>() -> [Node; N] {
             limits: Default::default(),
             network: None,
             drain_seconds: None,
+            lend_bytes: None,
             native_shm: true,
         };
         std::fs::create_dir_all(&config.state_dir).unwrap();

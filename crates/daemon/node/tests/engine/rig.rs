@@ -66,6 +66,7 @@ impl Rig {
             limits: Default::default(),
             network: None,
             drain_seconds: None,
+            lend_bytes: None,
             native_shm: true,
         });
         let configs: Vec<NodeConfig> = configs.collect();

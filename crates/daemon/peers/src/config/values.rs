@@ -101,7 +101,12 @@ pub(super) fn limits<'de, D: Deserializer<'de>>(from: D) -> Result<Limits, D::Er
         memory_bytes: section.memory_bytes.map(|Size(bytes)| bytes),
         tasks: None,
         swap_bytes: None,
+        borrow_bytes: None,
     })
+}
+
+pub(super) fn size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    Size::deserialize(from).map(|Size(bytes)| Some(bytes))
 }
 
 /// A number of bytes, or a text for [`parse_size`].

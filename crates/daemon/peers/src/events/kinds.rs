@@ -40,6 +40,8 @@ pub enum What {
     Exited(Program, ExitStatus),
     /// A run, which this node may not know, has reached its limit of so many bytes. The kernel has killed so many processes.
     OutOfMemory(Option<Program>, u64, u64),
+    /// A program with `--borrow` is short of memory, and can lend no pages for this reason.
+    CannotBorrow(Program, String),
     /// A service was started again.
     Restarted(Program),
     /// The service with this name and user could not be started, for this reason.
@@ -119,6 +121,7 @@ impl What {
             What::Moved(program, node, ..) => ("moved", false, Some(node), Some(program)),
             What::Exited(program, _) => ("exited", false, None, Some(program)),
             What::OutOfMemory(program, ..) => ("out-of-memory", false, None, program.as_ref()),
+            What::CannotBorrow(program, _) => ("cannot-borrow", true, None, Some(program)),
             What::Restarted(program) => ("restarted", false, None, Some(program)),
             What::Unstarted(..) => ("unstarted", false, None, None),
             What::VolumeArrived(..) => ("volume", false, None, None),
@@ -229,6 +232,7 @@ impl fmt::Display for What {
                     "{program} ends by SIGBUS: {pages} pages of its memory were on {node}"
                 )
             }
+            What::CannotBorrow(program, why) => write!(f, "{program} is short of memory and cannot borrow more: {why}"),
             What::Outvoted(program) => write!(f, "{program} is killed: this node was called dead meanwhile"),
             What::Heir(nodes) => write!(
                 f,

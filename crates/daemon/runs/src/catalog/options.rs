@@ -33,15 +33,18 @@ impl Catalog {
     }
 
     /// The obstacle for these processes at such a node, which was away or no member when they were started.
-    /// Each comes with whether it has a private network.
-    pub fn lost_option(&self, mut process_set: impl Iterator<Item = (Pid, bool)>, to: Slot) -> Option<Obstacle> {
-        let has_signal = |pid| self.bound(pid).is_some_and(|it| it.is_signal_chosen);
-        let (pid, is_private) = process_set.find(|(pid, is_private)| *is_private || has_signal(*pid))?;
-        let option = if is_private {
-            "--network private"
-        } else {
-            "--stop-signal"
+    /// Each comes with such an option that the process itself shows.
+    pub fn lost_option(
+        &self,
+        mut process_set: impl Iterator<Item = (Pid, Option<&'static str>)>,
+        to: Slot,
+    ) -> Option<Obstacle> {
+        let signal = |pid| {
+            self.bound(pid)
+                .filter(|it| it.is_signal_chosen)
+                .map(|_| "--stop-signal")
         };
+        let (pid, option) = process_set.find_map(|(pid, shown)| Some((pid, shown.or_else(|| signal(pid))?)))?;
         let why = format!("it has an earlier dunlin, which lacks {option}");
         is_old(&self.tasks.peers.ask(to, &KnowsOptions))
             .then(|| obstacle(pid, "node", self.tasks.peers.name(to), why, HINT))

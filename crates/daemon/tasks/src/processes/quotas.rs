@@ -144,6 +144,21 @@ impl Quotas {
         self.all.when_any()
     }
 
+    /// The groups of the runs that may borrow memory, and have processes here.
+    pub fn borrowing(&self) -> Vec<(Quota, Arc<LimitedGroup>)> {
+        let all = self.all.lock();
+        let borrowing = all
+            .iter()
+            .filter(|(quota, it)| quota.limits.borrow_bytes.is_some() && it.group.is_populated());
+        borrowing.map(|(quota, it)| (*quota, it.group.clone())).collect()
+    }
+
+    /// The condition that there may be such groups.
+    pub fn when_borrowing(&self) -> Condition {
+        self.all
+            .when(|all| all.keys().any(|it| it.limits.borrow_bytes.is_some()))
+    }
+
     /// Fills in [`ProcessRow::limits`] for processes of this node, which are sorted by PID.
     pub fn fill_in(&self, rows: &mut [ProcessRow]) -> io::Result<()> {
         for (quota, watched) in self.all.lock().iter() {
@@ -183,7 +198,7 @@ impl Quotas {
 }
 
 /// The processes of a group, each by its PID on this machine and in the nest.
-fn members(group: &LimitedGroup) -> io::Result<Vec<(i32, Pid)>> {
+pub fn members(group: &LimitedGroup) -> io::Result<Vec<(i32, Pid)>> {
     let both = |host| Some((host, Pid(*ProcDir::process(host).status().ok()?.ns_pids.get(1)?)));
     Ok(group.processes()?.into_iter().filter_map(both).collect())
 }
@@ -223,7 +238,12 @@ pub fn obstacles(
     }
     let name = peers.name(to);
     for (quota, (pid, bytes)) in needs {
-        match (ask(peers, to, quota)?.map(|there| there.saturating_add(bytes)), quota.limits.memory_bytes) {
+        // What exceeds the limit there is lent while it arrives.
+        let most = quota
+            .limits
+            .memory_bytes
+            .map(|it| it.saturating_add(quota.limits.borrow_bytes.unwrap_or(0)));
+        match (ask(peers, to, quota)?.map(|there| there.saturating_add(bytes)), most) {
             (Err(why), _) => all.push(obstacle(pid, "node", &name, format!("it cannot keep the program's limits: {why}"), HINT)),
             (Ok(sum), Some(most)) if sum > most => all.push(obstacle(
                 pid,

@@ -30,7 +30,24 @@ impl Family {
                     let _ = answer.send(missing.unwrap_or_default());
                 }
                 Command::PostCopy(at) => self.post_copy_at = self.post_copy_at.map(|planned| planned.min(at)),
-                Command::Identify(probe) => self.probes.push(probe),
+                Command::Identify(probe) => {
+                    self.probes.push(probe);
+                    self.ask_to_identify();
+                }
+                Command::Missing(space, answer) => {
+                    let _ = answer.send(self.index_of(space).map(|it| self.missing(it)).unwrap_or_default());
+                }
+                Command::BeginLending {
+                    space,
+                    lending,
+                    is_new,
+                    answer,
+                } => {
+                    let _ = answer.send(self.begin_lending(space, lending, is_new));
+                }
+                Command::EndLending(space, _done) => self.end_lending(space),
+                Command::SlowDown(pause, until) => self.slowed = Some((pause, until)),
+                Command::RecallLoan(loan, pages) => self.recall_loan(loan, pages),
             }
         }
     }

@@ -41,7 +41,9 @@ impl Family {
             }
             Place::NotAway | Place::Away { .. } => (index, page, place),
         };
-        let not_away = self.spaces[keeper].map.not_away_run(at, 64);
+        let not_away = self.spaces[keeper]
+            .map
+            .not_away_run(at, if self.slowed.is_some() { 1 } else { 64 });
         let need = self.spaces[index].resolve(page, place, not_away)?;
         Ok(Needed { need, keeper, at })
     }

@@ -144,6 +144,7 @@ impl Family {
             is_finishing: false,
             is_parted: false,
             is_shared_away: true,
+            slowed: None,
             backing: founders.backing,
         };
         let mut claimed = None;
@@ -164,16 +165,7 @@ impl Family {
                 need.claimed();
                 claimed = Some(image);
             }
-            let holder = Holder {
-                store: Box::new(link),
-                need,
-                claim: Arc::new(()),
-                bulk_waits_since: None,
-                overtaken: 0,
-                rests: None,
-                done: false,
-            };
-            family.holders.insert(image, holder);
+            family.holders.insert(image, Holder::new(link, need));
         }
         for (image, at, stock) in founders.stocks {
             if let Some(holder) = family.holders.get_mut(&image) {

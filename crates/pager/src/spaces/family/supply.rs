@@ -3,6 +3,7 @@
 use super::shared::Needed;
 use super::{Family, Holder, PAUSE, Postponed, SHORTAGE};
 use crate::bits;
+use crate::journal::settle_present;
 use crate::spaces::claims::Probe;
 use crate::spaces::space::{Need, Outcome};
 use crate::spaces::store::{Arrival, Urgency};
@@ -26,6 +27,9 @@ impl Family {
     /// Handles a page fault: installs zeros, or requests the page together with those that the program will probably
     /// need next.
     pub(super) fn fault(&mut self, index: usize, page: u64) -> Outcome {
+        if let Some((pause, _)) = self.slowed {
+            std::thread::sleep(pause);
+        }
         let needed = match self.needed(index, page) {
             Ok(needed) => needed,
             Err(error) => {
@@ -51,18 +55,19 @@ impl Family {
         if !asked || is_in_bulk {
             let is_stocked = !asked && at >= SHARED && holder.rests.is_some();
             let cluster = is_stocked.then(|| self.spaces[keeper].map.ahead(at, STOCK_CLUSTER));
-            self.ask_for(
-                cluster.flatten().unwrap_or(Want {
-                    image,
-                    source,
-                    pages: 1,
-                }),
-                Urgency::Now,
-            );
+            let want = cluster.flatten().unwrap_or(Want {
+                image,
+                source,
+                pages: 1,
+            });
+            self.ask_now(keeper, want);
         }
         if let Some(holder) = self.holders.get_mut(&image) {
             // Send now and not at the end of the turn, because the program waits.
             holder.store.flush();
+        }
+        if self.slowed.is_some() {
+            return Outcome::Done;
         }
         let end = at + (self.spaces[index].read_ahead(page) - page);
         let mut at = at + PAGE;
@@ -71,7 +76,9 @@ impl Family {
         }
         while at < end {
             match self.spaces[keeper].map.ahead(at, (end - at) / PAGE) {
-                Some(want) if want.image == image => self.ask_for(want, Urgency::Now),
+                Some(want) if want.image == image || want.image.is_loan() && self.is_up(want.image) => {
+                    self.ask_now(keeper, want)
+                }
                 Some(_) | None => at += 64 * PAGE,
             }
         }
@@ -105,7 +112,11 @@ impl Family {
         }
     }
 
-    fn ask_for(&mut self, want: Want, urgency: Urgency) {
+    fn is_up(&self, image: ImageId) -> bool {
+        self.holders.get(&image).is_some_and(|it| it.store.is_up())
+    }
+
+    pub(super) fn ask_for(&mut self, want: Want, urgency: Urgency) {
         if let Some(holder) = self.holders.get_mut(&want.image) {
             holder.store.request(want, urgency);
         }
@@ -267,6 +278,9 @@ impl Family {
             Outcome::Changing | Outcome::Gone => retry = true,
         }
         for index in (0..self.spaces.len()).rev() {
+            if want.image.is_loan() && !self.spaces[index].map.is_asked(want) {
+                continue;
+            }
             let watch = self.watch_probes(index, want, present);
             let outcome = self.spaces[index].install(want, present, data);
             self.check_probes(index, watch);
@@ -322,7 +336,9 @@ impl Family {
         if self.post_copy_at.take_if(|at| *at <= Instant::now()).is_some() {
             self.survey();
         }
-        if self.post_copy_at.is_none() {
+        self.slowed.take_if(|it| it.1 <= Instant::now());
+        self.rested_at = None;
+        if self.post_copy_at.is_none() && self.slowed.is_none() {
             self.ask_for_bulk();
         }
         for holder in self.holders.values_mut() {
@@ -332,7 +348,7 @@ impl Family {
 
     /// Asks the holders which of the missing pages have content.
     fn survey(&mut self) {
-        for (image, holder) in &mut self.holders {
+        for (image, holder) in self.holders.iter_mut().filter(|it| !it.0.is_loan()) {
             let maps = self.spaces.iter().map(|space| &space.map);
             let lacking = maps.filter(|map| map.has_unasked(*image));
             let mut ranges: Vec<_> = lacking.flat_map(|map| map.sources(*image)).collect();
@@ -347,7 +363,6 @@ impl Family {
     fn ask_for_bulk(&mut self) {
         let (now, mut resting) = (Instant::now(), Vec::new());
         let (is_pressed, is_running) = (self.pace.is_pressed(now), self.pace.is_running(now));
-        self.rested_at = None;
         for (image, Holder { store, rests, .. }) in &mut self.holders {
             let rests = rests
                 .as_mut()
@@ -361,14 +376,26 @@ impl Family {
                 self.rested_at = self.rested_at.into_iter().chain([rests.next_look(now)]).min();
             }
         }
+        if self
+            .holders
+            .iter()
+            .all(|(image, it)| image.is_loan() && it.recalled == 0)
+        {
+            return;
+        }
         for index in 0..self.spaces.len() {
             loop {
                 let holders = &self.holders;
-                let ready =
-                    |image| !resting.contains(&image) && holders.get(&image).is_some_and(|h| h.store.has_room());
+                let ready = |image: ImageId| {
+                    let is_wanted = |it: &Holder| it.recalled > 0 || !image.is_loan();
+                    !resting.contains(&image) && holders.get(&image).is_some_and(|h| is_wanted(h) && h.store.has_room())
+                };
                 let Some(want) = self.spaces[index].map.next(ready) else {
                     break;
                 };
+                if let Some(holder) = self.holders.get_mut(&want.image) {
+                    holder.recalled = holder.recalled.saturating_sub(want.pages.count_ones().into());
+                }
                 self.ask_for(want, Urgency::Later);
             }
         }
@@ -396,13 +423,18 @@ impl Family {
         let Some((address, lacked)) = watch else { return };
         let shared = self.spaces[index].shared.clone();
         let mut lacked = lacked.into_iter();
-        let registry = &self.registry;
+        let (registry, map) = (&self.registry, &mut self.spaces[index].map);
         self.probes.retain_mut(|probe| {
             if lacked.next() != Some(true) || !has_page(probe, address) {
                 return true;
             }
             if probe.suspect.replace(shared.id) != Some(shared.id) {
                 return true;
+            }
+            // The journal of an earlier daemon may have pages as elsewhere that the process has changed since.
+            if let Err(error) = settle_present(map, &probe.pagemap) {
+                tracing::debug!(%error, probe.pid, "a process has ended just as it was identified");
+                return false;
             }
             let found = registry.spaces().get(&shared.id).cloned();
             shared.update(|status| status.pid = Some(probe.pid));

@@ -71,6 +71,10 @@ impl Arrivals {
             {
                 std::thread::sleep(LOOK_EVERY);
             }
+            // The holder of a loan asks the nodes at different moments, and must not miss both of these.
+            if images.iter().any(|it| it.is_loan()) {
+                std::thread::sleep(2 * LOOK_WITHIN);
+            }
             // Until now, a later daemon would have done the same.
             for space in withdrawn.values() {
                 space.observer.let_go(space.id);

@@ -21,6 +21,11 @@ impl Arrivals {
     pub(crate) fn end_if_incomplete(self: &Arc<Self>, pid: Pid, resident: &Resident, is_gone: impl Fn(Slot) -> bool) {
         let mut elsewhere = (resident.elsewhere)();
         elsewhere.retain(|node, _| is_gone(*node));
+        self.end_for_loss(pid, elsewhere);
+    }
+
+    /// The same if it has lost so many pages with each of these nodes.
+    pub(crate) fn end_for_loss(self: &Arc<Self>, pid: Pid, elsewhere: BTreeMap<Slot, u64>) {
         if elsewhere.is_empty() || !lock(&self.ending).insert(pid) {
             return;
         }
@@ -65,7 +70,9 @@ impl Arrivals {
         let space = self.tasks.pager.space_of(host, SEARCH_WITHIN);
         let mut by_node: BTreeMap<Slot, Vec<(u64, u64)>> = BTreeMap::new();
         for (image, start, pages) in space.map_or(Vec::new(), |space| space.give_up()) {
-            let ranges = by_node.entry(image.holder).or_default();
+            let ranges = by_node
+                .entry(image.holders().next().unwrap_or(image.holder))
+                .or_default();
             ranges.push((start, pages * PAGE_BYTES as u64));
         }
         let named = |(node, ranges)| Missing {

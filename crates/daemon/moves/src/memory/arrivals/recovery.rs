@@ -90,7 +90,10 @@ impl Arrivals {
                 let id = self.tasks.pager.next_id();
                 survivors.push(Survivor {
                     id,
-                    pid: kept.process.map(|(_, host)| host),
+                    pid: kept
+                        .process
+                        .map(|(_, host)| host)
+                        .or(told.map.lending().map(|it| it.pid)),
                     uffd: Uffd::from_fd(kept.uffd).map_err(io::Error::other)?,
                     map: told.map,
                     journal,
@@ -113,7 +116,8 @@ impl Arrivals {
     fn give_space(&self, pid: Pid, host: i32, space: &SpaceHandle) -> io::Result<bool> {
         let is_here = self.tasks.hidden.kind(pid).is_none() && self.tasks.nest.host_pid(pid)? == Some(host);
         let Some(arrival) = self.get(pid).filter(|_| is_here) else {
-            return Ok(false);
+            // One that has never moved has lent pages.
+            return Ok(is_here);
         };
         if let Some(resident) = self.tasks.residents.get(pid) {
             let elsewhere = elsewhere(space.clone());
