@@ -15,6 +15,7 @@ fn agent(lab: &Lab, workshop: &Workshop, cpu_percent: Option<u32>, memory_bytes:
             memory_bytes,
             tasks: None,
             swap_bytes: None,
+            borrow_bytes: None,
         },
         ..agent_spec(workshop, "limited")
     };

@@ -35,6 +35,7 @@ mod inputs;
 mod keeperless;
 mod kills;
 mod leaks;
+mod lending;
 mod life;
 mod limits;
 mod linearizability;
