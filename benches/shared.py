@@ -5,6 +5,7 @@
               back. Also against an earlier build (--baseline)
     stream    one pass through 50 MiB that the other node has, against the drain of private memory
     count     two processes that increment the same word without a pause
+    loop      two processes that write the same four pages in a loop, against one alone. Also with an earlier build (--baseline)
     semaphore two semaphores that two processes post in turn
     wakes     a FUTEX_WAKE without a sleeper, against a notified call, which a wake would be if it counted other nodes
     solver    a Jacobi relaxation by two processes on two nodes, against the same on one node
@@ -73,8 +74,8 @@ def faults(lab, quick):
     for kind in ("read", "write"):
         figure, (took, *earlier) = f"{kind} fault, median", zip(*([one[kind] for one in run] for run in runs))
         ours[kind] = (figure, median(took))
-        note = f"a bare fault over TLS: {median(encrypted):.0f} µs" + "".join(f"; baseline: {median(it):.0f} µs" for it in earlier)
-        yield row("faults", figure, "µs", took, against="µs for a bare fault", reference=median(bare), at_most=1.6, goal="<= 1.6", note=note)
+        note = f"a bare fault without TLS: {median(bare):.0f} µs" + "".join(f"; baseline: {median(it):.0f} µs" for it in earlier)
+        yield row("faults", figure, "µs", took, against="µs, bare over TLS", reference=median(encrypted), at_most=1.6, goal="<= 1.6", note=note)
     # Without read-ahead, each touch is a fault there, too.
     yield from argo.compared(lab, CPUS, "faults", ours, pages_per_fault=1)
 
@@ -84,12 +85,20 @@ def stream(lab, quick):
     drains, runs = zip(*((drain_rate(lab, 512), medians(lab.dunlin, "stream", "reading", "writing")) for _ in range(2 if quick else 7)))
     for kind in ("reading", "writing"):
         yield row("stream", kind, "MiB/s", [run[kind] for run in runs], against="MiB/s for the drain", reference=median(drains),
-                  at_least=0.7, goal=">= 0.7")
+                  at_least=0.8, goal=">= 0.8")
 
 
 def count(lab, quick):
     """Two writers of one word."""
     yield row("count", "increments", "1/s", values(shared(lab, "count"), "count"), against="1/s", reference=50e6, at_least=1, goal=">= 1")
+
+
+def loop(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Two writers of several pages."""
+    for figure, dunlin in [("the slower one", lab.dunlin), ("the same, baseline", lab.baseline)]:
+        if dunlin:
+            with Lab(dunlin, 2) as own:
+                yield row("loop", figure, "% of a CPU", [100 * min(values(shared(own, "loop"), "loop"))], against="% if they take turns", reference=50)
 
 
 def semaphore(lab, quick):
@@ -108,7 +117,7 @@ def solver(lab, quick):
     """A parallel program."""
     runs = [[medians(lab.dunlin, "solver", "alone", "both", node=node) for node in ("n2", "n1")] for _ in range(1 if quick else 5)]
     apart, together = zip(*([one["alone"] / one["both"] for one in run] for run in runs))
-    yield row("solver", "speed-up on two nodes", "times", apart, against="times on one node", reference=median(together), at_least=0.85, goal=">= 0.85")
+    yield row("solver", "speed-up on two nodes", "times", apart, against="times on one node", reference=median(together), at_least=0.9, goal=">= 0.9")
     yield from argo.compared(lab, CPUS, "solver", {"both": ("one iteration by two nodes", median(run[0]["both"] for run in runs))})
 
 
@@ -144,4 +153,4 @@ def calls(first: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("shared", __doc__, [faults, stream, count, semaphore, wakes, solver, relaxed, large, calls])
+    main("shared", __doc__, [faults, stream, count, loop, semaphore, wakes, solver, relaxed, large, calls])

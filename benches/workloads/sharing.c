@@ -1,11 +1,12 @@
 // Two processes that use the same memory, for benches/shared.py. One of them moves to another node before "go" appears.
 //
-// sharing LOG GO faults|stream|count|semaphore|wakes|solver|strict|relaxed PARENT_CPU CHILD_CPU: writes to LOG
+// sharing LOG GO faults|stream|count|loop|semaphore|wakes|solver|strict|relaxed PARENT_CPU CHILD_CPU: writes to LOG
 //   ready                        the child's PID follows in a line "child PID"
 //   read MICROSECONDS            the first touch of a page that the other process has written
 //   write MICROSECONDS           the same, by a write
 //   reading|writing MIB_PER_S    one pass through 50 MiB that the other process has written
 //   count PER_SECOND             increments of one word by both
+//   loop PART                    both write four pages in a loop: the rounds of each, against those of one alone
 //   round MICROSECONDS           two semaphores, posted in turn
 //   wake|notified MICROSECONDS   a FUTEX_WAKE without a sleeper, and a shmdt(2) that init lets go on and that then fails
 //   alone|both MICROSECONDS      one iteration of a Jacobi relaxation by one process, and by both
@@ -75,6 +76,24 @@ static void count(int own) {
     pthread_barrier_wait(&s->barrier);
     if (!own)
         fprintf(out, "count %.0f\n", (s->word - before) / 3.0);
+}
+
+static double rounds(double micros) {
+    long done = 0;
+    for (double start = now(); now() - start < micros; done++)
+        for (int page = 0; page < 4; page++)
+            atomic_fetch_add((_Atomic long *)s->pages[page * 9], 1);
+    return done / micros;
+}
+
+static void loop(int own) {
+    double alone = 0;
+    for (int turn = 0; turn < 2; turn++) {
+        if (turn == own)
+            alone = rounds(5e5);
+        pthread_barrier_wait(&s->barrier);
+    }
+    fprintf(out, "loop %.4f\n", rounds(3e6) / alone);
 }
 
 static void semaphore(int own) {
@@ -182,6 +201,8 @@ int main(int argc, char **argv) {
         stream(own, 0), stream(own, 1);
     else if (strcmp(what, "count") == 0)
         count(own);
+    else if (strcmp(what, "loop") == 0)
+        loop(own);
     else if (strcmp(what, "semaphore") == 0)
         semaphore(own);
     else if (strcmp(what, "wakes") == 0)

@@ -361,6 +361,9 @@ impl Member {
                 self.send(self.manager, run, turn, Body::Arrived);
             }
             (Body::Received, _) if self.sent.get(run.start).is_some_and(|(sent, _)| sent.turn == turn) => {
+                if let Some((_, repeat)) = self.sent.get(run.start).filter(|_| run.count() == 1) {
+                    self.stays.note_round_trip(now.saturating_sub(repeat.sent_at()));
+                }
                 self.forget(run)
             }
             (Body::Alone, Ordering::Greater) if held.access.is_some() => self.upgrade(now, run, turn),

@@ -29,6 +29,11 @@ impl Repeat {
         }
     }
 
+    /// When the message was last sent.
+    pub(super) fn sent_at(self) -> Now {
+        self.at.saturating_sub(self.pause)
+    }
+
     /// For a message that is repeated now.
     pub(super) fn next(self, now: Now) -> Repeat {
         let pause = LONGEST.min(self.pause * 2);

@@ -7,6 +7,7 @@
 //! - Once there are no more faults, every thread goes on.
 //! - No wake of futex(2) is lost, whether the word has changed or not.
 
+mod progress;
 #[path = "../simulation/rng.rs"]
 mod rng;
 mod world;
