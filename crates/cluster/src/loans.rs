@@ -1,4 +1,17 @@
-//! Decides what becomes of a loan, by what its holders have answered. See docs/design/lending.md.
+//! Decides who holds a new loan, and what becomes of a loan. See docs/design/lending.md. `tests/lending` simulates it.
+
+use dunlin_proto::ids::Slot;
+use std::cmp::Reverse;
+
+/// A node with less room, in bytes, gets no new loan.
+pub const LEAST_ROOM: u64 = 8 << 20;
+
+/// The two other nodes with the most room, or one of them twice.
+pub fn holders(rooms: impl IntoIterator<Item = (Slot, u64)>) -> Option<[Slot; 2]> {
+    let mut all = Vec::from_iter(rooms.into_iter().filter(|it| it.1 >= LEAST_ROOM));
+    all.sort_by_key(|it| Reverse(it.1));
+    Some([all.first()?.0, all.get(1).or(all.first())?.0])
+}
 
 /// What a borrower knows of one holder of a loan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,15 +1,12 @@
 //! Chooses the nodes that hold a new loan, and sends them pages.
 
 use crate::memory::loans::{GetLoans, Lender, OpenLoan};
+use dunlin_cluster::loans;
 use dunlin_peers::{LOOK_WITHIN, PeerError, Peers, Request};
 use dunlin_proto::ids::{ImageId, Slot};
 use dunlin_sys::mutex::lock;
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-
-/// A node with less room gets no new loan.
-pub(super) const LEAST_ROOM: u64 = 8 << 20;
 
 /// The answers of the other nodes. One that is silent has `None`, and one of a release without loans is missing.
 pub(super) type Answers = BTreeMap<Slot, Option<Lender>>;
@@ -46,18 +43,12 @@ impl Lenders {
         all
     }
 
-    /// The two nodes with the most room, or one of them twice.
-    fn best(&self) -> Option<[Slot; 2]> {
-        let mut all = Vec::from_iter(lock(&self.rooms).clone().into_iter().filter(|it| it.1 >= LEAST_ROOM));
-        all.sort_by_key(|it| Reverse(it.1));
-        Some([all.first()?.0, all.get(1).or(all.first())?.0])
-    }
-
     /// Makes an empty loan. Its holders drop it unless the pager needs it within seconds.
     pub(super) fn open(&self) -> Result<ImageId, NoLender> {
         let mut is_any_silent = None;
         loop {
-            match (self.best(), is_any_silent) {
+            let best = loans::holders(lock(&self.rooms).clone());
+            match (best, is_any_silent) {
                 (Some([first, second]), _) if first != second || is_any_silent.is_some() => {
                     let loan = ImageId::loan([first, second], dunlin_sys::random());
                     if self.tell(loan, &[OpenLoan(loan)]) {

@@ -2,8 +2,8 @@
 
 use super::Borrowing;
 use super::eviction::SEARCH_WITHIN;
-use super::lenders::{Answers, LEAST_ROOM};
-use dunlin_cluster::loans::{Fate, Holding, fate};
+use super::lenders::Answers;
+use dunlin_cluster::loans::{Fate, Holding, LEAST_ROOM, fate};
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::memory::lendable;
 use dunlin_proto::ids::{ImageId, Pid, Slot};
