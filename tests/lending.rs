@@ -87,6 +87,13 @@ fn a_program_has_twice_its_limit_while_it_writes_forks_and_moves() {
         .unwrap();
     assert_eq!(row["limits"]["borrow_bytes"], 1024 * MIB);
     assert!(row["lent"]["faults"].as_u64() > Some(100), "{row}");
+    for command in [&["ps"][..], &["why", &parent.pid.to_string()], &["why", "n3"]] {
+        let said = String::from_utf8(lab.dunlin(command).stderr).unwrap();
+        assert!(
+            said.contains(&format!("process {} on n1 borrows ", parent.pid)),
+            "{command:?}: {said}"
+        );
+    }
     for it in [child, parent] {
         lab.kill(it.pid, 9);
     }

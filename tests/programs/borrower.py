@@ -1,5 +1,10 @@
 """What an agent does with more memory than it may have. Each page of `pages` begins with its number and its count of writes."""
-import ctypes, mmap, os, random, struct, threading
+import ctypes
+import mmap
+import os
+import random
+import struct
+import threading
 
 PAGE = 4096
 libc = ctypes.CDLL(None, use_errno=True)

@@ -2,10 +2,11 @@
 
 use crate::Target;
 use crate::exit::{self, Outcome};
+use crate::lent;
 use crate::processes::warn_of_silent;
 use crate::text::plain;
 use clap::ValueEnum;
-use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::control::{ProcessRow, Reply, Request};
 use dunlin_proto::load::{Balancing, Verdict};
 use serde::Serialize;
 use std::fmt::Write as _;
@@ -83,6 +84,13 @@ pub fn why(about: &str, json: bool, target: &Target) -> Outcome {
             verdict: &verdict.text,
         });
         return exit::print_json(&rows.collect::<Vec<_>>());
+    }
+    let is_meant = |row: &&ProcessRow| match request {
+        Request::WhyProcess { pid } => row.pid == pid,
+        _ => lent::involves(row, about),
+    };
+    for line in lent::lines(target.processes()?.iter().filter(is_meant)) {
+        exit::say(&line);
     }
     if verdicts.is_empty() {
         exit::say(&format!(

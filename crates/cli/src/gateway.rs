@@ -2,8 +2,8 @@
 
 use crate::exit::{self, Outcome};
 use crate::output::{self, Reader};
-use crate::processes::bytes;
 use crate::table::{self, Column};
+use crate::text::bytes;
 use crate::{Target, terminal};
 use clap::Subcommand;
 use dunlin_proto::control::{GatewayRow, OutsideRequest, Reply, Request};

@@ -1,9 +1,8 @@
 //! `dunlin images`, and the image of `dunlin run --image`. The command itself fetches images, with its caller's credentials.
 
 use crate::exit::{self, FAILED, Failed, NOT_THERE, Outcome};
-use crate::processes::bytes;
 use crate::table::{Column, aligned};
-use crate::text::{plain, plain_problem};
+use crate::text::{bytes, plain, plain_problem};
 use crate::{Target, programs};
 use clap::{Args, Subcommand};
 use dunlin_images::Image;

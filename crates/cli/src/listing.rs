@@ -1,9 +1,9 @@
 //! Sums up the processes of each program, for `dunlin ps --programs`, `top` and the web page.
 
 use crate::exit::{self, Failed, Outcome};
-use crate::processes::{self, JsonLoad, bytes, cpus};
+use crate::processes::{self, JsonLoad, cpus};
 use crate::table::{self, Column};
-use crate::text::{plain, title};
+use crate::text::{bytes, plain, title};
 use crate::{Target, terminal};
 use dunlin_proto::control::{FailureKind, HealthState, ProcessRow, ProgramRequest, ProgramRow, Reply, Request};
 use dunlin_proto::ids::Pid;

@@ -20,6 +20,7 @@ mod help;
 mod images;
 mod kernel;
 mod lab;
+mod lent;
 mod limits;
 mod listing;
 mod log;
@@ -110,8 +111,8 @@ enum Command {
     /// Root sees all, and other users their own. The other nodes that a process depends on are named on standard error.
     Ps {
         /// As JSON: an array of {pid, ppid, home, node, state, threads, cpu {used, wanted, waiting}, rss_bytes,
-        /// limits {cpus, memory_bytes}, pages_elsewhere {node: count}, lost_ports {port: node}, segments [{id, name, bytes, traffic}],
-        /// depends_on {node: [what, ...]}, moves, user, name, command, exit}
+        /// limits {cpus, memory_bytes, borrow_bytes}, pages_elsewhere {node: count}, lent {pages, holders, faults},
+        /// lost_ports {port: node}, segments [{id, name, bytes, traffic}], depends_on {node: [what, ...]}, moves, user, name, command, exit}
         #[arg(long)]
         json: bool,
         /// Also list the programs of `dunlin run` that have ended; in JSON their state is X, and exit is {code, signal, at_ms,

@@ -2,9 +2,8 @@
 
 use crate::dependencies::{self, Dependencies};
 use crate::exit::{self, Failed, Outcome, REFUSED};
-use crate::processes::bytes;
 use crate::progress::ProgressLine;
-use crate::text::plain;
+use crate::text::{bytes, plain};
 use crate::{CanMoveArgs, MoveArgs, Target};
 use dunlin_proto::control::{MoveReport, MoveRequest, Obstacle, PauseForecast, Reply, Request, Side, Step, Waits};
 use dunlin_proto::ids::Pid;

@@ -2,9 +2,10 @@
 
 use crate::Target;
 use crate::exit::{self, Outcome};
-use crate::processes::{JsonLoad, bytes, cpus, warn_of_silent};
+use crate::processes::{JsonLoad, cpus, warn_of_silent};
 use crate::table::{self, Column};
 use crate::terminal;
+use crate::text::bytes;
 use dunlin_proto::control::{Absence, AbsentRow, PathRow, Reply, Request};
 use dunlin_proto::load::{CpuLoad, NodeRow};
 use serde::Serialize;

@@ -5,7 +5,7 @@ use crate::ended::{self, JsonExit};
 use crate::exit::{self, Failed, Outcome};
 use crate::limits::JsonLimits;
 use crate::table::{self, Column};
-use crate::text::{plain, title};
+use crate::text::{bytes, plain, title};
 use crate::{Target, terminal};
 use dunlin_proto::control::{ProcessRow, Reply, Request, RunRow, SegmentRow};
 use dunlin_proto::ids::Pid;
@@ -91,7 +91,13 @@ pub fn ps(json: bool, all: bool, target: &Target) -> Outcome {
             ));
         }
     }
-    for line in [shared_over_nodes(&rows), dependencies::lines(&rows)].concat() {
+    for line in [
+        shared_over_nodes(&rows),
+        crate::lent::lines(&rows),
+        dependencies::lines(&rows),
+    ]
+    .concat()
+    {
         exit::say(&line);
     }
     let width = terminal::size(io::stdout()).map(|size| usize::from(size.cols));
@@ -245,19 +251,6 @@ fn cells(row: &ProcessRow) -> [String; 13] {
         row.user.clone(),
         title(row.name.as_deref(), &row.command),
     ]
-}
-
-/// Formats a size in bytes with up to three digits and a unit.
-pub fn bytes(bytes: u64) -> String {
-    let mut value = bytes as f64;
-    for unit in ["B", "K", "M", "G", "T"] {
-        if value < 999.5 || unit == "T" {
-            let digits = usize::from(value < 9.95 && unit != "B");
-            return format!("{value:.digits$}{unit}");
-        }
-        value /= 1024.0;
-    }
-    unreachable!("the last unit takes everything")
 }
 
 #[cfg(test)]

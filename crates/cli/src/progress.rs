@@ -1,8 +1,8 @@
 //! Shows the progress of a move in one line of the terminal, which is rewritten and finally erased. If standard error
 //! is no terminal, nothing is shown.
 
-use crate::processes::bytes;
 use crate::terminal;
+use crate::text::bytes;
 use dunlin_proto::control::{MovePhase, MoveProgress};
 use std::io::{self, Write};
 

@@ -66,3 +66,16 @@ pub fn clock(at_ms: u64) -> String {
         at.millisecond()
     )
 }
+
+/// Formats a size in bytes with up to three digits and a unit.
+pub fn bytes(bytes: u64) -> String {
+    let mut value = bytes as f64;
+    for unit in ["B", "K", "M", "G", "T"] {
+        if value < 999.5 || unit == "T" {
+            let digits = usize::from(value < 9.95 && unit != "B");
+            return format!("{value:.digits$}{unit}");
+        }
+        value /= 1024.0;
+    }
+    unreachable!("the last unit takes everything")
+}

@@ -2,9 +2,9 @@
 
 use crate::Target;
 use crate::exit::{self, Failed, Outcome};
-use crate::processes::{bytes, warn_of_silent};
+use crate::processes::warn_of_silent;
 use crate::table::{Column, aligned};
-use crate::text::plain;
+use crate::text::{bytes, plain};
 use clap::{Args, Subcommand};
 use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::volumes::{VolumeRequest, VolumeRow};

@@ -3,9 +3,8 @@
 use crate::Target;
 use crate::exit::{self, Outcome, REFUSED};
 use crate::moving::{JsonObstacle, json_obstacle, refused};
-use crate::processes::bytes;
 use crate::table::{Column, aligned};
-use crate::text::{plain, plain_problem};
+use crate::text::{bytes, plain, plain_problem};
 use dunlin_proto::control::{DrainRequest, PauseForecast, PlannedGroup, Reply, Request};
 use serde::Serialize;
 

@@ -168,7 +168,7 @@ impl App {
     fn follow(&mut self, processes: &[ProcessRow]) {
         let before = std::mem::take(&mut self.following);
         for row in processes {
-            let left: u64 = row.pages_elsewhere.values().sum();
+            let left: u64 = crate::lent::following(row).values().sum();
             if left == 0 {
                 continue;
             }

@@ -3,11 +3,12 @@
 use super::app::{App, Following, HISTORY, Pane};
 use super::dialog::{Choice, Dialog, SIGNALS};
 use super::list::{Order, Row};
+use crate::lent;
 use crate::listing::{COLUMNS, Program};
 use crate::nodes::whole_cpus;
-use crate::processes::{bytes, cpus, shared_over_nodes};
+use crate::processes::{cpus, shared_over_nodes};
 use crate::table;
-use crate::text::{is_active, plain};
+use crate::text::{bytes, is_active, plain};
 use dunlin_proto::control::{Absence, MovePhase};
 use dunlin_proto::load::{Balancing, NodeRow};
 use ratatui::Frame;
@@ -35,6 +36,12 @@ pub fn draw(app: &mut App, frame: &mut Frame<'_>) {
 
 fn draw_parts(app: &mut App, frame: &mut Frame<'_>) {
     let mut moves = moves(app);
+    moves.extend(
+        lent::lines(&app.processes)
+            .into_iter()
+            .take(SEGMENT_LINES)
+            .map(Line::raw),
+    );
     moves.extend(
         shared_over_nodes(&app.processes)
             .into_iter()
@@ -207,7 +214,7 @@ fn moves(app: &App) -> Vec<Line<'static>> {
     }
     for (pid, following) in &app.following {
         let row = app.processes.iter().find(|row| row.pid == *pid);
-        let from: Vec<&str> = row.map_or(vec![], |row| row.pages_elsewhere.keys().map(String::as_str).collect());
+        let from: Vec<&str> = row.map_or(vec![], |row| lent::following(row).into_keys().collect());
         let to = row.map_or("?", |row| &row.node);
         lines.push(Line::raw(format!(
             "{:>7} runs on {to}, its memory follows from {}: {} {}",

@@ -121,15 +121,10 @@ pub fn text(cluster: &Cluster) -> String {
     register(&mut registry, "node_up", "1 if the node answers", None, up);
     let following = Gauges::default();
     for row in &cluster.nodes {
-        let left = cluster.processes.iter().filter_map(|process| {
-            let lent = process.lent.as_ref().and_then(|it| it.holders.get(&row.name));
-            Some(
-                process
-                    .pages_elsewhere
-                    .get(&row.name)?
-                    .saturating_sub(*lent.unwrap_or(&0)),
-            )
-        });
+        let left = cluster
+            .processes
+            .iter()
+            .filter_map(|it| crate::lent::following(it).remove(&*row.name));
         let bytes = left.sum::<u64>() as f64 * PAGE_BYTES;
         following.get_or_create(&of(&row.name)).set(bytes);
     }

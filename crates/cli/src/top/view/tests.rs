@@ -3,7 +3,7 @@ use super::super::task::Task;
 use super::*;
 use crate::cluster::Cluster;
 use crate::listing::group;
-use dunlin_proto::control::{HealthState, Obstacle, ProcessRow, ProgramRow};
+use dunlin_proto::control::{HealthState, Lent, Obstacle, ProcessRow, ProgramRow};
 use dunlin_proto::endpoint::Proto;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::CpuLoad;
@@ -242,6 +242,28 @@ fn memory_that_follows_a_process_is_shown() {
         lines.contains("129 runs on n2, its memory follows from n1: ████████░░"),
         "{lines}"
     );
+}
+
+#[test]
+fn lent_memory_is_shown_with_its_lenders_and_does_not_follow() {
+    let holders = std::collections::BTreeMap::from([("n1".to_owned(), 512), ("n3".to_owned(), 512)]);
+    let row = ProcessRow {
+        pages_elsewhere: holders.clone(),
+        lent: Some(Lent {
+            pages: 512,
+            holders,
+            faults: 7,
+        }),
+        ..process(129, "n2", 0)
+    };
+    let mut app = app();
+    app.learn(news(vec![], vec![row]));
+    let lines = screen(&mut app).join("\n");
+    assert!(
+        lines.contains("process 129 on n2 borrows 2.0M from n1, n3 (7 page faults)"),
+        "{lines}"
+    );
+    assert!(!lines.contains("follows"), "{lines}");
 }
 
 #[test]

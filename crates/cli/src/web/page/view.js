@@ -124,6 +124,7 @@ function sum(program, processes) {
     rss_bytes: total((process) => process.rss_bytes),
     cpu: { used: total((process) => process.cpu?.used ?? 0) },
     pages_elsewhere: Object.fromEntries(pages),
+    lent: processes.some((process) => process.lent) ? { pages: total((process) => process.lent?.pages ?? 0) } : null,
   };
 }
 
@@ -161,18 +162,18 @@ function drawCard(item, process, hue, moving) {
   const { key } = item.dataset;
   const full = left ? Math.max(left, most.get(key) ?? 0) : 0;
   if (left) most.set(key, full); else most.delete(key);
-  Object.assign(card.querySelector('progress'), { hidden: !left, max: full || 1, value: full - left });
+  Object.assign(card.querySelector('progress'), { hidden: !left || Boolean(process.lent), max: full || 1, value: full - left });
   const following = card.querySelector('.following');
   following.hidden = !left && !moving;
-  following.textContent = moving ? `moving to ${moving} …`
-    : `${size(left * PAGE_BYTES)} still on ${elsewhere.map(([node]) => node).join(', ')}`;
+  const amount = process.lent ? `borrows ${size(process.lent.pages * PAGE_BYTES)} from` : `${size(left * PAGE_BYTES)} still on`;
+  following.textContent = moving ? `moving to ${moving} …` : `${amount} ${elsewhere.map(([node]) => node).join(', ')}`;
 }
 
 function drawLeft(item, process, node) {
   const pages = process.pages_elsewhere[node];
   const card = item.firstElementChild;
   card.querySelector('b').textContent = title(process);
-  card.querySelector('.facts').textContent = `${size(pages * PAGE_BYTES)} still go to ${process.node}`;
+  card.querySelector('.facts').textContent = `${size(pages * PAGE_BYTES)} ${process.lent ? 'lent to' : 'still go to'} ${process.node}`;
 }
 
 /** Draws the events, the latest first. */
