@@ -26,12 +26,15 @@ def milliseconds(command: Command, *words: str) -> float:
 
 
 @contextlib.contextmanager
-def docks(lab: Lab, name: str) -> Iterator[tuple[Lab, Command, str]]:
+def docks(lab: Lab, name: str, more_mib: int = 0) -> Iterator[tuple[Lab, Command, str]]:
     """A lab whose nodes have their own files, podman with a store of its own, and the id of an image that both have.
 
     The verb `beside` of podman runs a command in its namespaces.
     """
     run(HERE.parent / "scripts/make-image", lab.work / "layout", name)
+    if more_mib:
+        parts = 'mkdir more; head -c "$1"M /dev/urandom | split -b 128K -a 4 - more/; tar cf layer more; umoci raw add-layer --image "layout:$0" layer'
+        run("env", "-C", lab.work, "sh", "-ec", f"{parts}; rm -r more layer", name, str(more_mib))
     # Debian's crun cannot checkpoint, and refuses a machine with both versions of control groups.
     settings = ["--runtime=runc", "--cgroup-manager=cgroupfs", "--events-backend=none", "--storage-driver=overlay"]
     settings += [f"--{place}={lab.work / place}" for place in ("root", "runroot", "tmpdir")]
@@ -95,14 +98,14 @@ def freeze(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 def start(lab: Lab, quick: bool) -> Iterator[Row]:
-    """A whole `run --rm` of the image of PostgreSQL. In the second figure, it starts a dynamically linked program 100 times."""
-    with docks(lab, "postgres") as (apart, podman, image):
-        for figure, script, most in (("run --rm", "true", 1), ("with 100 programs", "for _ in $(seq 100); do postgres -V; done", None)):
+    """A whole `run --rm` of the image of PostgreSQL with 1 GiB more. Then it starts a dynamically linked program 100 times."""
+    with docks(lab, "postgres", 1024) as (apart, podman, image):
+        for figure, script, most in (("run --rm", "true", 1), ("with 100 programs", "for _ in $(seq 100); do postgres -V; done", 1.15)):
             own, peer = [], []
             for _ in range(3 if quick else 7):
                 own.append(milliseconds(apart.call, "run", "--rm", "--image", image, "--", "sh", "-ec", script))
                 peer.append(milliseconds(podman, "run", "--rm", image, "sh", "-ec", script))
-            yield row("start", figure, "ms", own, against="podman, ms", reference=median(peer), at_most=most, goal="≤ 1" if most else "")
+            yield row("start", figure, "ms", own, against="podman, ms", reference=median(peer), at_most=most, goal=f"≤ {most}")
 
 
 def failover(lab: Lab, quick: bool) -> Iterator[Row]:

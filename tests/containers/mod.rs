@@ -5,6 +5,7 @@ mod enclosed;
 mod escapes;
 mod failover;
 mod images;
+mod layers;
 mod listing;
 mod moves;
 mod options;

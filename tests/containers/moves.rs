@@ -212,12 +212,12 @@ fn a_shell_that_keeps_forking_moves_with_its_terminal() {
 }
 
 #[test]
-fn a_container_cannot_rename_a_directory_above_its_mount_point() {
+fn only_an_unmoved_container_can_rename_a_directory_above_its_mount_point() {
     let it = Dock::new("box-rename", "shell");
-    it.start(&["--volume", "/srv/data:/above/data", "--", "sleep", "1000"]);
-    let renames =
-        || it.exec("mkdir /free; mv /free /other; rmdir /other; mv /above /other 2>&1 || test -d /above/data");
-    has(renames(), "busy");
+    it.start(&["--volume", "/srv/data:/first/data", "--", "sleep", "1000"]);
+    it.exec("touch /first/data/file; mv /first /above");
     must(&it.lab, &["move", "box", "n2"]);
-    has(renames(), "busy");
+    let renames =
+        "mkdir /free; mv /free /other; rmdir /other; mv /above /other 2>&1 || test -e /proc/1/root/above/data/file";
+    has(it.exec(renames), "busy");
 }

@@ -184,6 +184,8 @@ pub enum VolumeOrder {
     EndLead(bool),
     /// Waits a moment until the volume is neither copied nor offered.
     AwaitHandover,
+    /// A container is about to use the layer without the view. No copy begins while the connection lasts.
+    Bypass,
 }
 
 /// What a service must know of a volume.
@@ -195,6 +197,9 @@ pub struct VolumeSetup {
     pub user: u32,
     /// Whether the content of the directory becomes its files.
     pub is_new: bool,
+    /// Whether the directory is an overlay on the image of a container.
+    #[serde(default)]
+    pub is_layer: bool,
 }
 
 /// What a service knows of a volume.

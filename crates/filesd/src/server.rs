@@ -12,7 +12,7 @@ mod grants;
 pub(crate) mod guards;
 mod holdings;
 mod leases;
-mod listings;
+pub(crate) mod listings;
 mod lockouts;
 mod locks;
 mod mounts;

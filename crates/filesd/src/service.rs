@@ -60,6 +60,7 @@ struct Visit {
     expected: BTreeSet<(FileSet, u32)>,
     guard: Option<Guard>,
     leader: Option<Leader>,
+    bypass: Option<Arc<()>>,
 }
 
 impl Visit {
@@ -209,7 +210,7 @@ impl Service {
             Order::Unpin(set, path) => self.view(set)?.unpin(&path),
             Order::Volume(id, order) => {
                 return Ok(self
-                    .tend(id, order, fd, &mut visit.leader, returned)
+                    .tend(id, order, fd, visit, returned)
                     .unwrap_or_else(|why| Fulfilled::Refused(why.to_string())));
             }
             Order::LendNode(set) => {
@@ -221,11 +222,8 @@ impl Service {
             }
             Order::LendOpening(set, node) => {
                 let (server, file) = (self.server_of(set)?, fd?);
-                let is_directory = || server.table.any_node(node).is_ok_and(|it| it.kind.is_dir());
-                if server.movable.is_some() && is_directory() && rustix::fs::tell(&file) != Ok(0) {
-                    return Ok(Fulfilled::Refused(
-                        "it has begun to list a directory before that was in a volume".into(),
-                    ));
+                if server.movable.is_some() && server.table.any_node(node)?.kind.is_dir() {
+                    crate::server::listings::check_native(&file)?;
                 }
                 return server.lend(visit.holder_at(&server), node, file).map(Fulfilled::Number);
             }

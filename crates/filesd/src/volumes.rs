@@ -46,6 +46,8 @@ use tree::Tree;
 
 /// How long another node may be ahead of this one with the news of a vote.
 const NEWS_WITHIN: Duration = Duration::from_secs(2);
+/// How long the files of a container may stay open between two of its starts.
+const CLOSED_WITHIN: Duration = Duration::from_millis(200);
 /// How long files are counted before a move. The copy counts them all.
 const MEASURE_WITHIN: Duration = Duration::from_millis(500);
 
@@ -76,6 +78,8 @@ struct State {
     fence: Option<Fence>,
     /// Steers the next copy.
     lead: Weak<Lead>,
+    /// It lives while a container starts without the view.
+    bypass: Weak<()>,
 }
 
 /// What a thread does to the disk.
@@ -87,7 +91,7 @@ enum Work {
 
 impl State {
     fn can_send(&self) -> bool {
-        self.standing.role == VolumeRole::Serving && self.work.is_none()
+        self.standing.role == VolumeRole::Serving && self.work.is_none() && self.bypass.strong_count() == 0
     }
 
     fn end_server(&mut self) {
@@ -136,7 +140,7 @@ impl Volume {
                 return Err(io::Error::other("a program on another node has one of its files open"));
             }
         }
-        let (disk, copy, epoch) = Disk::open(directory, (id, setup.user), setup.is_new)?;
+        let (disk, copy, epoch) = Disk::open(directory, id, setup)?;
         let standing = Standing {
             copy,
             epoch,
@@ -156,6 +160,7 @@ impl Volume {
                 failure: None,
                 fence: None,
                 lead: Weak::new(),
+                bypass: Weak::new(),
             }),
             changed: Condvar::new(),
             left: AtomicU64::new(0),
@@ -201,6 +206,33 @@ impl Volume {
         let lead = state.can_send().then(|| Arc::new(Lead::new(to))).ok_or(Errno::BUSY)?;
         state.lead = Arc::downgrade(&lead);
         Ok(Leader(lead))
+    }
+
+    /// See [`VolumeOrder::Bypass`](dunlin_files::control::VolumeOrder::Bypass).
+    ///
+    /// The container will see the numbers of the disk, and must keep them when it moves. So a server with other ones is replaced.
+    pub fn bypass(self: &Arc<Self>) -> io::Result<Arc<()>> {
+        let server = self.server(Duration::ZERO)?;
+        let (deadline, has_other_numbers) = (Instant::now() + CLOSED_WITHIN, server.table.has_inherited());
+        let _visit = server.own_cache().filter(|_| has_other_numbers).map(|it| it.visit());
+        // FUSE reports a close(2) late.
+        while has_other_numbers && server.table.has_openings() && Instant::now() < deadline {
+            std::thread::sleep(CLOSED_WITHIN / 100);
+        }
+        let mut state = lock(&self.state);
+        let is_present = state.server.as_ref().is_some_and(|it| Arc::ptr_eq(it, &server));
+        if !(self.disk.is_layer && is_present && state.can_send()) || has_other_numbers && server.table.has_openings() {
+            return Err(Errno::BUSY.into());
+        }
+        if has_other_numbers {
+            let next = self.new_server()?;
+            state.end_server();
+            next.set_passage(Passage::Open);
+            (state.server, state.standing.role) = (Some(next), VolumeRole::Serving);
+        }
+        let bypass = Arc::new(());
+        state.bypass = Arc::downgrade(&bypass);
+        Ok(bypass)
     }
 
     /// EAGAIN if this node has none in time, and EIO if it will have none.
@@ -381,6 +413,7 @@ impl Volume {
                 left,
                 outsiders: this.outsiders(),
                 lead: lead.as_deref(),
+                layered_at: this.disk.layered_at(),
             }
             .send(channel);
             let mut state = lock(&this.state);

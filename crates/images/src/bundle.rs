@@ -102,7 +102,7 @@ fn first_process(
 }
 
 impl Bundle {
-    /// Makes the directory of a container. The caller removes it after an error.
+    /// Completes the directory of a container, which has the files of its image.
     pub fn make(
         nest: &Path,
         id: ContainerId,
@@ -113,7 +113,6 @@ impl Bundle {
         let (path, options) = (directory(nest, id), &spec.options);
         DirBuilder::new().recursive(true).mode(0o700).create(path.join(SHM))?;
         fs::set_permissions(path.join(SHM), Permissions::from_mode(0o1777))?;
-        store.copy(image, &path)?;
         let root = File::open(path.join(ROOT))?;
         let (process, entry_point) = first_process((store, image), &root, options)?;
         let mut settings = store.settings(image)?;

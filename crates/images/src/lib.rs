@@ -7,6 +7,7 @@ pub mod bundle;
 pub mod confinement;
 mod copy;
 mod inside;
+pub mod layer;
 mod pull;
 mod settings;
 pub mod store;

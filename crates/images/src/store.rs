@@ -5,8 +5,9 @@ mod layers;
 pub use layers::Packed;
 
 use crate::settings::Settings;
-use crate::stored::{self, FIRST_VERSION, Image, ROOT};
+use crate::stored::{self, FIRST_VERSION, Image, LAYOUT, ROOT};
 use crate::{copy, pull};
+use dunlin_proto::containers::ContainerId;
 use dunlin_proto::problem::Problem;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::Value;
@@ -20,6 +21,8 @@ pub const STORE: &str = "images";
 const DESCRIPTION: &str = "image.json";
 /// Holds an image that is being fetched or removed.
 const WORK: &str = "work";
+/// Has an empty file for each [layer](crate::layer), whose name is the id of the image, a dash, and that of the container.
+const HOLDS: &str = "holds";
 
 /// The store at a path.
 #[derive(Debug)]
@@ -100,20 +103,82 @@ impl Store {
     /// Makes an image of the work directory, unless the store has it.
     fn add(&self, image: &Image, lock: &File) -> io::Result<()> {
         let (work, place) = (self.0.join(WORK), self.0.join(&image.id));
-        if place.exists() {
+        if place.join(DESCRIPTION).exists() {
             return Ok(());
+        }
+        // Containers have kept its files.
+        if place.exists() {
+            remove_all(&place.join(LAYOUT))?;
+            fs::rename(work.join(LAYOUT), place.join(LAYOUT))?;
+            rustix::fs::syncfs(lock)?;
+            return stored::write(&place.join(DESCRIPTION), FIRST_VERSION, image);
         }
         stored::write(&work.join(DESCRIPTION), FIRST_VERSION, image)?;
         rustix::fs::syncfs(lock)?;
         fs::rename(work, place)
     }
 
-    /// Containers do not need their image.
+    /// Its files stay for as long as containers have them.
     pub fn remove(&self, image: &Image) -> io::Result<()> {
         let (_lock, path) = (self.lock(FlockOperation::LockExclusive)?, self.0.join(&image.id));
         let _unused = locked(&path, FlockOperation::LockExclusive)?;
-        fs::rename(path, self.0.join(WORK))?;
-        remove_all(&self.0.join(WORK))
+        fs::remove_file(path.join(DESCRIPTION))?;
+        remove_all(&path.join(LAYOUT))?;
+        self.remove_unheld()
+    }
+
+    /// Keeps the files of an image for the layer of a container, which must exist.
+    pub(crate) fn hold(&self, image: &Image, container: ContainerId) -> io::Result<()> {
+        let (path, holds) = (self.0.join(&image.id), self.0.join(HOLDS));
+        let _used = locked(&path, FlockOperation::LockShared)?;
+        fs::metadata(path.join(DESCRIPTION))?;
+        fs::create_dir_all(&holds)?;
+        File::create(holds.join(format!("{}-{:016x}", image.id, container.0)))?;
+        [&holds, &self.0]
+            .into_iter()
+            .try_for_each(|it| File::open(it)?.sync_all())
+    }
+
+    /// Each with the id of its image, and its container.
+    fn holds(&self) -> io::Result<Vec<(PathBuf, String, ContainerId)>> {
+        let parse = |path: PathBuf| {
+            let (image, container) = path.file_name()?.to_str()?.split_once('-')?;
+            Some((
+                path.clone(),
+                image.into(),
+                ContainerId(u64::from_str_radix(container, 16).ok()?),
+            ))
+        };
+        match fs::read_dir(self.0.join(HOLDS)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            all => all?
+                .filter_map(|it| it.map(|it| parse(it.path())).transpose())
+                .collect(),
+        }
+    }
+
+    /// Lets go of the images of containers that have no layer any more. During a pull, their files stay until the next call.
+    pub fn release(&self, has_layer: impl Fn(ContainerId) -> bool) -> io::Result<()> {
+        for (path, ..) in self.holds()?.into_iter().filter(|it| !has_layer(it.2)) {
+            fs::remove_file(path)?;
+        }
+        match self.lock(FlockOperation::NonBlockingLockExclusive) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            lock => lock.and_then(|_lock| self.remove_unheld()),
+        }
+    }
+
+    /// Removes the files of removed images that no container has. The caller has the lock.
+    fn remove_unheld(&self) -> io::Result<()> {
+        let holds = self.holds()?;
+        for entry in fs::read_dir(&self.0)?.collect::<io::Result<Vec<_>>>()? {
+            let (id, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            if stored::is_digest(&id) && !fs::exists(path.join(DESCRIPTION))? && holds.iter().all(|it| it.1 != id) {
+                fs::rename(path, self.0.join(WORK))?;
+                remove_all(&self.0.join(WORK))?;
+            }
+        }
+        Ok(())
     }
 
     /// What an image says beside its process.
@@ -130,7 +195,7 @@ impl Store {
     }
 
     /// Copies the files of an image into a directory.
-    pub fn copy(&self, image: &Image, to: &Path) -> io::Result<()> {
+    pub(crate) fn copy(&self, image: &Image, to: &Path) -> io::Result<()> {
         let path = self.0.join(&image.id);
         let _used = locked(&path, FlockOperation::LockShared)?;
         copy::tree(&path.join(ROOT), &to.join(ROOT))

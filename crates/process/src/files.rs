@@ -334,6 +334,7 @@ impl<'a> NestFiles<'a> {
         let mut path = std::fs::read_link(link)?.into_os_string().into_encoded_bytes();
         self.check_mount(&file, &path)?;
         if let (Some(root), volume @ Some(id)) = (self.file_root, self.volume_of(file.as_fd(), &path)) {
+            let file = self.twin_in_layer(id, &file, &path).unwrap_or(file);
             return Ok(FileRef {
                 volume,
                 ..NestFiles::lend_open(&*root.of_volume(id)?, file, path)?

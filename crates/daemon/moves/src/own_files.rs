@@ -106,7 +106,15 @@ impl OwnFiles {
             return Vec::new();
         }
         let config = &self.tasks.config;
-        let except = [&config.shared[..], &[config.state_dir.clone(), config.disk_dir.clone()]].concat();
+        let except = [
+            &config.shared[..],
+            &[
+                config.state_dir.clone(),
+                config.disk_dir.clone(),
+                dunlin_proto::containers::CONTAINERS.into(),
+            ],
+        ]
+        .concat();
         let recorded = self.tasks.nest.record_writes(&except);
         let tell = |error: &io::Error| tracing::warn!(%error, "a drain will have to guess the files of programs");
         recorded.inspect_err(tell).unwrap_or_default()

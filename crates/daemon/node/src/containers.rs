@@ -14,13 +14,14 @@ pub use spares::Holders;
 use dunlin_images::Image;
 use dunlin_images::bundle::{self, Bundle};
 use dunlin_images::confinement::SeccompFilter;
-use dunlin_images::store::{STORE, Store, remove_all};
+use dunlin_images::layer::{self, Layer};
+use dunlin_images::store::{STORE, Store};
 use dunlin_network::NetworkSubsystem;
 use dunlin_peers::failure::{failure, invalid, log, unreachable};
 use dunlin_peers::timers;
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::proc_fd;
-use dunlin_proto::containers::{CONTAINERS, Container, ContainerId};
+use dunlin_proto::containers::{Container, ContainerId};
 use dunlin_proto::control::{Failure, FailureKind, RootUse, RunRow, RunSpec};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
@@ -134,6 +135,10 @@ impl Containers {
         ProcDir::process(self.tasks.nest.init_pid()).path("root")
     }
 
+    fn layer(&self, id: ContainerId) -> Layer {
+        Layer::new(self.tasks.nest.init_pid(), id)
+    }
+
     fn image(&self, id: &str) -> io::Result<(Store, Image)> {
         let store = Store::open(self.store())?;
         let missing = || io::Error::other(Problem::new("its image was just removed", "try again"));
@@ -186,14 +191,12 @@ impl Containers {
         }
         let make = || {
             let (store, image) = self.image(image)?;
+            self.layer(*id).make((&store, &image), None)?;
             Bundle::make(&nest, *id, (&store, &image), spec, points)
         };
-        let bundle = make().map_err(failed).inspect_err(|_| {
-            log(
-                "removing a half-made container",
-                remove_all(&bundle::directory(&nest, *id)),
-            )
-        })?;
+        let bundle = make()
+            .map_err(failed)
+            .inspect_err(|_| log("removing a half-made container", self.layer(*id).remove()))?;
         spec.volumes.extend(self.volumes.define(&[id.directory()], user)?);
         (spec.argv, spec.takes_files) = (bundle.argv(), false);
         Ok(())
@@ -327,15 +330,28 @@ impl Containers {
 
     /// Removes the chosen directories, unless they are volumes.
     fn clear(&self, is_chosen: impl Fn(ContainerId) -> bool) -> io::Result<()> {
-        let (_making, nest) = (lock(&self.making), self.nests_root());
-        for entry in std::fs::read_dir(nest.join(&CONTAINERS[1..])).into_iter().flatten() {
-            let path = format!("{CONTAINERS}/{}", entry?.file_name().to_string_lossy());
-            let id = ContainerId::at(&path).filter(|id| is_chosen(*id));
-            if let Some(id) = id.filter(|_| !self.tasks.peers.members.table().register.volumes.contains_key(&path)) {
+        let (_making, mut has_removed) = (lock(&self.making), false);
+        for id in layer::containers(&self.nests_root())?
+            .into_iter()
+            .filter(|id| is_chosen(*id))
+        {
+            if !self
+                .tasks
+                .peers
+                .members
+                .table()
+                .register
+                .volumes
+                .contains_key(&id.directory())
+            {
                 self.volumes.mount_all();
-                remove_all(&bundle::directory(&nest, id))?;
+                self.layer(id).remove()?;
+                has_removed = true;
             }
         }
-        Ok(())
+        match has_removed {
+            true => Store::open(self.store())?.release(|id| self.layer(id).exists()),
+            false => Ok(()),
+        }
     }
 }

@@ -32,7 +32,7 @@ use dunlin_tasks::Tasks;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -175,17 +175,24 @@ impl Volumes {
             .iter()
             .filter(|(_, it)| it.epoch > 0 || it.owner == self.tasks.peers.own())
         {
-            let is_container = ContainerId::at(path).is_some() && volume.uid == 0;
-            let open = if is_container {
-                paths::open_container
-            } else {
-                paths::open
-            };
-            let mounted = self.roots.mount_volume(path, volume, || {
-                open(&self.tasks.nest, &self.tasks.config, path, volume)
-            });
+            let mounted = self.roots.mount_volume(path, volume, || self.open(path, volume));
             unmounted.extend(mounted.err().map(|error| (volume.id, error.to_string())));
         }
+    }
+
+    /// The directory of a volume that is not mounted, and whether it is a layer.
+    fn open(&self, path: &str, volume: &Volume) -> io::Result<(OwnedFd, bool)> {
+        let (nest, config) = (&self.tasks.nest, &self.tasks.config);
+        let Some(layer) = ContainerId::at(path)
+            .filter(|_| volume.uid == 0)
+            .map(|it| self.layer(it))
+        else {
+            return Ok((paths::open(nest, config, path, volume)?, false));
+        };
+        if layer.exists() {
+            layer.mount(&self.store()?)?;
+        }
+        Ok((paths::open_container(nest, config, path, volume)?, layer.exists()))
     }
 
     fn mount(&self, id: VolumeId) -> io::Result<()> {

@@ -1,8 +1,8 @@
 //! Carries out the daemon's orders about one volume.
 
-use super::Service;
+use super::{Service, Visit};
 use crate::client::Route;
-use crate::volumes::{Aim, Leader, Volume};
+use crate::volumes::{Aim, Volume};
 use dunlin_files::control::{FileSet, Fulfilled, VolumeOrder};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::description_locks::marks::Mark;
@@ -26,7 +26,7 @@ impl Service {
         id: VolumeId,
         order: VolumeOrder,
         fd: Result<OwnedFd>,
-        leader: &mut Option<Leader>,
+        Visit { leader, bypass, .. }: &mut Visit,
         returned: &mut Option<OwnedFd>,
     ) -> io::Result<Fulfilled> {
         let volume = self.volume(id);
@@ -66,6 +66,7 @@ impl Service {
                 leader.take().ok_or(Errno::INVAL)?.0.decide(aim);
             }
             VolumeOrder::AwaitHandover => volume?.await_handover(MOMENT),
+            VolumeOrder::Bypass => *bypass = Some(volume?.bypass()?),
             VolumeOrder::Forget => {
                 self.server.covers.remove(id);
                 lock(&self.marks).remove(&id);

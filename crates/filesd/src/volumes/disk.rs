@@ -6,11 +6,12 @@
 use super::steps::Spot;
 use super::tree::protections::{self, Protections};
 use super::tree::{Tree, names_in, properties_of, reopen, set_properties};
+use dunlin_files::control::VolumeSetup;
 use dunlin_files::local::{VOLUME_DIRECTORY, file_system, is_reserved, link_of, stat_at};
 use dunlin_files::wire::FileTime;
 use dunlin_proto::form;
 use dunlin_proto::volumes::{CopyKind, VolumeId};
-use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags};
+use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags, StatxFlags};
 use rustix::io::Errno;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -40,6 +41,8 @@ pub(super) struct Disk {
     /// `.dunlin-volume`, which only root can enter.
     private: OwnedFd,
     is_placed: AtomicBool,
+    /// Whether it is an overlay on the image of a container.
+    pub is_layer: bool,
 }
 
 fn subdirectory(above: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
@@ -80,7 +83,10 @@ fn parse(text: &str) -> Option<(VolumeId, (CopyKind, bool), u64)> {
 
 impl Disk {
     /// Returns it with what is stored. If the volume `is_new`, the content of the directory becomes its files.
-    pub fn open(directory: &OwnedFd, (id, user): (VolumeId, u32), is_new: bool) -> io::Result<(Disk, CopyKind, u64)> {
+    pub fn open(directory: &OwnedFd, id: VolumeId, setup: VolumeSetup) -> io::Result<(Disk, CopyKind, u64)> {
+        let VolumeSetup {
+            user, is_new, is_layer, ..
+        } = setup;
         file_system(directory).ok_or_else(|| io::Error::other("it is not on a local file system"))?;
         let directory = reopen(&Tree { top: directory, user }.open(b"")?.0, OFlags::DIRECTORY)?;
         if !is_new && fs::statat(&directory, VOLUME_DIRECTORY, AtFlags::SYMLINK_NOFOLLOW).is_err() {
@@ -99,6 +105,7 @@ impl Disk {
             directory,
             private,
             is_placed: AtomicBool::new(false),
+            is_layer,
         };
         let unreadable = || io::Error::other(format!("{VOLUME_DIRECTORY}/state is damaged, or of a later version"));
         let stored = match std::fs::read_to_string(disk.path("state")) {
@@ -132,6 +139,15 @@ impl Disk {
             top: &self.directory,
             user: self.user,
         }
+    }
+
+    /// For a layer: a time before the ctime of each file that is no longer the image's.
+    pub fn layered_at(&self) -> Option<FileTime> {
+        let stat = fs::statx(&self.directory, "", AtFlags::EMPTY_PATH, StatxFlags::BTIME).ok();
+        let born = stat
+            .filter(|it| it.stx_mask & StatxFlags::BTIME.bits() != 0)
+            .map(|it| it.stx_btime);
+        self.is_layer.then(|| born.map_or((0, 0), |it| (it.tv_sec, it.tv_nsec)))
     }
 
     fn path(&self, name: &str) -> String {

@@ -53,6 +53,7 @@ impl Outsiders<'_> {
         let devices = HashSet::from_iter(files.iter().map(|it| it.0));
         let nest = rustix::fs::readlinkat(&self.root.table.any_node(ROOT)?.file, "proc/1/ns/pid", Vec::new())?;
         let mut stalled = None;
+        let is_init = |process| ProcDir::process(process).status().is_ok_and(|it| it.nest_pid() == 1);
         for process in procfs::pids()?
             .filter(|it| !self.daemon.is_ours(*it) && !holders::shares_descriptors(self.daemon.pid(), *it))
         {
@@ -61,7 +62,19 @@ impl Outsiders<'_> {
             if !is_program && !may_have_writers {
                 continue;
             }
-            match find_use(process, is_program, files.clone(), may_have_writers.then_some(&devices)) {
+            let find = |files| find_use(process, is_program, files, may_have_writers.then_some(&devices));
+            let answer = match find(files.clone()) {
+                // It keeps the top of a layer for the daemon.
+                Answer::Found(_) if is_program && is_init(process) => find(Arc::new(
+                    files
+                        .iter()
+                        .copied()
+                        .filter(|it| top.is_none_or(|top| (top.0, top.1) != *it))
+                        .collect(),
+                )),
+                answer => answer,
+            };
+            match answer {
                 Answer::None => {}
                 Answer::Found(all) => all.iter().try_for_each(blame)?,
                 Answer::Unknown => stalled = Some(process),
@@ -156,10 +169,10 @@ fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>, devices
         }
         thread = descriptor.thread;
     }
-    let link = ProcDir::process(thread).path("cwd");
-    // A surrogate keeps the working directory of its process, and never uses it.
+    let mut links = ["cwd", "root"].into_iter().map(|it| ProcDir::process(thread).path(it));
+    // A surrogate keeps the directories of its process, and never uses them.
     if is_program
-        && holders::identify(&link).is_some_and(|it| files.contains(&it))
+        && let Some(link) = links.find(|link| holders::identify(link).is_some_and(|it| files.contains(&it)))
         && !dunlin_sys::surrogate::is_one(thread)
     {
         return Answer::Found(vec![Holder { process, link }]);

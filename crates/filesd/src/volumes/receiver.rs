@@ -4,7 +4,7 @@ use super::disk::{COPY, Disk, SPARE};
 use super::packing::Unpacker;
 use super::steps::{CopyStep, HeldFile, MAX_COMPARED, Receipt, Shape, Spot};
 use super::tree::protections::{self, Protections};
-use super::tree::{Tree, read_at, reopen, set_properties};
+use super::tree::{Tree, is_like, read_at, reopen, set_properties};
 use super::writeback::Writeback;
 use crate::server::{BLOCK, Server, Staged};
 use dunlin_files::local::{Inode, is_reserved, link_of, stat_at};
@@ -12,7 +12,7 @@ use dunlin_files::wire::MAX_FRAME;
 use dunlin_proto::frame;
 use dunlin_sys::rights::Rights;
 use dunlin_transport::Channel;
-use rustix::fs::{self, AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags};
+use rustix::fs::{self, AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, Statx};
 use rustix::io::Errno;
 use rustix::thread::CapabilitySet;
 use std::collections::HashMap;
@@ -172,6 +172,8 @@ impl<'a> Receiver<'a> {
                         false => self.open(&self.spot)?,
                     });
                 }
+                // A layer would copy the file of its image to open it for writing.
+                CopyStep::Resize(size) if self.regular()?.1.stx_size == size => {}
                 CopyStep::Resize(size) => self.content()?.set_len(size)?,
                 CopyStep::Write(offset, bytes) => {
                     let file = self.content()?;
@@ -187,7 +189,11 @@ impl<'a> Receiver<'a> {
                     )?;
                 }
                 CopyStep::Digests(offset, length) => {
-                    let bytes = read_at(&self.content()?.into(), offset, length.min(MAX_COMPARED))?;
+                    let bytes = read_at(
+                        &reopen(self.regular()?.0, OFlags::RDONLY)?,
+                        offset,
+                        length.min(MAX_COMPARED),
+                    )?;
                     let each = bytes
                         .chunks(BLOCK as usize)
                         .flat_map(|block| *blake3::hash(block).as_bytes());
@@ -198,7 +204,9 @@ impl<'a> Receiver<'a> {
                     self.tree().check_owner(properties.owner.0)?;
                     // Each change of content ends with this step.
                     self.writeback.changes(selected)?;
-                    set_properties(selected, &properties)?;
+                    if !(self.disk.is_layer && is_like(selected, &properties)?) {
+                        set_properties(selected, &properties)?;
+                    }
                     let stat = stat_at(selected, b"")?;
                     let (file, own) = (Inode::of(&stat), (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec));
                     if let Some(original) = properties.changed {
@@ -261,14 +269,20 @@ impl<'a> Receiver<'a> {
         self.writeback.changes(&directory).map(|()| (directory, name))
     }
 
-    fn content(&self) -> io::Result<File> {
+    /// The selected file, which must be a regular one.
+    fn regular(&self) -> io::Result<(&OwnedFd, Statx)> {
         let selected = self.selected.as_ref().ok_or(Errno::BADF)?;
-        let mode = stat_at(selected, b"")?.stx_mode.into();
-        if FileType::from_raw_mode(mode) != FileType::RegularFile {
-            return Err(io::ErrorKind::InvalidData.into());
+        let stat = stat_at(selected, b"")?;
+        match FileType::from_raw_mode(stat.stx_mode.into()) {
+            FileType::RegularFile => Ok((selected, stat)),
+            _ => Err(io::ErrorKind::InvalidData.into()),
         }
+    }
+
+    fn content(&self) -> io::Result<File> {
+        let (selected, stat) = self.regular()?;
         // With CAP_FSETID, the old bits would lend their rights to the new content.
-        if Mode::from_raw_mode(mode).intersects(Mode::SUID | Mode::SGID) {
+        if Mode::from_raw_mode(stat.stx_mode.into()).intersects(Mode::SUID | Mode::SGID) {
             fs::chmod(link_of(selected), Mode::RWXU)?;
         }
         Ok(reopen(selected, OFlags::RDWR)?.into())

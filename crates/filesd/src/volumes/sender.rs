@@ -11,6 +11,7 @@ use super::steps::{CopyStep, Receipt, SessionState, Shape, Spot};
 use super::tree::{Look, MAX_NAMES, Tree, properties_of, reopen};
 use crate::server::{BLOCK, Dirt, Movable, Passage, Server};
 use dunlin_files::local::{Inode, stat_at};
+use dunlin_files::wire::FileTime;
 use dunlin_transport::Channel;
 use rustix::fs::OFlags;
 use std::collections::HashMap;
@@ -48,6 +49,8 @@ pub(super) struct Original<'a> {
     pub outsiders: Outsiders<'a>,
     /// If the copy goes ahead of a move.
     pub lead: Option<&'a Lead>,
+    /// See [`Disk::layered_at`](super::disk::Disk::layered_at).
+    pub layered_at: Option<FileTime>,
 }
 
 struct Sender<'a> {
@@ -57,6 +60,8 @@ struct Sender<'a> {
     census: Census,
     dirt: HashMap<Inode, Dirt>,
     staging: Staging,
+    /// Whether the copy has begun while a container used its layer without the view.
+    is_bypassed: bool,
 }
 
 /// The steps for the names of a round, and about how many bytes it has.
@@ -78,6 +83,7 @@ impl Original<'_> {
             census: Census::new()?,
             dirt: HashMap::new(),
             staging: Staging::default(),
+            is_bypassed: false,
         };
         let result = sender.run().inspect_err(|_| turnstile.set(Passage::Open));
         tracking.end();
@@ -116,6 +122,9 @@ impl Sender<'_> {
             work = self.keep_close(lead, work)?;
             std::thread::sleep(AFTER_COMMIT);
         }
+        if let Some(since) = self.original.layered_at.filter(|_| self.is_bypassed) {
+            work = self.compare_layer(since)?;
+        }
         tracing::debug!("the handover of a volume begins");
         self.catch_up(work)
     }
@@ -131,7 +140,10 @@ impl Sender<'_> {
                 .now,
             Vec::new(),
         );
-        original.outsiders.check(&now)?;
+        match original.outsiders.check(&now) {
+            Err(_) if original.lead.is_some() && original.layered_at.is_some() => self.is_bypassed = true,
+            checked => checked?,
+        }
         self.feed.receipt()?;
         self.feed.send(&CopyStep::Begin(original.epoch, now.taken()))?;
         loop {
@@ -186,6 +198,28 @@ impl Sender<'_> {
             };
             last = work;
         }
+    }
+
+    /// No event tells of each store to a mapping. So once the container has left, all files that it may have written are compared.
+    fn compare_layer(&mut self, since: FileTime) -> io::Result<u64> {
+        let (began, mut pause) = (Instant::now(), AFTER_COMMIT);
+        while let Err(error) = self.original.outsiders.check(&self.census.all) {
+            if began.elapsed() > HELD_PATIENCE {
+                return Err(error);
+            }
+            std::thread::sleep(pause);
+            pause = REST.min(pause * 2);
+        }
+        let written = self
+            .census
+            .all
+            .files
+            .iter()
+            .filter(|it| it.1.changed >= since && it.1.shape == Shape::Regular);
+        distrust(&mut self.dirt, written.map(|it| it.0));
+        self.census.distrust();
+        let plan = self.plan()?;
+        self.round(plan)
     }
 
     fn catch_up(&mut self, mut last: u64) -> io::Result<Fence> {

@@ -9,7 +9,7 @@ use dunlin_files::local::{Inode, is_reserved, link_of, stat_at};
 use dunlin_files::wire::FileTime;
 use rustix::fs::{self, AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Statx, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::os::fd::OwnedFd;
 
@@ -285,6 +285,15 @@ fn check_extended(name: &[u8], changed: rustix::io::Result<()>) -> io::Result<()
 /// FS_IMMUTABLE_FL and FS_APPEND_FL, which statx(2) shows with the same bits.
 fn protection_of(stat: &Statx) -> u32 {
     (stat.stx_attributes & (fs::StatxAttributes::IMMUTABLE | fs::StatxAttributes::APPEND)).bits() as u32
+}
+
+/// Whether a file has these properties, but for its time of access.
+pub(super) fn is_like(file: &OwnedFd, wanted: &FileProperties) -> io::Result<bool> {
+    let found = properties_of(file)?;
+    Ok(
+        (found.owner, found.mode, found.times[1]) == (wanted.owner, wanted.mode, wanted.times[1])
+            && BTreeSet::from_iter(&found.extended) == BTreeSet::from_iter(&wanted.extended),
+    )
 }
 
 /// The owner comes first, because chown(2) clears set-user-ID bits and capabilities.

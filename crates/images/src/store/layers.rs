@@ -33,13 +33,13 @@ fn checked(digest: &str) -> io::Result<&str> {
 }
 
 impl Store {
+    /// The directory of the image with this id.
+    pub(crate) fn directory(&self, id: &str) -> io::Result<PathBuf> {
+        Ok(self.0.join(checked(id)?))
+    }
+
     pub(super) fn blob(&self, id: &str, digest: &str) -> io::Result<PathBuf> {
-        Ok(self
-            .0
-            .join(checked(id)?)
-            .join(LAYOUT)
-            .join(BLOBS)
-            .join(checked(digest)?))
+        Ok(self.directory(id)?.join(LAYOUT).join(BLOBS).join(checked(digest)?))
     }
 
     /// `None` if it has no image with this id.

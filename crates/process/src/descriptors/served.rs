@@ -220,7 +220,14 @@ impl Kind for Served {
         if served.shared_at.is_some() {
             root.share_offset(look.handle()?, true)?;
         }
-        let (opening, records) = root.lend_description(number.unwrap_or_default(), look.handle()?, look.host)?;
+        let (opening, records) = match root.lend_description(number.unwrap_or_default(), look.handle()?, look.host) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                return look.not_now(
+                    "it has listed a part of this directory, and the next node would list it in another order",
+                );
+            }
+            lent => lent?,
+        };
         (served.opening, served.records) = (Some(opening), records);
         Ok(Ok(Captured::State(served)))
     }

@@ -87,6 +87,8 @@ pub trait FileRoot: std::fmt::Debug {
     fn has_volumes(&self) -> bool;
     /// The volume of a file with this device number and path. Its files have numbers, whichever file root the processes get.
     fn volume_of(&self, device: u64, path: &[u8]) -> Option<VolumeId>;
+    /// The top directory of a volume that is the layer of a container.
+    fn layer_of(&self, volume: VolumeId) -> Option<OwnedFd>;
     /// The files of a volume, as the processes see them. That is a view on each node.
     fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>>;
     /// In a view: a description uses the offset of the one that it stands for. That first gets its offset, if it `is_newer`.

@@ -14,7 +14,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{attach_mount, detached_mount, in_copy_of_mounts, in_mounts};
 use dunlin_sys::procfs::ProcDir;
-use rustix::mount::{MountFlags, mount_bind, mount_remount};
+use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
 use rustix::process::{Signal, pidfd_send_signal};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -49,7 +49,17 @@ impl Containers {
             detached_mount("tmpfs")?,
             File::open(ProcDir::process(self.tasks.nest.init_pid()).path("ns/mnt"))?,
         );
+        self.await_rest(*first, patience)?;
+        // All programs of a container must have the same mounts, or they would not find each other's sockets.
+        let bypass = first.is_none().then(|| self.volumes.bypass(bundle.id)).flatten();
+        let is_native = match first {
+            Some(first) => self.roots.has_native_root(self.host_of(*first)?),
+            None => bypass.is_some(),
+        };
         let (mounts, groups) = in_copy_of_mounts(nests.as_fd(), || {
+            if is_native {
+                unmount(bundle.id.directory(), UnmountFlags::DETACH)?;
+            }
             attach_mount(&desk, File::open(DESK)?)?;
             let mut groups = Vec::new();
             // The next mount would hide them.
@@ -66,7 +76,6 @@ impl Containers {
         })?;
         let desk = proc_fd(&desk);
         fs::set_permissions(&desk, PermissionsExt::from_mode(0o700))?;
-        self.await_rest(*first, patience)?;
         let profile = match first {
             Some(first) => container_profile(&ProcDir::process(self.host_of(*first)?))?,
             None => apparmor::load()?.then(|| PROFILE.into()),
@@ -89,6 +98,11 @@ impl Containers {
             // A later move sees the new member, and is refused.
             self.await_rest(*first, patience)?;
             let host = self.host_of(pid)?;
+            if let Some(first) = first
+                && self.roots.has_native_root(self.host_of(*first)?) != is_native
+            {
+                return Err(io::Error::other("its container has just moved; try again").into());
+            }
             // crun clears this flag, and no control group denies the devices that an image brings.
             let own = File::open(ProcDir::process(host).path("ns/mnt"))?;
             let mut flags = MountFlags::BIND | MountFlags::NODEV;

@@ -140,8 +140,8 @@ impl Root {
             .map_or(FileSet::Root(self.roots.peers.own()), |it| it.set)
     }
 
-    /// Whether a file of the volume was opened before that has covered its directory.
-    fn is_from_before(&self, file: BorrowedFd<'_>) -> bool {
+    /// Whether a file of the volume was opened past its view: before that has covered the directory, or in a layer.
+    fn is_native(&self, file: BorrowedFd<'_>) -> bool {
         self.volume
             .as_ref()
             .is_some_and(|it| device_of(file) != Some(it.device))
@@ -212,7 +212,7 @@ impl FileRoot for Root {
         if let Some((number, _)) = lent.get(&identity) {
             return Ok(*number);
         }
-        let (number, kept) = match self.mounted().filter(|_| !self.is_from_before(file.as_fd())) {
+        let (number, kept) = match self.mounted().filter(|_| !self.is_native(file.as_fd())) {
             Some(_) => (inode, Some(file)),
             None => (self.link()?.lend(&Order::LendNode(self.own_set()), file.as_fd())?, None),
         };
@@ -221,7 +221,7 @@ impl FileRoot for Root {
     }
 
     fn lend_description(&self, number: u64, description: BorrowedFd<'_>, host: i32) -> io::Result<(u64, Vec<Record>)> {
-        let Some(view) = self.mounted().filter(|_| !self.is_from_before(description)) else {
+        let Some(view) = self.mounted().filter(|_| !self.is_native(description)) else {
             return Ok((
                 self.link()?
                     .lend(&Order::LendOpening(self.own_set(), number), description)?,
@@ -333,10 +333,17 @@ impl FileRoot for Root {
         if let Some((id, _)) = mounted.iter().find(|it| it.1 == device) {
             return Some(*id);
         }
+        if let layered @ Some(_) = self.roots.volume_in_layer(device) {
+            return layered;
+        }
         let (table, path) = (peers.members.table(), Path::new(OsStr::from_bytes(path)));
         let (_, volume) = table.register.volumes.iter().find(|(top, _)| path.starts_with(top))?;
         let is_covered = volume.owner == peers.own() && mounted.iter().any(|it| it.0 == volume.id);
         (is_covered && !self.is_view(device) && self.sandbox.is_none()).then_some(volume.id)
+    }
+
+    fn layer_of(&self, volume: VolumeId) -> Option<OwnedFd> {
+        self.roots.volume(volume).ok()?.layer.as_ref()?.top.try_clone().ok()
     }
 
     fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>> {

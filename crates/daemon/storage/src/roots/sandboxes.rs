@@ -2,8 +2,8 @@
 
 use super::{FileRoots, Root, View};
 use dunlin_files::control::{FileSet, Order};
-use dunlin_process::files::NestFiles;
 use dunlin_process::files::sandbox::{MountTable, NestMounts, Sandbox, Viewers, is_confined};
+use dunlin_process::files::{FileRoot, NestFiles, identify, proc_fd};
 use dunlin_process::namespaces::may_have;
 use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::ids::Slot;
@@ -107,7 +107,9 @@ impl Root {
     /// containers get any. Other names are kept while the result or a mount holds them.
     pub fn keep_mount_points(&self, table: &MountTable) -> io::Result<Vec<OwnedFd>> {
         let mut held = Vec::new();
-        for (id, path) in table.served_points() {
+        let root = self.sandbox().and_then(|it| identify(proc_fd(&it.root)));
+        let native = root.and_then(|(device, _)| self.roots.volume_in_layer(device));
+        for (id, path) in table.served_points().filter(|it| it.0.is_none() || it.0 != native) {
             match (id.zip(id.map(|id| self.roots.volume(id)).transpose()?), &self.view) {
                 (Some((id, volume)), _) if volume.path.starts_with(CONTAINERS) => self
                     .link()?
@@ -122,14 +124,17 @@ impl Root {
 
     fn with_mounts<T>(&self, act: impl FnOnce(&NestMounts<'_>) -> T) -> T {
         let (roots, all) = (&self.roots, lock(&self.roots.volumes).clone());
+        let views = all
+            .iter()
+            .map(|(id, it)| (*id, it.mounted.device, it.mounted.root.as_fd()));
+        let layers = all
+            .iter()
+            .filter_map(|(id, it)| Some((*id, it.layer.as_ref()?.device, it.mounted.root.as_fd())));
         act(&NestMounts {
             namespace: roots.mounts.as_fd(),
             root: roots.nest.root(),
             outer: &NestFiles::new(roots.nest.root(), &roots.config.shared).with_root(Some(self)),
-            volumes: all
-                .iter()
-                .map(|(id, it)| (*id, it.mounted.device, it.mounted.root.as_fd()))
-                .collect(),
+            volumes: views.chain(layers).collect(),
         })
     }
 }

@@ -6,10 +6,11 @@ use dunlin_files::mount::{Mounted, unmount};
 use dunlin_nest::Record;
 use dunlin_peers::failure::log;
 use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
-use dunlin_process::files::proc_fd;
+use dunlin_process::files::{identify, proc_fd};
 use dunlin_proto::members::NodeKey;
 use dunlin_proto::volumes::{Volume, VolumeId};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -23,7 +24,7 @@ struct GetMountedVolumes;
 
 request!(GetMountedVolumes, "mounted-volumes", Vec<VolumeId>);
 
-/// Init keeps the top directory of a volume's mount with this record.
+/// Init keeps the top directory of a volume's mount with this record, and before it that of a layer.
 #[derive(Debug, Serialize, Deserialize)]
 struct VolumeRecord {
     id: VolumeId,
@@ -43,6 +44,22 @@ pub(super) struct VolumeMount {
     pub mounted: Mounted,
     pub path: PathBuf,
     pub service: NodeKey,
+    /// The overlay below the view, if the volume is a container's layer.
+    pub layer: Option<Below>,
+}
+
+/// The top directory of a layer, and its device number. That is the layer's alone.
+#[derive(Debug)]
+pub(super) struct Below {
+    pub top: OwnedFd,
+    pub device: u64,
+}
+
+impl Below {
+    fn of(top: OwnedFd) -> io::Result<Below> {
+        let device = rustix::fs::fstat(&top)?.st_dev;
+        Ok(Below { top, device })
+    }
 }
 
 impl FileRoots {
@@ -63,6 +80,7 @@ impl FileRoots {
                         mounted,
                         path: path.into(),
                         service,
+                        layer: entry.fds.pop().map(Below::of).transpose()?,
                     }),
                 )),
                 None => {
@@ -88,6 +106,22 @@ impl FileRoots {
             .collect()
     }
 
+    /// The device number of a volume's own files, if it is a layer.
+    pub(crate) fn layer_of(&self, id: VolumeId) -> Option<u64> {
+        Some(lock(&self.volumes).get(&id)?.layer.as_ref()?.device)
+    }
+
+    /// The volume whose layer has this device number.
+    pub(super) fn volume_in_layer(&self, device: u64) -> Option<VolumeId> {
+        let has_it = |it: &VolumeMount| it.layer.as_ref().is_some_and(|it| it.device == device);
+        lock(&self.volumes).iter().find(|it| has_it(it.1)).map(|it| *it.0)
+    }
+
+    /// Whether the root directory of the process with this PID on the machine is in a layer, and not in its view.
+    pub fn has_native_root(&self, host: i32) -> bool {
+        identify(ProcDir::process(host).path("root")).is_some_and(|(device, _)| self.volume_in_layer(device).is_some())
+    }
+
     pub(super) fn volume(&self, id: VolumeId) -> io::Result<Arc<VolumeMount>> {
         let found = lock(&self.volumes).get(&id).cloned();
         found.ok_or_else(|| io::Error::other("its volume is not mounted on this node"))
@@ -103,12 +137,12 @@ impl FileRoots {
         self.link()?.reclaim(&Order::Volume(id, VolumeOrder::Directory))
     }
 
-    /// Mounts a volume in the nest, unless it is there. `open` finds its directory.
+    /// Mounts a volume in the nest, unless it is there. `open` finds its directory, and tells whether that is a layer.
     pub fn mount_volume(
         self: &Arc<Self>,
         path: &str,
         volume: &Volume,
-        open: impl FnOnce() -> io::Result<OwnedFd>,
+        open: impl FnOnce() -> io::Result<(OwnedFd, bool)>,
     ) -> io::Result<()> {
         let (id, own, service) = (volume.id, self.peers.own(), self.service()?.key);
         match self.volume(id) {
@@ -117,19 +151,22 @@ impl FileRoots {
             Err(_) => {}
         }
         let link = self.link()?;
+        // The last daemon may have died before it has covered the directory.
+        let (found, is_layer) = open()?;
         let directory = match link.ask(&Order::Volume(id, VolumeOrder::Directory), None)?.1 {
             Some(directory) => directory,
             None => {
-                let (directory, is_new) = (open()?, volume.epoch == 0 && volume.owner == own);
                 let order = VolumeOrder::Open(VolumeSetup {
                     own,
                     user: volume.uid,
-                    is_new,
+                    is_new: volume.epoch == 0 && volume.owner == own,
+                    is_layer,
                 });
-                link.tell(&Order::Volume(id, order), Some(directory.as_fd()))?;
-                directory
+                link.tell(&Order::Volume(id, order), Some(found.as_fd()))?;
+                found
             }
         };
+        let layer = is_layer.then(|| Below::of(directory.try_clone()?)).transpose()?;
         let mounted = Mounted::of_volume(&link, id, &directory, self.mounts.as_fd())?;
         self.nest.shelf().keep(
             id.0,
@@ -138,7 +175,7 @@ impl FileRoots {
                 path: path.into(),
                 service,
             },
-            &[mounted.root.as_fd()],
+            &Vec::from_iter(layer.iter().map(|it| it.top.as_fd()).chain([mounted.root.as_fd()])),
         )?;
         super::mount_points::tell_outside(self);
         mounted.cover(&directory)?;
@@ -148,6 +185,7 @@ impl FileRoots {
                 mounted,
                 path: path.into(),
                 service,
+                layer,
             }),
         );
         self.announce_volumes();

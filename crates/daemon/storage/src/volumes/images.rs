@@ -2,22 +2,26 @@
 //! container's volume there, so only what the container has changed is sent.
 
 use super::{Volumes, failed};
+use dunlin_files::control::{Order, VolumeOrder, VolumeStatus};
+use dunlin_files::link::Link;
 use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
 use dunlin_images::Image;
 use dunlin_images::bundle::Bundle;
-use dunlin_images::store::{Packed, STORE, Store, remove_all};
+use dunlin_images::layer::Layer;
+use dunlin_images::store::{Packed, STORE, Store};
 use dunlin_peers::{RequestHandlers, request};
+use dunlin_process::files::proc_fd;
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::ids::{Pid, Slot};
-use dunlin_proto::volumes::VolumeId;
+use dunlin_proto::volumes::{CopyKind, VolumeId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
-use std::io;
-use std::os::fd::AsRawFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 /// How long a node may take to get an image from another one.
 pub const FETCHED_WITHIN: Duration = Duration::from_secs(600);
@@ -107,7 +111,33 @@ impl Volumes {
         Ok(Some(image))
     }
 
-    fn store(&self) -> io::Result<Store> {
+    pub(super) fn layer(&self, container: ContainerId) -> Layer {
+        Layer::new(self.tasks.nest.init_pid(), container)
+    }
+
+    /// Lets a container that is about to start use its layer without the view, if this node serves it. The volume does not leave
+    /// before the result is dropped, and afterwards not while the container is here.
+    pub fn bypass(&self, container: ContainerId) -> Option<Link> {
+        let id = self
+            .tasks
+            .peers
+            .members
+            .table()
+            .register
+            .volumes
+            .get(&container.directory())?
+            .id;
+        self.roots
+            .layer_of(id)
+            .filter(|_| self.owner(id) == Some(self.tasks.peers.own()))?;
+        let link = self.roots.link().ok()?;
+        let told = link.tell(&Order::Volume(id, VolumeOrder::Bypass), None);
+        told.inspect_err(|error| tracing::info!(%error, "a container uses the view of its files"))
+            .ok()?;
+        Some(link)
+    }
+
+    pub(super) fn store(&self) -> io::Result<Store> {
         Store::open(self.tasks.config.disk_dir.join(STORE))
     }
 
@@ -115,32 +145,37 @@ impl Volumes {
         let _alone = lock(&self.expecting);
         dunlin_images::apparmor::load()?;
         self.mount(id)?;
-        let below = self.roots.directory_of(id)?;
-        // cp(1) uses this path, and does not have the descriptor.
-        let private =
-            ProcDir::process(std::process::id() as i32).path(&format!("fd/{}/{VOLUME_DIRECTORY}", below.as_raw_fd()));
-        if self.owner(id) == Some(self.tasks.peers.own()) || private.join(VOLUME_COPY).exists() {
+        let has_no_files = || {
+            let VolumeStatus { standing, .. } = self.status(id)?;
+            let top = self.roots.directory_of(id)?;
+            let copy = proc_fd(&top).join(VOLUME_DIRECTORY).join(VOLUME_COPY);
+            io::Result::Ok(standing.copy == CopyKind::Old && !fs::exists(copy)?)
+        };
+        if self.owner(id) == Some(self.tasks.peers.own()) || !self.catalog.users_of(id).is_empty() || !has_no_files()? {
             return Ok(());
         }
-        let (store, name) = (
-            self.store()?,
-            Bundle::open(&ProcDir::process(self.tasks.nest.init_pid()).path("root"), container)?.image,
-        );
+        let name = Bundle::open(&ProcDir::process(self.tasks.nest.init_pid()).path("root"), container)?.image;
         let Some(image) = self.fetch_image(&name, from)? else {
             return Ok(());
         };
-        let seed = private.join("seed");
-        remove_all(&seed)?;
-        std::fs::create_dir(&seed)?;
-        let copied = store.copy(&image, &seed).and_then(|()| {
-            Ok(renameat_with(
-                CWD,
-                &seed,
-                CWD,
-                private.join(VOLUME_COPY),
-                RenameFlags::NOREPLACE,
-            )?)
-        });
-        remove_all(&seed).and(copied)
+        // The volume is mounted anew, on another directory. A copy from the owner must not begin in between.
+        let (mounting, layer, seed) = (
+            lock(&self.unmounted),
+            self.layer(container),
+            Path::new(VOLUME_DIRECTORY).join("seed"),
+        );
+        if !has_no_files()? {
+            return Ok(());
+        }
+        self.roots.unmount_volume(id)?;
+        let made = layer
+            .remove()
+            .and_then(|()| layer.make((&self.store()?, &image), Some(&seed)));
+        let made = made.or_else(|error| layer.remove().and(Err(error)));
+        drop(mounting);
+        self.mount(id).and(made)?;
+        let top = self.roots.directory_of(id)?;
+        let copy = Path::new(VOLUME_DIRECTORY).join(VOLUME_COPY);
+        Ok(renameat_with(&top, &seed, &top, copy, RenameFlags::NOREPLACE)?)
     }
 }

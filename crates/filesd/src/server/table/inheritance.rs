@@ -94,6 +94,11 @@ impl Table {
         lock(&self.inner).numbering = Numbering { inherited, epoch };
     }
 
+    /// Whether programs see other numbers or ctimes than the disk has.
+    pub fn has_inherited(&self) -> bool {
+        !lock(&self.inner).numbering.inherited.is_empty()
+    }
+
     pub fn inherit_holder(&self, holder: u64) {
         lock(&self.inner).holders.insert(holder);
     }

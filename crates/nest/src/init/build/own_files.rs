@@ -5,6 +5,7 @@
 //! A test can add a second disk, without an overlay. See the kernel's documentation of overlayfs, and pivot_root(2).
 
 use super::{Layers, StepError, step};
+use dunlin_proto::containers::CONTAINERS;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
 use rustix::fs::Mode;
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -45,6 +46,11 @@ pub fn enter(state_dir: &Path, shared: &[PathBuf]) -> Result<Layers, StepError> 
         let upper = lay_over(&mount, &layer, &below(&root, &mount.target))?;
         uppers.extend(upper.map(|upper| (mount.target, upper)));
     }
+    // The directory of a container is an upper layer itself, which cannot lie in an overlay.
+    let (containers, target) = (layers.join("containers"), below(&root, Path::new(CONTAINERS)));
+    let made = std::fs::create_dir_all(&containers).and_then(|()| std::fs::create_dir_all(&target));
+    let bound = made.and_then(|()| Ok(rustix::mount::mount_bind(&containers, &target)?));
+    step(&format!("binding {CONTAINERS}"), bound)?;
     for path in KERNEL_TREES
         .iter()
         .map(Path::new)

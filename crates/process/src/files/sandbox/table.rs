@@ -13,7 +13,7 @@ pub(super) const KERNEL_KINDS: [&str; 4] = ["proc", "sysfs", "devpts", "mqueue"]
 /// The files of the nest's /dev that are alike on all nodes.
 pub(super) const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 
-/// A volume with its device number and its top directory.
+/// A volume with a device number that it has, and the top directory of its view. A layer has a second number.
 pub(super) type VolumeTop<'a> = (VolumeId, u64, BorrowedFd<'a>);
 
 /// What a nest has to mount.

@@ -5,6 +5,7 @@ use super::paths::{AS_PATH, mount_of, open_same, place_of};
 use super::read::Reading;
 use crate::files::{FileRef, NestFiles, cached_stat, cached_type, identify, is_everywhere, proc_fd};
 use crate::obstacle::FileObstacle;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{FileType, Mode, StatVfsMountFlags, fstatvfs, makedev, open};
 use std::ffi::OsStr;
@@ -76,6 +77,14 @@ impl<'a> NestFiles<'a> {
                 .join(Path::new(OsStr::from_bytes(path)).strip_prefix(point).ok()?),
             file,
         )
+    }
+
+    /// The same for a file in the layer of a container.
+    pub(in crate::files) fn twin_in_layer(&self, volume: VolumeId, file: &OwnedFd, path: &[u8]) -> Option<OwnedFd> {
+        let (top, (mount, (device, _))) = (self.file_root()?.layer_of(volume)?, place_of(file).ok()?);
+        let mount = self.reading()?.mounts.iter().find(|it| it.id == mount)?;
+        let rest = Path::new(OsStr::from_bytes(path)).strip_prefix(&mount.point).ok()?;
+        (place_of(&top).ok()?.1.0 == device).then(|| open_same(&top, &mount.top.join(rest), file))?
     }
 
     /// Whether the path of a file would lead to another one in the sandbox.

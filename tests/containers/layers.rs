@@ -1,0 +1,114 @@
+//! The files of a container are an overlay on its image, which it uses without FUSE until it moves.
+
+use super::{Confined, Dock, has, said};
+use crate::support::commands::{must, rows};
+use crate::support::{program, until};
+
+const KIND: &str = "grep -m1 ' / ' /proc/mounts | cut -d' ' -f3";
+
+fn follow(it: &Dock, node: &str) {
+    must(&it.lab, &["move", "box", node]);
+    until("its files have followed", || {
+        rows(&it.lab, &["volumes"]).iter().any(|it| it["node"] == node)
+    });
+}
+
+/// The MiB in a directory of a node's disk.
+fn taken(it: &Dock, node: &str, directory: &str) -> u64 {
+    let path = it.lab.layout().disk_dir().join(format!("{node}.disk/{directory}"));
+    let kib: u64 = it
+        .sh(&format!("du -sk {} | cut -f1", path.display()))
+        .trim()
+        .parse()
+        .unwrap();
+    kib >> 10
+}
+
+/// The MiB that the containers of a node take.
+fn changes(it: &Dock, node: &str) -> u64 {
+    let script = "unshare -m sh -c 'mount --bind $0 /mnt; du -sk /mnt | cut -f1' /var/lib/dunlin-containers";
+    let kib = must(
+        &it.lab,
+        &["--node", node, "run", "--cwd", "/", "--", "sh", "-c", script],
+    );
+    kib.trim().parse::<u64>().unwrap() >> 10
+}
+
+#[test]
+fn containers_share_their_image_and_keep_it_until_the_last_one_is_removed() {
+    let it = Dock::new("box-shared", "shell");
+    it.sh("head -c 16M /dev/urandom >large; ln large link; tar cf layer large link; umoci raw add-layer --image layout:shell layer");
+    it.start(&["--restart", "always", "--stop-signal", "KILL", "--", "sleep", "1000"]);
+    has(
+        said(
+            &it.run(&[
+                "--name",
+                "other",
+                "--",
+                "sh",
+                "-c",
+                "rm /bin/ls; echo x >/etc/group; echo done",
+            ]),
+            0,
+        ),
+        "done",
+    );
+    let look = || it.exec("md5sum /large /link /etc/group; cat /new");
+    it.exec("echo new >/new");
+    let first = look();
+    assert_eq!((it.exec(KIND), changes(&it, "n1") / 4), ("overlay\n".into(), 0));
+
+    follow(&it, "n2");
+    assert_eq!((look(), changes(&it, "n2") / 4), (first.clone(), 0));
+    let id = rows(&it.lab, &["--node", "n2", "images"])[0]["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    for node in ["n1", "n2"] {
+        must(&it.lab, &["--node", node, "images", "rm", &id]);
+        assert_eq!(rows(&it.lab, &["--node", node, "images"]).len(), 0);
+    }
+    must(&it.lab, &["restart", "box"]);
+    assert_eq!((look(), it.exec(KIND)), (first.clone(), "overlay\n".into()));
+    it.exec("sync");
+    must(&it.lab, &["lab", "off", "n2"]);
+    must(&it.lab, &["lab", "on", "n2"]);
+    until("it runs again", || {
+        it.lab.dunlin(&["exec", "box", "true"]).status.success()
+    });
+    assert_eq!(look(), first);
+    assert_eq!(it.exec("echo more >>/large; cmp /large /link; stat -c %h /link"), "2\n");
+    has(said(&it.run(&["--rm", "--", "ls", "/large"]), 0), "/large");
+
+    must(&it.lab, &["stop", "box"]);
+    must(&it.lab, &["images", "prune"]);
+    assert_eq!(["n1", "n2"].map(|node| taken(&it, node, "images") > 16), [true, false]);
+    assert_eq!(["n1", "n2"].map(|node| changes(&it, node)), [0, 0]);
+}
+
+#[test]
+fn a_container_keeps_all_that_it_has_of_its_files_when_it_leaves_its_overlay() {
+    let it = Dock::new("box-native", "python");
+    let mut python = Confined::start(&it.lab, &["--image", &it.image, "--"]);
+    python.ask(&format!(
+        "exec({:?}, globals())",
+        std::fs::read_to_string(program("layered.py")).unwrap()
+    ));
+    let first = python.ask("numbers()");
+    assert_eq!(it.exec(KIND), "overlay\n");
+    for node in ["n2", "n3", "n1"] {
+        follow(&it, node);
+        assert_eq!(python.ask("numbers()"), first, "{node}");
+        assert_eq!(python.ask("faults()"), "[]", "{node}");
+    }
+}
+
+#[test]
+fn a_container_does_not_leave_its_overlay_in_the_middle_of_a_listing() {
+    let it = Dock::new("box-listing-half", "python");
+    let mut python = Confined::start(&it.lab, &["--image", &it.image, "--"]);
+    python.does("[write(f'/data/{it:099}', '') for it in range(999)]; rest = os.scandir('/data'); next(rest)");
+    has(said(&it.lab.dunlin(&["move", "box", "n2"]), 4), "listed a part");
+    assert_eq!(python.ask("len(list(rest))"), "998");
+    follow(&it, "n2");
+}
