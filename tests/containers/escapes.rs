@@ -211,7 +211,9 @@ fn a_descriptor_that_returns_from_another_node_leads_nowhere_new() {
 fn a_sandbox_that_has_never_moved_keeps_its_masks() {
     for flags in [["--on", "n2"], ["--volume", OWN]] {
         let (it, mut agent) = enclosed("bwrap-unmoved", &flags, &format!("{USER} {NARROW} {MOUNTS}"));
-        assert!(agent.ask("os.rename('dir', 'other')").contains("busy"), "{flags:?}");
+        // A plain directory allows that, as outside a nest.
+        let renamed = agent.ask("os.rename('dir', 'other'); os.rename('other', 'dir')");
+        assert_eq!(renamed.contains("busy"), flags[0] == "--on", "{renamed}");
         does(&mut agent, &["os.mkdir('free'); os.rename('free', 'renamed')"]);
         does(&mut it.agent("outsider"), &["os.rename('dir', 'other')"]);
         does(&mut agent, &["os.path.exists('dir')"]);

@@ -104,11 +104,14 @@ fn a_container_keeps_all_that_it_has_of_its_files_when_it_leaves_its_overlay() {
 }
 
 #[test]
-fn a_container_does_not_leave_its_overlay_in_the_middle_of_a_listing() {
+fn a_container_leaves_its_overlay_in_the_middle_of_a_listing() {
     let it = Dock::new("box-listing-half", "python");
     let mut python = Confined::start(&it.lab, &["--image", &it.image, "--"]);
-    python.does("[write(f'/data/{it:099}', '') for it in range(999)]; rest = os.scandir('/data'); next(rest)");
-    has(said(&it.lab.dunlin(&["move", "box", "n2"]), 4), "listed a part");
-    assert_eq!(python.ask("len(list(rest))"), "998");
-    follow(&it, "n2");
+    python.does("[write(f'/data/{it:099}', '') for it in range(999)]; rest = os.scandir('/data')");
+    for node in ["n2", "n3"] {
+        python.does("seen = globals().get('seen', []) + [next(rest).name for _ in range(300)]");
+        follow(&it, node);
+    }
+    let all = "sorted(map(int, seen + [it.name for it in rest])) == list(range(999))";
+    assert_eq!(python.ask(all), "True");
 }

@@ -79,14 +79,7 @@ impl Apart {
     }
 
     pub fn named(&self, name: &str, node: &str) -> i32 {
-        let services = dunlin_sys::procfs::pids().unwrap().filter(|pid| {
-            let read = |name| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
-            read("comm") == name && read("cgroup").contains(&format!("/{}/{node}", self.lab.name()))
-        });
-        let [service] = Vec::from_iter(services)[..] else {
-            panic!("{node} has not one {name}")
-        };
-        service
+        named(&self.lab, name, node)
     }
 
     /// What a script prints that runs in [`OWN`] on n1.
@@ -118,4 +111,16 @@ pub fn does(agent: &mut Agent, lines: &[&str]) {
         let answer = agent.ask(line);
         assert!(!answer.contains("Error"), "{line}: {answer}");
     }
+}
+
+/// The PID of the only process of a node that has this name.
+pub fn named(lab: &Lab, name: &str, node: &str) -> i32 {
+    let services = dunlin_sys::procfs::pids().unwrap().filter(|pid| {
+        let read = |name| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
+        read("comm") == name && read("cgroup").contains(&format!("/{}/{node}", lab.name()))
+    });
+    let [service] = Vec::from_iter(services)[..] else {
+        panic!("{node} has not one {name}")
+    };
+    service
 }

@@ -71,7 +71,7 @@ def extents(file):
 
 def describe(path="."):
     it = os.lstat(path)
-    names = sorted(os.listxattr(path, follow_symlinks=False))
+    names = sorted(set(os.listxattr(path, follow_symlinks=False)) - {"trusted.dunlin.volume"})
     facts = [oct(it.st_mode), it.st_uid, it.st_gid, it.st_rdev, it.st_mtime_ns, first_names.setdefault(it.st_ino, path)]
     facts += [(name, os.getxattr(path, name, follow_symlinks=False)) for name in names]
     if stat.S_ISREG(it.st_mode):

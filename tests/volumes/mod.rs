@@ -8,6 +8,7 @@ mod durability;
 mod faults;
 mod following;
 mod outsiders;
+mod plain;
 mod protections;
 mod refusals;
 mod service;

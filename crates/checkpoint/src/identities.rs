@@ -6,6 +6,7 @@
 mod calls;
 mod devices;
 mod installation;
+pub(crate) mod live;
 mod subject;
 mod translation;
 
@@ -33,8 +34,10 @@ pub(crate) fn read(
         .split(|byte| *byte == 0)
         .any(|it| it == SWITCHED_OFF.as_bytes());
     let is_here = |file: &FileRef| file.volume.is_some() || file.served.is_some() && files.view().is_none();
-    let mut search = calls::Search::new(dir, image);
-    let code = calls::code(&image.space).filter(|it| !is_switched_off && is_here(it.file));
+    let mut search = calls::Search::new(dir, image.traits.rights());
+    let code = calls::code(&image.space)
+        .filter(|it| !is_switched_off && is_here(it.1))
+        .map(|it| it.0);
     let read = |address| {
         table::read(|length| {
             let mut bytes = vec![0; length];

@@ -2,6 +2,7 @@
 //!
 //! - [`capture`] stops a process and reads everything that the kernel keeps for it.
 //! - [`restore`] turns a stopped process into a copy of what was captured.
+//! - [`reseat`] gives a process other descriptions of its files where it runs.
 //! - [`verify`] compares the two.
 //! - [`caches`] hands files on NFS from the cache of one node to that of the other.
 //!
@@ -12,5 +13,6 @@ pub mod caches;
 pub mod capture;
 pub mod digest;
 mod identities;
+pub mod reseat;
 pub mod restore;
 pub mod verify;

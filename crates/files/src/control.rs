@@ -136,11 +136,14 @@ pub enum Order {
 /// How many processes [`Fulfilled::Openers`] has at most.
 pub const MOST_OPENERS: usize = 1000;
 
-/// An exclusive record lock of a process that moves.
+/// A record lock that passes between the kernel and the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardedLock {
     /// An opening of its file.
     pub opening: u64,
+    /// The volume of that file, unless it is of the file root.
+    #[serde(default)]
+    pub volume: Option<VolumeId>,
     /// The PID of the process in the nest.
     pub pid: i32,
     /// Its range.
@@ -184,8 +187,10 @@ pub enum VolumeOrder {
     EndLead(bool),
     /// Waits a moment until the volume is neither copied nor offered.
     AwaitHandover,
-    /// A container is about to use the layer without the view. No copy begins while the connection lasts.
+    /// Programs are about to use the directory without the view. No copy begins while the connection lasts.
     Bypass,
+    /// Answers [`VolumeStatus::wants_view`]: the view covers the directory again, or else why it cannot.
+    Covered(Option<String>),
 }
 
 /// What a service must know of a volume.
@@ -215,6 +220,9 @@ pub struct VolumeStatus {
     pub has_old_copy: bool,
     /// Whether a client has a file open.
     pub has_open_files: bool,
+    /// Whether the programs of this node must use the view from now on.
+    #[serde(default)]
+    pub wants_view: bool,
 }
 
 /// How a view answers a thread of the daemon.

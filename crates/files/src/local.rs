@@ -1,6 +1,7 @@
 //! What both the server and the client find out about the files and processes of this node.
 
 use crate::wire::{NewTime, NodeAttributes};
+use dunlin_sys::holders::{Descriptor, FileId};
 use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_sys::procfs::{ProcDir, parse_call};
 use rustix::fs::{self, AtFlags, Statx, StatxFlags, StatxTimestamp};
@@ -41,6 +42,23 @@ pub fn is_reserved(name: &[u8]) -> bool {
 pub fn stat_at(directory: &impl AsFd, name: &[u8]) -> Result<Statx> {
     let how = AtFlags::EMPTY_PATH | AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
     fs::statx(directory, name, how, StatxFlags::BASIC_STATS)
+}
+
+/// The files that an inotify instance watches. Any other descriptor has none.
+pub fn watched_by(descriptor: &Descriptor) -> Vec<FileId> {
+    let is_instance = || std::fs::read_link(descriptor.link()).is_ok_and(|it| it.as_os_str() == "anon_inode:inotify");
+    let info = || ProcDir::process(descriptor.thread).text(&format!("fdinfo/{}", descriptor.number));
+    let text = (fs::major(descriptor.file.0) == 0 && is_instance()).then(info);
+    let watch = |line: &str| {
+        let field = |name| u64::from_str_radix(line.split(' ').find_map(|it| it.strip_prefix(name))?, 16).ok();
+        // The kernel has the minor number in 20 bits.
+        let device = field("sdev:")? as u32;
+        Some((fs::makedev(device >> 20, device & 0xf_ffff), field("ino:")?))
+    };
+    text.into_iter()
+        .flatten()
+        .flat_map(|it| Vec::from_iter(it.lines().filter_map(watch)))
+        .collect()
 }
 
 /// The attributes, with the inode in place of the node's number.

@@ -24,7 +24,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex};
 
 /// The device through which the kernel talks to a FUSE server.
@@ -45,6 +45,8 @@ pub struct Mounted {
     /// The device number of its top directory.
     pub device: u64,
     others: Arc<Mutex<devices::Others>>,
+    /// The mount point and the top of a volume whose plain directory hides it.
+    hidden: Option<(PathBuf, OwnedFd)>,
 }
 
 /// The device and the inode of a file, and its type. No server is asked.
@@ -141,6 +143,7 @@ impl Mounted {
             root,
             device,
             others: Arc::default(),
+            hidden: None,
         })
     }
 
@@ -311,7 +314,14 @@ impl Mounted {
     }
 
     fn look_up(&self, path: &Path) -> io::Result<OwnedFd> {
-        look_up(&self.root, path)
+        match self
+            .hidden
+            .as_ref()
+            .and_then(|(point, top)| Some((top, path.strip_prefix(point).ok()?)))
+        {
+            Some((top, rest)) => look_up(top, &Path::new("/").join(rest)),
+            None => look_up(&self.root, path),
+        }
     }
 
     /// Finds the other node's own file below a directory that both share.

@@ -12,7 +12,7 @@ mod grants;
 pub(crate) mod guards;
 mod holdings;
 mod leases;
-pub(crate) mod listings;
+mod listings;
 mod lockouts;
 mod locks;
 mod mounts;
@@ -22,6 +22,7 @@ mod nodes;
 mod offsets;
 mod oplocks;
 mod own_cache;
+mod positions;
 mod rhythm;
 mod sizes;
 mod table;
@@ -169,6 +170,9 @@ impl Server {
         let opening = self.table.opening(number)?;
         opening.writes_through.fetch_or(is_lock_file, Ordering::Relaxed);
         opening.may_have_locks.store(true, Ordering::Relaxed);
+        if self.movable.is_some() && self.table.any_node(node)?.kind.is_dir() {
+            *lock(&opening.unlisted) = positions::Unlisted::of(&opening.file)?;
+        }
         Ok(number)
     }
 
@@ -284,6 +288,7 @@ impl Server {
 impl CallContext<'_> {
     /// Carries out a call, and keeps the caches of the clients in step with it.
     fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
+        self.note_conflict(&call);
         match self.oplocks.admit(self.table, self.holder, &call) {
             Ok(Some(turn)) => turn.take(self.table, || self.answer_in_turn(call, known)),
             Ok(None) => self.answer_in_turn(call, known),

@@ -58,7 +58,7 @@ struct Visit {
     /// The servers to which it has lent files, each with its holder.
     holders: Vec<(Arc<Server>, u64)>,
     expected: BTreeSet<(FileSet, u32)>,
-    guard: Option<Guard>,
+    guards: Vec<(Arc<Server>, Guard)>,
     leader: Option<Leader>,
     bypass: Option<Arc<()>>,
 }
@@ -222,9 +222,6 @@ impl Service {
             }
             Order::LendOpening(set, node) => {
                 let (server, file) = (self.server_of(set)?, fd?);
-                if server.movable.is_some() && server.table.any_node(node)?.kind.is_dir() {
-                    crate::server::listings::check_native(&file)?;
-                }
                 return server.lend(visit.holder_at(&server), node, file).map(Fulfilled::Number);
             }
             Order::ReclaimNode(node) => *returned = Some(table.any_node(node)?.file.try_clone().map_err(errno)?),
@@ -248,14 +245,26 @@ impl Service {
                 return self.view(set)?.records(handle, process).map(Fulfilled::Locks);
             }
             Order::Guard(guarded) => {
-                let guard = visit
-                    .guard
-                    .get_or_insert_with(|| self.server.guards.begin(self.daemon.clone()));
-                guard.add(&table.opening(guarded.opening)?.file, guarded)?;
+                let server = guarded
+                    .volume
+                    .map_or(Ok(self.server.clone()), |it| self.server_of(FileSet::Volume(it)))?;
+                let known = visit.guards.iter().position(|it| Arc::ptr_eq(&it.0, &server));
+                let at = known.unwrap_or_else(|| {
+                    visit
+                        .guards
+                        .push((server.clone(), server.guards.begin(self.daemon.clone())));
+                    visit.guards.len() - 1
+                });
+                visit.guards[at]
+                    .1
+                    .add(&server.table.opening(guarded.opening)?.file, guarded)?;
             }
             Order::FindOpeners(moving) => {
-                let guard = visit.guard.as_ref().ok_or(Errno::INVAL)?;
-                return Ok(Fulfilled::Openers(guard.openers(table, &moving)));
+                let all = visit
+                    .guards
+                    .iter()
+                    .flat_map(|(server, guard)| guard.openers(&server.table, &moving));
+                return Ok(Fulfilled::Openers(all.take(control::MOST_OPENERS).collect()));
             }
             Order::Sync(set, node, thread) => self.view(set)?.sync(node, thread)?,
             Order::TestLock(set, file, process, wanted) => {
@@ -265,14 +274,18 @@ impl Service {
                     .map(Fulfilled::Holder);
             }
             Order::TestOwnLock((device, inode), wanted) => {
-                let found = self
-                    .server
-                    .find_holder(Inode(device, inode), wanted)
+                let volumes = lock(&self.volumes)
+                    .clone()
+                    .into_values()
+                    .flat_map(|it| it.server(Duration::ZERO));
+                let mut servers = [self.server.clone()].into_iter().chain(volumes);
+                let found = servers
+                    .find_map(|it| it.find_holder(Inode(device, inode), wanted))
                     .ok_or(Errno::SRCH)?;
                 return Ok(Fulfilled::Holder(Some(found)));
             }
             Order::Waits(process, within_us) => return waits::of(process, within_us).map(Fulfilled::Number),
-            Order::Unguard => visit.guard = None,
+            Order::Unguard => visit.guards.clear(),
             Order::TakeHome(node, from) => self.server.take_home(node, from)?,
             Order::Recalls(set) => return Ok(Fulfilled::Recalls(self.view(set)?.recalls())),
             Order::NewChanges => *returned = copy(watches.map(|it| &it.inotify))?,

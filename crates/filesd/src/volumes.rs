@@ -9,6 +9,7 @@ mod disk;
 mod lead;
 mod outsiders;
 mod packing;
+mod plain;
 mod receiver;
 mod renaming;
 mod sender;
@@ -46,8 +47,6 @@ use tree::Tree;
 
 /// How long another node may be ahead of this one with the news of a vote.
 const NEWS_WITHIN: Duration = Duration::from_secs(2);
-/// How long the files of a container may stay open between two of its starts.
-const CLOSED_WITHIN: Duration = Duration::from_millis(200);
 /// How long files are counted before a move. The copy counts them all.
 const MEASURE_WITHIN: Duration = Duration::from_millis(500);
 
@@ -78,8 +77,9 @@ struct State {
     fence: Option<Fence>,
     /// Steers the next copy.
     lead: Weak<Lead>,
-    /// It lives while a container starts without the view.
+    /// It lives while the daemon lets programs past the view.
     bypass: Weak<()>,
+    wish: plain::ViewWish,
 }
 
 /// What a thread does to the disk.
@@ -161,6 +161,7 @@ impl Volume {
                 fence: None,
                 lead: Weak::new(),
                 bypass: Weak::new(),
+                wish: Default::default(),
             }),
             changed: Condvar::new(),
             left: AtomicU64::new(0),
@@ -185,6 +186,7 @@ impl Volume {
                 && self.disk.has_copy()
                 && !matches!(state.work, Some(Work::Receiving(..))),
             has_open_files: state.server.as_ref().is_some_and(|it| it.table.has_openings()),
+            wants_view: state.wish.is_open,
         }
     }
 
@@ -206,33 +208,6 @@ impl Volume {
         let lead = state.can_send().then(|| Arc::new(Lead::new(to))).ok_or(Errno::BUSY)?;
         state.lead = Arc::downgrade(&lead);
         Ok(Leader(lead))
-    }
-
-    /// See [`VolumeOrder::Bypass`](dunlin_files::control::VolumeOrder::Bypass).
-    ///
-    /// The container will see the numbers of the disk, and must keep them when it moves. So a server with other ones is replaced.
-    pub fn bypass(self: &Arc<Self>) -> io::Result<Arc<()>> {
-        let server = self.server(Duration::ZERO)?;
-        let (deadline, has_other_numbers) = (Instant::now() + CLOSED_WITHIN, server.table.has_inherited());
-        let _visit = server.own_cache().filter(|_| has_other_numbers).map(|it| it.visit());
-        // FUSE reports a close(2) late.
-        while has_other_numbers && server.table.has_openings() && Instant::now() < deadline {
-            std::thread::sleep(CLOSED_WITHIN / 100);
-        }
-        let mut state = lock(&self.state);
-        let is_present = state.server.as_ref().is_some_and(|it| Arc::ptr_eq(it, &server));
-        if !(self.disk.is_layer && is_present && state.can_send()) || has_other_numbers && server.table.has_openings() {
-            return Err(Errno::BUSY.into());
-        }
-        if has_other_numbers {
-            let next = self.new_server()?;
-            state.end_server();
-            next.set_passage(Passage::Open);
-            (state.server, state.standing.role) = (Some(next), VolumeRole::Serving);
-        }
-        let bypass = Arc::new(());
-        state.bypass = Arc::downgrade(&bypass);
-        Ok(bypass)
     }
 
     /// EAGAIN if this node has none in time, and EIO if it will have none.
@@ -297,31 +272,6 @@ impl Volume {
         state.fence = None;
         (state.server, state.standing.role, state.is_lost) = (Some(server), VolumeRole::Serving, false);
         Ok(())
-    }
-
-    fn new_server(self: &Arc<Self>) -> io::Result<Arc<Server>> {
-        let server = self.root.for_volume(self.directory()?, self.was_plain)?;
-        if self.was_plain {
-            self.allow_caches_later(Arc::downgrade(&server), Duration::ZERO);
-        }
-        Ok(server)
-    }
-
-    /// Lets the owner cache once no program uses the files past this server. Each look lists all files, so the pauses grow.
-    fn allow_caches_later(self: &Arc<Self>, server: Weak<Server>, pause: Duration) {
-        let this = Arc::downgrade(self);
-        crate::reactor::after(pause, "outsiders", move || {
-            let Some(this) = this.upgrade() else { return };
-            let present = lock(&this.state).server.clone();
-            let Some(present) = present.filter(|it| Arc::as_ptr(it) == server.as_ptr()) else {
-                return;
-            };
-            let files = this.disk.tree().scan(|_| Ok(true));
-            match files.and_then(|it| this.outsiders().check(&it)) {
-                Ok(()) => present.own_cache().into_iter().for_each(|it| it.allow()),
-                Err(_) => this.allow_caches_later(server, (pause * 2).max(Duration::from_secs(1))),
-            }
-        });
     }
 
     fn outsiders(&self) -> Outsiders<'_> {
@@ -413,7 +363,7 @@ impl Volume {
                 left,
                 outsiders: this.outsiders(),
                 lead: lead.as_deref(),
-                layered_at: this.disk.layered_at(),
+                volume: &this,
             }
             .send(channel);
             let mut state = lock(&this.state);
@@ -436,7 +386,7 @@ impl Volume {
 
     /// Takes a copy from the owner. That sends no step before the first receipt, so no late one of an earlier attempt can
     /// change a whole copy.
-    pub fn receive(&self, from: Slot, mut channel: Channel) -> io::Result<()> {
+    pub fn receive(self: &Arc<Self>, from: Slot, mut channel: Channel) -> io::Result<()> {
         channel.set_read_timeout(Some(PATIENCE))?;
         channel.set_write_timeout(Some(PATIENCE))?;
         let is_busy = |it: &State| it.work.is_some() || it.standing.copy == CopyKind::Live || it.is_lost;
@@ -460,7 +410,7 @@ impl Volume {
         io::copy(&mut channel, &mut io::sink()).map(drop)
     }
 
-    fn take_copy(&self, channel: &mut Channel) -> io::Result<()> {
+    fn take_copy(self: &Arc<Self>, channel: &mut Channel) -> io::Result<()> {
         tell(channel, &Receipt::Done)?;
         let (first, mut state) = (frame::read_within(channel, MAX_FRAME)?, lock(&self.state));
         let (epoch, taken) = match first {
@@ -470,7 +420,7 @@ impl Volume {
         state.end_server();
         self.store(&mut state, CopyKind::Old, epoch)?;
         drop(state);
-        let server = self.root.for_volume(self.directory()?, false)?;
+        let server = self.server_with(false)?;
         let received = Receiver::new(&self.disk, &server).and_then(|it| it.receive(channel, epoch, taken));
         if received.is_err()
             && let Err(error) = self.disk.take_back(epoch)

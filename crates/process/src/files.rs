@@ -247,7 +247,9 @@ impl<'a> NestFiles<'a> {
             self.file_root.filter(|root| root.has_volumes())?,
             cached_stat(file).ok()?,
         );
+        let by_mount = || Some(self.part_of_volume(stat.stx_mnt_id)?.0);
         root.volume_of(makedev(stat.stx_dev_major, stat.stx_dev_minor), path)
+            .or_else(by_mount)
     }
 
     /// Whether a file is a regular file or a directory that follows the processes. `path` is its link in /proc.
@@ -334,7 +336,7 @@ impl<'a> NestFiles<'a> {
         let mut path = std::fs::read_link(link)?.into_os_string().into_encoded_bytes();
         self.check_mount(&file, &path)?;
         if let (Some(root), volume @ Some(id)) = (self.file_root, self.volume_of(file.as_fd(), &path)) {
-            let file = self.twin_in_layer(id, &file, &path).unwrap_or(file);
+            let file = self.twin_in_volume(id, &file, &path).unwrap_or(file);
             return Ok(FileRef {
                 volume,
                 ..NestFiles::lend_open(&*root.of_volume(id)?, file, path)?

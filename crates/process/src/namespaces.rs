@@ -196,7 +196,7 @@ pub fn of(dir: &ProcDir) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Whether a task has entered a user namespace.
-pub(crate) fn has_own_users(dir: &ProcDir) -> bool {
+pub fn has_own_users(dir: &ProcDir) -> bool {
     dir.link("ns/user").ok() != ProcDir::own().link("ns/user").ok()
 }
 

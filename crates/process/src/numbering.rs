@@ -42,4 +42,7 @@ pub struct MountedDevice {
     pub device: u64,
     /// The type of the file system.
     pub kind: String,
+    /// The inode number of its top directory, or 0 if that is unknown.
+    #[serde(default)]
+    pub top: u64,
 }

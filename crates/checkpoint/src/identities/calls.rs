@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Mutex;
 
 /// How much code of one process is searched, and how many `syscall` instructions in it.
@@ -30,20 +31,45 @@ pub(super) struct Code<'a> {
     pub start: u64,
     pub end: u64,
     pub offset: u64,
-    pub file: &'a FileRef,
+    pub inode: u64,
+    pub path: &'a Path,
 }
 
-pub(super) fn code(space: &Space) -> impl Iterator<Item = Code<'_>> {
+/// What the search and the patches need to know of a process.
+pub(super) struct Program<'a> {
+    pub code: Vec<Code<'a>>,
+    pub heap_end: u64,
+    pub rights: Rights,
+}
+
+impl Program<'_> {
+    pub fn of(image: &ProcessImage) -> Program<'_> {
+        let [.., heap_end, _, _, _, _, _] = image.space.layout;
+        Program {
+            code: code(&image.space).map(|it| it.0).collect(),
+            heap_end,
+            rights: image.traits.rights(),
+        }
+    }
+}
+
+pub(super) fn code(space: &Space) -> impl Iterator<Item = (Code<'_>, &FileRef)> {
     space.mappings.iter().filter(|it| is_code(it)).filter_map(|it| {
         let MappingKind::PrivateFile { file, offset } = it.kind else {
             return None;
         };
-        Some(Code {
-            start: it.start,
-            end: it.end,
-            offset,
-            file: space.files.get(file as usize)?,
-        })
+        let (file, start, end) = (space.files.get(file as usize)?, it.start, it.end);
+        let (inode, path) = (file.inode, file.as_path());
+        Some((
+            Code {
+                start,
+                end,
+                offset,
+                inode,
+                path,
+            },
+            file,
+        ))
     })
 }
 
@@ -56,10 +82,10 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub fn new(dir: &'a ProcDir, image: &ProcessImage) -> Search<'a> {
+    pub fn new(dir: &'a ProcDir, rights: Rights) -> Search<'a> {
         Search {
             dir,
-            rights: image.traits.rights(),
+            rights,
             bytes_left: MAX_BYTES,
             calls_left: MAX_CALLS,
         }

@@ -8,6 +8,7 @@ use dunlin_sys::stat_shim::tags;
 use rustix::fs::{self, Mode, OFlags, ResolveFlags};
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 
 /// Each can take seven rules.
 const MAX_MOUNTS: usize = 512;
@@ -49,14 +50,23 @@ pub(super) fn read(dir: &ProcDir) -> io::Result<FileSystems> {
     let all = Vec::from_iter(mounts::parse(&dir.bytes("mountinfo")?));
     let is_own = |it: &mounts::MountInfo| KERNEL_TREES.iter().any(|top| it.point.starts_with(top));
     let covered = BTreeSet::from_iter(all.iter().map(|it| (it.parent, &it.point)));
+    // A process that arrives can get files of a view that the plain directory of its volume hides.
+    let is_volume = |it: &mounts::MountInfo| it.kind == VIEW && it.top == Path::new("/") && it.point != it.top;
     let visible = all
         .iter()
-        .filter(|it| !is_own(it) && (it.parent == it.id || !covered.contains(&(it.id, &it.point))));
+        .filter(|it| !is_own(it) && (it.parent == it.id || !covered.contains(&(it.id, &it.point)) || is_volume(it)));
     let mut mounts = Vec::from_iter(visible.map(|it| MountedDevice {
         point: it.point.as_os_str().as_encoded_bytes().into(),
         id: it.id,
         device: it.device,
         kind: it.kind.clone(),
+        top: match it.kind == VIEW {
+            true => u64::from(is_volume(it)),
+            false if LOCAL.iter().any(|local| local.0 == it.kind) && it.point != Path::new("/") => {
+                top_of(dir, it.point.as_os_str().as_encoded_bytes()).map_or(0, |it| it.1)
+            }
+            false => 0,
+        },
     }));
     // After chroot(2), the mount of the root directory is not listed.
     if let Some((device, _)) = root.filter(|_| mounts.iter().all(|it| it.point != b"/")) {
@@ -66,10 +76,11 @@ pub(super) fn read(dir: &ProcDir) -> io::Result<FileSystems> {
             ..MountedDevice::default()
         });
     }
-    mounts.sort_by_key(|it| it.point.len());
+    mounts.sort_by_key(|it| (it.point.len(), it.kind == VIEW));
     mounts.truncate(MAX_MOUNTS);
     for mount in mounts.iter_mut().filter(|it| it.kind == "btrfs") {
-        mount.device = subvolume(dir, &mount.point).unwrap_or(mount.device);
+        // Each subvolume has a device number of its own, which mountinfo does not show.
+        mount.device = top_of(dir, &mount.point).map_or(mount.device, |it| it.0);
     }
     let views = BTreeSet::from_iter(mounts.iter().filter(|it| it.kind == VIEW).map(|it| it.device));
     let open = (0..MAX_DESCRIPTORS).filter(|_| !views.is_empty());
@@ -86,13 +97,12 @@ pub(super) fn read(dir: &ProcDir) -> io::Result<FileSystems> {
     })
 }
 
-/// Each subvolume has a device number of its own, which mountinfo does not show.
-fn subvolume(dir: &ProcDir, point: &[u8]) -> Option<u64> {
+fn top_of(dir: &ProcDir, point: &[u8]) -> Option<Numbers> {
     let how = OFlags::PATH | OFlags::CLOEXEC;
     let root = fs::open(dir.path("root"), how, Mode::empty()).ok()?;
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS | ResolveFlags::CACHED;
     let top = fs::openat2(root, relative(point), how, Mode::empty(), resolve).ok()?;
-    Some(identify(proc_fd(&top))?.0)
+    identify(proc_fd(&top))
 }
 
 /// What a move makes of the devices of a process. Each pair has the source's part first.
@@ -116,9 +126,13 @@ impl Pairing {
             let Some(old) = there.mounts.iter().find(|it| it.point == new.point) else {
                 continue;
             };
-            // Two devices may have equal inode numbers, so they must not be shown as one.
+            // Two devices may have equal inode numbers, so they must not be shown as one. But a volume that was a plain
+            // directory has the numbers of its disk.
             let is_taken = |it: &(MountedDevice, MountedDevice)| {
-                it.1.device == new.device || it.0.device == old.device && old.device != new.device
+                it.1.device == new.device
+                    || it.0.device == old.device
+                        && old.device != new.device
+                        && (new.kind != VIEW || old.top == 0 && !is_volume(new))
             };
             if !pairs.iter().any(is_taken) {
                 pairs.push((old.clone(), new.clone()));
@@ -227,8 +241,18 @@ fn spare_devices() -> impl Iterator<Item = u64> {
     (0..u32::MAX).map(|minor| fs::makedev(4095, minor))
 }
 
-/// A view tags the inode number of a mount's top directory by its name.
+/// Whether a mount shows the whole view of a volume.
+fn is_volume(mount: &MountedDevice) -> bool {
+    mount.kind == VIEW && mount.top == 1
+}
+
+/// A view tags the inode number of a mount's top directory by its name. That of a volume is 1.
 fn rule_of_top(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Option<Rule> {
+    if is_volume(old) || is_volume(new) {
+        let seen = shown(earlier, (old.device, old.top));
+        let differs = old.top != 0 && new.top != 0 && seen.1 != new.top;
+        return differs.then(|| Rule::of_file((new.device, new.top), seen));
+    }
     let tag = tag_of_top(&new.point)?;
     let inode = match (old.kind.as_str(), new.kind.as_str()) {
         (VIEW, VIEW) => {
@@ -297,6 +321,7 @@ mod tests {
             id: device,
             device,
             kind: kind.into(),
+            top: 0,
         };
         FileSystems {
             mounts: mounts.iter().map(mount).collect(),

@@ -1,11 +1,11 @@
 //! Plans the mappings and the patches that lead the stat calls of a blank to its shim, makes them, and takes them back.
 
-use super::calls::{Code, Search, code};
+use super::calls::{Code, Program, Search, code};
 use dunlin_process::error::{During, RestoreError};
-use dunlin_process::image::ProcessImage;
 use dunlin_process::space::Space;
 use dunlin_process::tracee::Tracee;
 use dunlin_process::tracee::code::{free_places, mmap_arguments};
+use dunlin_sys::foothold::Foothold;
 use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::script::Script;
@@ -28,13 +28,13 @@ const MAX_AREAS: usize = 32;
 pub(super) struct Calls(BTreeMap<[u64; 4], Result<CallSites, String>>);
 
 fn key(code: &Code<'_>) -> [u64; 4] {
-    [code.start, code.end, code.offset, code.file.inode]
+    [code.start, code.end, code.offset, code.inode]
 }
 
 impl Calls {
     /// Those that the source has found.
     pub fn sent(space: &Space, sent: &[(u64, CallSites)]) -> Calls {
-        let each = |code: Code<'_>| {
+        let each = |(code, _): (Code<'_>, _)| {
             let (_, sites) = sent.iter().find(|it| it.0 == code.start)?;
             let is_sound = sites.detours.iter().all(|it| it.is_within(code.end - code.start));
             is_sound.then(|| (key(&code), Ok(sites.clone())))
@@ -42,12 +42,12 @@ impl Calls {
         Calls(code(space).filter_map(each).collect())
     }
 
-    fn complete(&mut self, dir: &ProcDir, image: &ProcessImage) {
-        let mut search = Search::new(dir, image);
-        for code in code(&image.space) {
+    pub fn complete(&mut self, dir: &ProcDir, program: &Program<'_>) {
+        let mut search = Search::new(dir, program.rights.clone());
+        for code in &program.code {
             self.0
-                .entry(key(&code))
-                .or_insert_with(|| search.find(&code).map_err(|error| error.to_string()));
+                .entry(key(code))
+                .or_insert_with(|| search.find(code).map_err(|error| error.to_string()));
         }
     }
 }
@@ -76,7 +76,7 @@ impl Installation {
     /// `table` is that of the shim which the process has. The calls that lead to `legacy` shims are taken over.
     pub fn plan(
         (host, memory): (i32, &File),
-        image: &ProcessImage,
+        program: &Program<'_>,
         calls: &mut Calls,
         table: Option<u64>,
         legacy: &BTreeSet<u64>,
@@ -86,10 +86,10 @@ impl Installation {
             table,
             ..Installation::default()
         };
-        calls.complete(&dir, image);
-        for code in code(&image.space) {
-            let path = code.file.as_path().display();
-            let sites = match &calls.0[&key(&code)] {
+        calls.complete(&dir, program);
+        for code in &program.code {
+            let path = code.path.display();
+            let sites = match &calls.0[&key(code)] {
                 Ok(sites) => sites,
                 Err(error) => {
                     planned.flaw = Some(format!("{path} cannot be searched for stat(2) calls: {error}"));
@@ -112,13 +112,12 @@ impl Installation {
             }
         }
         if !wanted.is_empty() {
-            planned.place(&wanted, maps::parse(&dir.bytes("maps")?)?, &image.space);
+            planned.place(&wanted, maps::parse(&dir.bytes("maps")?)?, program.heap_end);
         }
         Ok(planned)
     }
 
-    fn place(&mut self, mut wanted: &[(u64, &Detour)], mut mappings: Vec<maps::Mapping>, space: &Space) {
-        let [.., brk, _, _, _, _, _] = space.layout;
+    fn place(&mut self, mut wanted: &[(u64, &Detour)], mut mappings: Vec<maps::Mapping>, brk: u64) {
         let address = |(base, detour): &(u64, &Detour)| base + detour.replaced().0;
         while let Some(near) = wanted.first().map(address) {
             let (some, rest) =
@@ -160,19 +159,19 @@ impl Installation {
             return Ok(());
         }
         let new_shim = self.new_shim();
-        if let Err(error) = self.map(tracee, new_shim) {
+        if let Err(error) = self.map(tracee) {
             self.flaw = Some(format!("its shim cannot be mapped: {error}"));
             self.table.take_if(|_| new_shim.is_some());
             self.areas.clear();
             return Ok(());
         }
-        self.write(tracee, memory)
+        self.write(memory).during(tracee.pid, DOING)
     }
 
     /// Like [`Installation::make`], but it can be [taken back](Installation::take_back). If the process may not map that
     /// much, the freeze tries again.
     pub fn make_ahead(&mut self, tracee: &Tracee, memory: &File) -> Result<(), RestoreError> {
-        if self.map(tracee, self.new_shim()).is_err() {
+        if self.map(tracee).is_err() {
             return self.unmap(tracee);
         }
         let pagemap = vmcopy::open_pagemap(tracee.host).during(tracee.pid, DOING)?;
@@ -190,7 +189,7 @@ impl Installation {
         if let Some(shim) = self.new_shim() {
             vmcopy::write(memory, shim + PAGE, &[0]).during(tracee.pid, DOING)?;
         }
-        self.write(tracee, memory)
+        self.write(memory).during(tracee.pid, DOING)
     }
 
     /// Leaves the blank as it was before [`Installation::make_ahead`].
@@ -244,8 +243,9 @@ impl Installation {
         tracee.run(tracee.host, script, DOING)
     }
 
-    fn write(&self, tracee: &Tracee, memory: &File) -> Result<(), RestoreError> {
-        let write = |address, bytes: &[u8]| vmcopy::write(memory, address, bytes).during(tracee.pid, DOING);
+    /// The [mappings](Installation::mappings) must exist.
+    pub fn write(&self, memory: &File) -> io::Result<()> {
+        let write = |address, bytes: &[u8]| vmcopy::write(memory, address, bytes);
         if let Some(shim) = self.new_shim() {
             write(shim, stat_shim::code())?;
         }
@@ -259,19 +259,24 @@ impl Installation {
         Ok(())
     }
 
-    fn map(&self, tracee: &Tracee, new_shim: Option<u64>) -> Result<(), RestoreError> {
-        let mut script = Script::new(&tracee.foothold.arena);
+    fn map(&self, tracee: &Tracee) -> Result<(), RestoreError> {
+        tracee.run(tracee.host, self.mappings(&tracee.foothold), DOING)
+    }
+
+    /// The calls that map its areas.
+    pub fn mappings<'a>(&self, foothold: &'a Foothold) -> Script<'a> {
+        let mut script = Script::new(&foothold.arena);
         for area in &self.areas {
             script.call("mmap", nr::MMAP, &mmap_arguments(area.start, area.end - area.start));
         }
-        if let Some(shim) = new_shim {
+        if let Some(shim) = self.new_shim() {
             script.call(
                 "mprotect",
                 nr::MPROTECT,
                 &[shim + PAGE, table::BYTES, ProtFlags::READ.bits().into()],
             );
         }
-        tracee.run(tracee.host, script, DOING)
+        script
     }
 
     /// See [`Stubs::twin`].

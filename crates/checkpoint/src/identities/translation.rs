@@ -1,5 +1,6 @@
 //! Gives a blank its shim, and the rules for this node.
 
+use super::calls::Program;
 use super::devices::Pairing;
 use super::installation::{Calls, DOING, Installation};
 use super::subject::{Subject, is_code, tables};
@@ -175,7 +176,8 @@ impl Translation {
 
     fn plan(&mut self, blank: &Arriving<'_>, table: Option<u64>) -> Result<Installation, RestoreError> {
         let (legacy, process) = (self.subject(blank).legacy_shims(), (blank.tracee.host, blank.memory));
-        Installation::plan(process, blank.image, &mut self.calls, table, &legacy).during(blank.tracee.pid, DOING)
+        Installation::plan(process, &Program::of(blank.image), &mut self.calls, table, &legacy)
+            .during(blank.tracee.pid, DOING)
     }
 
     fn subject<'a>(&self, blank: &Arriving<'a>) -> Subject<'a> {
@@ -223,7 +225,7 @@ fn legacy_table(pid: Pid, subject: &Subject<'_>, essence: &Essence) -> Result<Op
     }))
 }
 
-fn fetch(host: i32, address: u64, len: usize) -> Option<Vec<u8>> {
+pub(super) fn fetch(host: i32, address: u64, len: usize) -> Option<Vec<u8>> {
     let mut bytes = vec![0; len];
     (vmcopy::gather(host, &[Span { address, len }], &mut bytes) == Ok(len)).then_some(bytes)
 }

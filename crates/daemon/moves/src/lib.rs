@@ -70,9 +70,6 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
-/// The nonce that stands for an examination or an eviction, in place of a real move.
-const EXAMINATION: u64 = 0;
-
 /// The number of seccomp filters that every process of the nest inherits from init.
 const NEST_FILTERS: usize = 1;
 /// The largest number of descriptors that the daemon has open for each process of a move.

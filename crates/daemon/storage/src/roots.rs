@@ -12,6 +12,8 @@ mod service;
 mod sleepers;
 mod sockets;
 mod volumes;
+
+pub(crate) use volumes::VolumeMount;
 pub mod waits;
 
 pub use root::Root;

@@ -7,7 +7,10 @@ mod ahead;
 mod commands;
 mod handover;
 mod images;
+mod natives;
 mod paths;
+mod plain;
+mod seats;
 
 pub use ahead::CopiesAhead;
 pub use images::FETCHED_WITHIN;
@@ -71,6 +74,8 @@ pub struct Volumes {
     voting: Mutex<()>,
     /// Held while an image is fetched or copied.
     expecting: Mutex<()>,
+    /// Held while a volume changes between its plain directory and its view.
+    switching: Mutex<()>,
     is_hurried: AtomicBool,
 }
 
@@ -90,6 +95,7 @@ impl Volumes {
             attempts: Mutex::default(),
             voting: Mutex::default(),
             expecting: Mutex::default(),
+            switching: Mutex::default(),
             is_hurried: AtomicBool::new(false),
         })
     }
@@ -107,9 +113,10 @@ impl Volumes {
         self.serve_commands(handlers);
         self.serve_handovers(handlers);
         self.serve_images(handlers);
+        self.serve_switches(handlers);
     }
 
-    /// Mounts the volumes, and starts two timers. Calls wait for the one that follows the votes, so it does nothing else.
+    /// Mounts the volumes, and starts the timers. Calls wait for the one that follows the votes, so it does nothing else.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
         self.mount_all();
         let when_any = || {
@@ -125,6 +132,8 @@ impl Volumes {
                 true => Next::Idle,
                 false => Next::Within(LOOK_EVERY),
             })?;
+        let views = Timer::new("views of volumes").woken_by(self.roots.news_of_volumes());
+        views.start(self, |this| this.cover_wanted())?;
         Timer::new("volumes").polls(LOOK_EVERY, when_any()).start(self, |this| {
             this.mount_all();
             if !this.tasks.peers.members.table().register.volumes.is_empty() {
@@ -260,6 +269,9 @@ impl Volumes {
             let id = self.permitted(path, uid)?.id;
             let checked = self.mount(id).and_then(|()| self.roots.check_volume(id, mounts));
             let message = |error| format!("{} cannot use the volume {path}: {error}", self.tasks.config.name);
+            if checked.is_ok() && mounts.is_none() {
+                self.make_plain(id);
+            }
             checked
                 .map(|()| id)
                 .map_err(|error| failure(FailureKind::Other, message(error), Some(SEE_LIST)))
@@ -302,6 +314,7 @@ impl Volumes {
         self.roots
             .check_volume(id, Some(self.roots.open(file_root)?.namespace()))?;
         let Some(owner) = self.owner(id).filter(|it| *it != self.tasks.peers.own()) else {
+            self.cover_for_arrival(id);
             return Ok(());
         };
         let taken = self.tasks.peers.ask(owner, &MeasureVolume(id));

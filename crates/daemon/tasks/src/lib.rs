@@ -17,3 +17,6 @@ mod tasks;
 
 pub use intake::Intake;
 pub use tasks::Tasks;
+
+/// The nonce with which an examination or another short stop reserves a process, in place of a real move.
+pub const EXAMINATION: u64 = 0;

@@ -4,13 +4,15 @@ use super::{Mounted, attach, identify, look_up, new_view};
 use crate::control::{FileSet, Order, VolumeOrder};
 use crate::link::Link;
 use dunlin_proto::volumes::VolumeId;
-use dunlin_sys::namespace::in_mounts;
-use rustix::fs::{self, Mode, OFlags, StatVfsMountFlags};
-use rustix::mount::{self, MountAttrFlags, OpenTreeFlags, UnmountFlags};
+use dunlin_sys::namespace::{attach_mount, in_mounts};
+use rustix::fs::{self, AtFlags, Mode, OFlags, StatVfsMountFlags, StatxFlags};
+use rustix::mount::{self, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+
+const CACHED: AtFlags = AtFlags::EMPTY_PATH.union(AtFlags::STATX_DONT_SYNC);
 
 impl Mounted {
     /// A view of a volume that the service has opened. It is in no directory before [`Mounted::cover`].
@@ -42,6 +44,42 @@ impl Mounted {
         attach(&self.root, directory, self.namespace.as_fd())
     }
 
+    /// The same for a plain directory that is mounted already, and stays on top.
+    pub fn slide_beneath(&self, directory: &OwnedFd) -> io::Result<()> {
+        let how = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        let slide = || mount::move_mount(&self.root, "", directory, "", how | MoveMountFlags::MOVE_MOUNT_BENEATH);
+        in_mounts(self.namespace.as_fd(), || Ok(slide()?))
+    }
+
+    /// Puts the plain directory on top of this view, which is at a path below `root`.
+    pub fn uncover(&self, root: BorrowedFd<'_>, path: &Path, directory: &OwnedFd) -> io::Result<()> {
+        let top = self.found_at(root, path).ok_or(io::ErrorKind::NotFound)?;
+        let mount_of = |it: &OwnedFd| fs::statx(it, "", CACHED, StatxFlags::MNT_ID).map(|it| it.stx_mnt_id);
+        if mount_of(&top)? != mount_of(&self.root)? {
+            return detach(&top, self.namespace.as_fd(), UnmountFlags::empty());
+        }
+        stack(self.copy_of(directory)?, (&top, self.namespace.as_fd()), directory)
+    }
+
+    /// Mounts a part of this volume on top of a mount that shows the same without the view, and with its flags.
+    /// The files that programs have of that mount keep their paths.
+    pub fn cover_again(&self, part: &Path, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
+        stack(self.copy_of(&look_up(&self.root, part)?)?, (place, namespace), place)
+    }
+
+    fn copy_of(&self, file: &OwnedFd) -> io::Result<OwnedFd> {
+        let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        in_mounts(self.namespace.as_fd(), || Ok(mount::open_tree(file, "", how)?))
+    }
+
+    /// Like [`Mounted::seen_from`], for a nest in which the plain directory is on top.
+    pub fn seen_below(&self, root: BorrowedFd<'_>, path: &Path) -> io::Result<Mounted> {
+        Ok(Mounted {
+            hidden: Some((path.into(), self.root.try_clone()?)),
+            ..self.seen_from(self.namespace.as_fd(), root)?
+        })
+    }
+
     /// The top of this volume, if a path below `root` leads to it.
     pub fn found_at(&self, root: BorrowedFd<'_>, path: &Path) -> Option<OwnedFd> {
         look_up(root, path)
@@ -55,6 +93,7 @@ impl Mounted {
             namespace: namespace.try_clone_to_owned()?,
             root: root.try_clone_to_owned()?,
             others: self.others.clone(),
+            hidden: None,
             ..*self
         })
     }
@@ -64,12 +103,7 @@ impl Mounted {
         if self.found_at(view.root.as_fd(), path).is_some() {
             return Ok(());
         }
-        let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-        view.graft(
-            link,
-            &in_mounts(self.namespace.as_fd(), || Ok(mount::open_tree(&self.root, "", how)?))?,
-            path,
-        )
+        view.graft(link, &self.copy_of(&self.root)?, path)
     }
 
     /// Undoes [`Mounted::show_in`].
@@ -87,11 +121,37 @@ pub fn unmount(top: &OwnedFd, nest: BorrowedFd<'_>) -> io::Result<()> {
     detach(top, nest, UnmountFlags::FORCE)
 }
 
+/// Attaches a mount, and gives it the flags that the mount of `model` has. No device can be opened there.
+fn stack(tree: OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>), model: &OwnedFd) -> io::Result<()> {
+    let kept = StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC;
+    // mount(2) has the same bits.
+    let flags = MountFlags::from_bits_truncate((fs::fstatvfs(model)?.f_flag & kept).bits() as u32);
+    by_name(&tree, namespace, |name| {
+        attach_mount(&tree, place)?;
+        Ok(mount::mount_remount(
+            name,
+            flags | MountFlags::NODEV | MountFlags::BIND,
+            "",
+        )?)
+    })
+}
+
 fn detach(top: &OwnedFd, namespace: BorrowedFd<'_>, how: UnmountFlags) -> io::Result<()> {
+    by_name(top, namespace, |name| {
+        Ok(mount::unmount(name, how | UnmountFlags::DETACH)?)
+    })
+}
+
+/// Gives `act` a path of a descriptor, in a mount namespace.
+fn by_name(
+    file: &OwnedFd,
+    namespace: BorrowedFd<'_>,
+    act: impl FnOnce(String) -> io::Result<()> + Send,
+) -> io::Result<()> {
     // The nest's /proc does not show the daemon.
     let own = fs::open("/proc/self/fd", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     in_mounts(namespace, || {
         rustix::process::fchdir(&own)?;
-        Ok(mount::unmount(top.as_raw_fd().to_string(), how | UnmountFlags::DETACH)?)
+        act(file.as_raw_fd().to_string())
     })
 }

@@ -35,8 +35,11 @@ impl Covers {
         if lock(&self.0).is_empty() {
             return Ok(found);
         }
-        let Inode(device, _) = Inode::of(&stat_at(&found, b"")?);
-        match lock(&self.0).values().find(|it| it.0 == device) {
+        let file = Inode::of(&stat_at(&found, b"")?);
+        match lock(&self.0)
+            .values()
+            .find(|it| it.0 == file.0 || it.1.key.inode() == file)
+        {
             Some((_, covered)) => fcntl_dupfd_cloexec(&covered.file, 0),
             None => Ok(found),
         }

@@ -1,5 +1,6 @@
 //! Hands what the clients of a volume hold from one server to the next. All numbers stay, so the clients notice nothing.
 
+use super::positions::Unlisted;
 use super::table::{Holds, InodeEntry, Records, stat_of};
 use super::{Server, Session, link_of, locks};
 use dunlin_files::local::Inode;
@@ -16,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// How long a reply may still be on its way to a client.
 const SENT_WITHIN: Duration = Duration::from_secs(1);
+/// The most names in one [`SessionState::Unlisted`].
+const NAMES_AT_ONCE: usize = 4096;
 
 /// One thing that a server keeps. Each comes after those that it names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +67,8 @@ pub enum SessionState {
     Claim { holder: u64, node: u64 },
     /// It has pages of the selected file.
     Permit { holder: u64, node: u64, writes: bool },
+    /// An opening of a directory has these names yet to list, among others, from this offset on.
+    Unlisted { opening: u64, offset: u64, names: Vec<u64> },
 }
 
 /// The number of a [`SessionState::Node`] or a [`SessionState::Opening`].
@@ -163,6 +168,11 @@ impl Server {
         let (sessions, mut all) = (lock(&self.sessions).clone(), Vec::new());
         let about = |file: &OwnedFd| Result::Ok((Some(Inode::of(&stat_of(file)?)), fs::fcntl_getfl(file)?.bits()));
         for (number, opening) in self.table.lockers() {
+            if let Some(rest) = &*lock(&opening.unlisted) {
+                let (opening, offset, names) = (number, rest.offset, Vec::from_iter(rest.names.iter().copied()));
+                let parts = names.chunks(NAMES_AT_ONCE).chain([&[][..]]).map(<[u64]>::to_vec);
+                all.extend(parts.map(|names| (None, SessionState::Unlisted { opening, offset, names })));
+            }
             let each = locks::all_of(&opening.file)?.into_iter();
             all.extend(each.map(|(locker, lock)| {
                 (
@@ -242,6 +252,12 @@ impl Server {
                     Locker::Whole => locks::set_whole(&opening.file, lock)?,
                     Locker::Description | Locker::Process(_) => locks::set(&opening.file, lock)?,
                 }
+            }
+            SessionState::Unlisted { opening, offset, names } => {
+                let opening = self.table.opening(opening)?;
+                opening.may_have_locks.store(true, Ordering::Relaxed);
+                let (mut rest, none) = (lock(&opening.unlisted), Default::default());
+                rest.get_or_insert(Unlisted { offset, names: none }).names.extend(names);
             }
             SessionState::Record { of, lock } => locks::set(&*self.table.records(of).ok_or(Errno::INVAL)?, lock)?,
             SessionState::Claim { holder, node } => {

@@ -1,24 +1,19 @@
 //! Lists the directories of a volume in an order that each owner has: the offset after an entry is a hash of its name.
 
+use super::positions::{DOTS, is_native_end, offset_after};
 use super::table::stat_of;
 use super::{CallContext, link_of};
 use dunlin_files::local::{Inode, is_reserved, stat_at};
 use dunlin_files::wire::{ListedEntry, MAX_DATA, ROOT};
 use dunlin_sys::mutex::lock;
-use rustix::fs::{self, FileType, Mode, OFlags, RawDir, SeekFrom};
+use rustix::fs::{self, FileType, Mode, OFlags};
 use rustix::io::{Errno, Result};
 use std::collections::VecDeque;
-use std::mem::MaybeUninit;
-use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 /// How many listings are kept for their next call.
 const MOST_KEPT: usize = 8;
-/// The offset after `.` and `..`.
-const DOTS: u64 = 2;
-/// The offsets after other names. Any further offset is one that the directory's own file system has given to its end.
-const HASHES: RangeInclusive<u64> = 1 << 32..=(u64::MAX >> 2) + DOTS + 1;
 
 /// Offsets, each with its name and its inode number.
 type Sorted = Arc<Vec<(u64, Vec<u8>, u64)>>;
@@ -50,29 +45,6 @@ impl Listings {
     }
 }
 
-fn offset_after(name: &[u8]) -> u64 {
-    if let b"." | b".." = name {
-        return name.len() as u64;
-    }
-    let hash = blake3::hash(name);
-    ((u64::from_le_bytes(std::array::from_fn(|i| hash.as_bytes()[i])) >> 2) + DOTS + 1).max(*HASHES.start())
-}
-
-/// Fails with EAGAIN unless a directory that a stopped program has opened without the view is unread, or read to its end.
-pub(crate) fn check_native(directory: &OwnedFd) -> Result<()> {
-    let offset = fs::tell(directory)?;
-    if offset == 0 {
-        return Ok(());
-    }
-    let mut room = [MaybeUninit::uninit(); 1024];
-    // A deleted directory gives ENOENT.
-    let has_more = !matches!(RawDir::new(directory, &mut room).next(), None | Some(Err(Errno::NOENT)));
-    fs::seek(directory, SeekFrom::Start(offset))?;
-    (!has_more && !HASHES.contains(&offset))
-        .then_some(())
-        .ok_or(Errno::AGAIN)
-}
-
 impl CallContext<'_> {
     pub(super) fn list_sorted(
         &self,
@@ -84,12 +56,19 @@ impl CallContext<'_> {
         /// An entry of FUSE without its name.
         const HEADER: usize = 24;
         let opening = self.table.held_opening(self.holder, number)?;
-        if offset > DOTS && !HASHES.contains(&offset) {
+        let mut unlisted = lock(&opening.unlisted);
+        unlisted.take_if(|_| offset == 0);
+        let offset = unlisted.as_ref().filter(|it| it.offset == offset).map_or(offset, |_| 0);
+        if is_native_end(offset) {
             return Ok(Vec::new());
         }
         let sorted = kept.get(number, &opening.file, offset)?;
+        let is_due = |it: &&(u64, Vec<u8>, u64)| unlisted.as_ref().is_none_or(|rest| rest.names.contains(&it.0));
         let (mut room, mut entries) = ((length as usize).min(MAX_DATA / 4), Vec::new());
-        for (next, name, inode) in &sorted[sorted.partition_point(|it| it.0 <= offset)..] {
+        for (next, name, inode) in sorted[sorted.partition_point(|it| it.0 <= offset)..]
+            .iter()
+            .filter(is_due)
+        {
             // A lookup of `..` would enter the volume's own mount.
             let (file, mode) = match (*next > DOTS).then(|| stat_at(&opening.file, name)) {
                 _ if opening.node == ROOT && is_reserved(name) => continue,

@@ -1,12 +1,12 @@
 //! What the server of a volume has beside that of a file root. Its own node is a client too, and no other one caches.
 
-use super::Server;
 use super::listings::Listings;
 use super::offsets::Offsets;
 use super::own_cache::OwnCache;
 use super::table::Table;
 use super::tracking::Tracking;
 use super::turnstile::{Pass, Passage, Turnstile};
+use super::{CallContext, Server};
 use dunlin_files::barrier::Flag;
 use dunlin_files::errno;
 use dunlin_files::wire::{FileCall, FileReply, FileRequest, Greeting, MAX_FRAME};
@@ -16,7 +16,7 @@ use dunlin_sys::mutex::lock;
 use rustix::io::{Errno, Result};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 #[derive(Default)]
@@ -24,6 +24,9 @@ pub(crate) struct Movable {
     pub turnstile: Turnstile,
     pub tracking: Tracking,
     pub(super) listings: Listings,
+    /// It is called for each call that programs without the view would not take part in.
+    /// It returns whether there may be such programs.
+    pub on_conflict: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl Server {
@@ -31,9 +34,7 @@ impl Server {
     /// directory `was_plain` while they ran.
     pub fn for_volume(&self, directory: OwnedFd, was_plain: bool) -> io::Result<Arc<Server>> {
         let movable = Movable::default();
-        if !was_plain {
-            movable.turnstile.cache.allow();
-        }
+        movable.turnstile.cache.allow(!was_plain);
         Ok(Arc::new(Server {
             table: Table::new(directory)?,
             offsets: Offsets::new(Flag::new()?),
@@ -91,5 +92,30 @@ impl Server {
         let mut context = self.context(&session, request.rights.as_ref());
         context.is_local = true;
         Ok(context.answer_owner(request.call).map_err(Errno::raw_os_error))
+    }
+}
+
+impl CallContext<'_> {
+    /// Mapped pages, named pipes, sockets and watches belong to one inode of a kernel. So they work only if all use the view.
+    pub(super) fn note_conflict(&self, call: &FileCall) {
+        let conflicts = match *call {
+            FileCall::Permit { .. } => true,
+            FileCall::Lookup(_) | FileCall::Open { .. } | FileCall::Create { .. } => self.is_local,
+            _ => false,
+        };
+        if conflicts {
+            self.ask_for_view();
+        }
+    }
+
+    /// Whether the programs of several kernels may use this named pipe.
+    pub(super) fn is_pipe_contested(&self, node: u64) -> bool {
+        self.movable.is_some() && (self.ask_for_view() || self.table.has_several_holders(node))
+    }
+
+    fn ask_for_view(&self) -> bool {
+        self.movable
+            .and_then(|it| it.on_conflict.get())
+            .is_some_and(|tell| tell())
     }
 }

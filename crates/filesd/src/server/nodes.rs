@@ -23,7 +23,7 @@ impl CallContext<'_> {
         let file = &held.file;
         Ok(NodeAttributes {
             node,
-            is_contested: held.kind == FileType::Fifo && self.movable.is_some() && self.table.has_several_holders(node),
+            is_contested: held.kind == FileType::Fifo && self.is_pipe_contested(node),
             ..self.describe(file, &stat_of(file)?)
         })
     }

@@ -69,9 +69,9 @@ pub(super) fn is_harmless(call: &FileCall) -> bool {
 }
 
 impl OwnCache {
-    /// No program has the files from before they became a volume. It would change them unseen.
-    pub fn allow(&self) {
-        lock(&self.state).is_allowed = true;
+    /// It is allowed while no program uses the files without the view. That would change them unseen.
+    pub fn allow(&self, is_allowed: bool) {
+        lock(&self.state).is_allowed = is_allowed;
         self.changed.notify_all();
     }
 
@@ -182,7 +182,7 @@ mod tests {
         let cache = OwnCache::default();
         cache.set_serving(true);
         assert!(cache.begin(Duration::ZERO).is_none());
-        cache.allow();
+        cache.allow(true);
         let first = cache
             .begin(Duration::ZERO)
             .and_then(|_period| cache.period_and_era())

@@ -65,6 +65,7 @@ pub(crate) struct OpenFile {
     pub writes_through: AtomicBool,
     /// Whether a program has brought it, or a lock of it was ever asked for.
     pub may_have_locks: AtomicBool,
+    pub unlisted: Mutex<Option<super::positions::Unlisted>>,
     inode: OnceLock<Inode>,
 }
 
@@ -78,6 +79,7 @@ impl OpenFile {
             rhythm: Mutex::default(),
             writes_through: AtomicBool::new(false),
             may_have_locks: AtomicBool::new(false),
+            unlisted: Mutex::default(),
             inode: OnceLock::new(),
         }
     }

@@ -67,6 +67,7 @@ impl Service {
             }
             VolumeOrder::AwaitHandover => volume?.await_handover(MOMENT),
             VolumeOrder::Bypass => *bypass = Some(volume?.bypass()?),
+            VolumeOrder::Covered(obstacle) => volume?.covered(obstacle)?,
             VolumeOrder::Forget => {
                 self.server.covers.remove(id);
                 lock(&self.marks).remove(&id);

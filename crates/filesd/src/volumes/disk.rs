@@ -2,19 +2,22 @@
 //!
 //! The directory is never renamed, because it may be a mount point. Its entries go to and from `.dunlin-volume/copy`.
 //! `.dunlin-volume/state` lies with the files, so that a disk that is not mounted does not pass for an empty volume.
+//! While programs use the plain directory, they must not see that name. So it is *folded*: an extended attribute has the state.
 
 use super::steps::Spot;
 use super::tree::protections::{self, Protections};
-use super::tree::{Tree, names_in, properties_of, reopen, set_properties};
+use super::tree::{FOLDED, Tree, names_in, properties_of, reopen, set_properties};
 use dunlin_files::control::VolumeSetup;
 use dunlin_files::local::{VOLUME_DIRECTORY, file_system, is_reserved, link_of, stat_at};
 use dunlin_files::wire::FileTime;
 use dunlin_proto::form;
 use dunlin_proto::volumes::{CopyKind, VolumeId};
-use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags, StatxFlags};
-use rustix::io::Errno;
+use dunlin_sys::mutex::lock;
+use rustix::fs::{self, AtFlags, FallocateFlags, Mode, OFlags, RenameFlags, XattrFlags};
+use rustix::io::{DupFlags, Errno};
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The first word of the file `state`. The volume's number, the kind of the copy and the epoch follow.
@@ -29,6 +32,7 @@ const KINDS: [((CopyKind, bool), &str); 5] = [
 ];
 /// So many entries are renamed while the calls are held.
 const FEW_ENTRIES: usize = 128;
+const BALLAST_BYTES: u64 = 64 << 10;
 pub(super) const COPY: &str = dunlin_files::local::VOLUME_COPY;
 pub(super) const SPARE: &str = "spare";
 /// The file with the [`Protections`] of a whole copy, if that has any. Its name ends in its version.
@@ -38,8 +42,11 @@ pub(super) struct Disk {
     id: VolumeId,
     user: u32,
     directory: OwnedFd,
-    /// `.dunlin-volume`, which only root can enter.
-    private: OwnedFd,
+    /// `.dunlin-volume`, which only root can enter. Its number never changes. It leads nowhere while the volume is folded.
+    private: Mutex<OwnedFd>,
+    is_folded: AtomicBool,
+    /// Meanwhile this file without a name keeps room for that directory.
+    ballast: Mutex<Option<OwnedFd>>,
     is_placed: AtomicBool,
     /// Whether it is an overlay on the image of a container.
     pub is_layer: bool,
@@ -53,6 +60,22 @@ fn subdirectory(above: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
         ),
         Err(error) => Err(error.into()),
     }
+}
+
+fn private_of(directory: &OwnedFd) -> io::Result<OwnedFd> {
+    let private = subdirectory(directory, VOLUME_DIRECTORY)?;
+    let stat = fs::fstat(&private)?;
+    match (stat.st_uid, stat.st_mode & 0o077) {
+        (0, 0) => Ok(private),
+        _ => Err(io::Error::other(format!(
+            "its {VOLUME_DIRECTORY} must belong to root, with mode 700"
+        ))),
+    }
+}
+
+/// Something below which no name can be opened.
+fn nowhere() -> io::Result<OwnedFd> {
+    Ok(fs::open("/dev/null", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
 }
 
 fn entries_of(directory: &OwnedFd) -> io::Result<impl Iterator<Item = Vec<u8>> + use<>> {
@@ -89,26 +112,31 @@ impl Disk {
         } = setup;
         file_system(directory).ok_or_else(|| io::Error::other("it is not on a local file system"))?;
         let directory = reopen(&Tree { top: directory, user }.open(b"")?.0, OFlags::DIRECTORY)?;
-        if !is_new && fs::statat(&directory, VOLUME_DIRECTORY, AtFlags::SYMLINK_NOFOLLOW).is_err() {
+        let mut folded = [0; 128];
+        let folded =
+            fs::fgetxattr(&directory, FOLDED, &mut folded[..]).map(|length| String::from_utf8_lossy(&folded[..length]));
+        // A copy of the directory may have the attribute of another volume.
+        let folded = folded.ok().and_then(|it| parse(&it)).filter(|it| it.0 == id);
+        if !is_new && folded.is_none() && fs::statat(&directory, VOLUME_DIRECTORY, AtFlags::SYMLINK_NOFOLLOW).is_err() {
             check_empty(&directory)?;
-        }
-        let private = subdirectory(&directory, VOLUME_DIRECTORY)?;
-        let stat = fs::fstat(&private)?;
-        if (stat.st_uid, stat.st_mode & 0o077) != (0, 0) {
-            return Err(io::Error::other(format!(
-                "its {VOLUME_DIRECTORY} must belong to root, with mode 700"
-            )));
         }
         let disk = Disk {
             id,
             user,
+            private: Mutex::new(if folded.is_some() {
+                nowhere()?
+            } else {
+                private_of(&directory)?
+            }),
             directory,
-            private,
+            is_folded: AtomicBool::new(folded.is_some()),
+            ballast: Mutex::default(),
             is_placed: AtomicBool::new(false),
             is_layer,
         };
         let unreadable = || io::Error::other(format!("{VOLUME_DIRECTORY}/state is damaged, or of a later version"));
         let stored = match std::fs::read_to_string(disk.path("state")) {
+            _ if folded.is_some() => folded,
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             text => Some(parse(&text?).ok_or_else(unreadable)?),
         };
@@ -141,22 +169,90 @@ impl Disk {
         }
     }
 
-    /// For a layer: a time before the ctime of each file that is no longer the image's.
-    pub fn layered_at(&self) -> Option<FileTime> {
-        let stat = fs::statx(&self.directory, "", AtFlags::EMPTY_PATH, StatxFlags::BTIME).ok();
-        let born = stat
-            .filter(|it| it.stx_mask & StatxFlags::BTIME.bits() != 0)
-            .map(|it| it.stx_btime);
-        self.is_layer.then(|| born.map_or((0, 0), |it| (it.tv_sec, it.tv_nsec)))
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", link_of(&*lock(&self.private)))
     }
 
-    fn path(&self, name: &str) -> String {
-        format!("{}/{name}", link_of(&self.private))
+    fn private(&self) -> io::Result<OwnedFd> {
+        lock(&self.private).try_clone()
+    }
+
+    fn set_private(&self, private: OwnedFd) -> io::Result<()> {
+        Ok(rustix::io::dup3(private, &mut lock(&self.private), DupFlags::CLOEXEC)?)
+    }
+
+    pub fn is_folded(&self) -> bool {
+        self.is_folded.load(Ordering::Relaxed)
+    }
+
+    /// Takes `.dunlin-volume` out of a live directory. It fails if programs would see another name that the view hides.
+    pub fn fold(&self, epoch: u64) -> io::Result<()> {
+        let private = names_in(&self.private()?).unwrap_or_default();
+        let is_known = |name: &Vec<u8>| {
+            ["state", COPY, SPARE, PROTECTIONS]
+                .iter()
+                .any(|it| it.as_bytes() == name)
+        };
+        let is_other = |name: &Vec<u8>| is_reserved(name) && (self.is_folded() || name != VOLUME_DIRECTORY.as_bytes());
+        if self.has_copy() || !private.iter().all(is_known) || names_in(&self.directory)?.iter().any(is_other) {
+            return Err(io::Error::other("it has lost+found, or files that were set aside"));
+        }
+        let ballast = fs::openat(
+            &self.directory,
+            ".",
+            OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
+            Mode::empty(),
+        );
+        *lock(&self.ballast) = ballast
+            .ok()
+            .filter(|it| fs::fallocate(it, FallocateFlags::empty(), 0, BALLAST_BYTES).is_ok());
+        if self.is_folded() {
+            return Ok(());
+        }
+        self.write_attribute(&self.line("live", epoch))?;
+        self.is_folded.store(true, Ordering::Relaxed);
+        self.unnoticed(|| self.remove_private())?;
+        self.set_private(nowhere()?)
+    }
+
+    /// Changes an entry that programs do not know of, and keeps the directory's time of modification.
+    fn unnoticed<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let (before, done) = (fs::fstat(&self.directory)?, change()?);
+        let time = |tv_sec, tv_nsec| fs::Timespec { tv_sec, tv_nsec };
+        let times = fs::Timestamps {
+            last_access: time(0, fs::UTIME_OMIT),
+            last_modification: time(before.st_mtime, before.st_mtime_nsec as _),
+        };
+        Ok(fs::futimens(&self.directory, &times).map(|()| done)?)
+    }
+
+    pub fn unfold(&self, epoch: u64) -> io::Result<()> {
+        lock(&self.ballast).take();
+        self.set_private(self.unnoticed(|| private_of(&self.directory))?)?;
+        self.aside(COPY)?;
+        self.write_file(&self.line("live", epoch))?;
+        fs::fsync(&self.directory)?;
+        fs::fremovexattr(&self.directory, FOLDED)?;
+        fs::fsync(&self.directory)?;
+        self.is_folded.store(false, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn write_attribute(&self, line: &str) -> io::Result<()> {
+        fs::fsetxattr(&self.directory, FOLDED, line.as_bytes(), XattrFlags::empty())?;
+        Ok(fs::fsync(&self.directory)?)
+    }
+
+    fn remove_private(&self) -> io::Result<()> {
+        self.remove(COPY).and(self.remove(SPARE))?;
+        self.note_protections(&Protections::new())?;
+        std::fs::remove_file(self.path("state"))?;
+        Ok(fs::unlinkat(&self.directory, VOLUME_DIRECTORY, AtFlags::REMOVEDIR)?)
     }
 
     /// Opens [`COPY`] or [`SPARE`], and makes it if it is missing.
     pub fn aside(&self, name: &str) -> io::Result<OwnedFd> {
-        let directory = subdirectory(&self.private, name)?;
+        let directory = subdirectory(&self.private()?, name)?;
         if self.user != 0 {
             fs::fchown(&directory, Some(fs::Uid::from_raw_unchecked(self.user)), None)?;
         }
@@ -167,7 +263,7 @@ impl Disk {
         match std::fs::remove_dir_all(self.path(name)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let top = subdirectory(&self.private, name)?;
+                let top = subdirectory(&self.private()?, name)?;
                 let tree = Tree { top: &top, user: 0 };
                 protections::lift_all(tree, &tree.scan(|_| Ok(true))?)?;
                 std::fs::remove_dir_all(self.path(name))
@@ -181,7 +277,7 @@ impl Disk {
         if !all.is_empty() {
             return std::fs::write(self.path(PROTECTIONS), form::encode(&Vec::from_iter(all))?).map(|()| true);
         }
-        match fs::unlinkat(&self.private, PROTECTIONS, AtFlags::empty()) {
+        match fs::unlinkat(self.private()?, PROTECTIONS, AtFlags::empty()) {
             Err(Errno::NOENT) => Ok(false),
             removed => Ok(removed.map(|()| true)?),
         }
@@ -243,19 +339,27 @@ impl Disk {
         Ok(())
     }
 
-    /// The file has one sector and is overwritten in place, which also works on a full disk.
     fn write_word(&self, word: &str, epoch: u64) -> io::Result<()> {
-        let (line, path) = (
-            format!("{VERSION} {:19} {word:5} {epoch:19}\n", self.id.0),
-            self.path("state"),
-        );
+        match self.is_folded() {
+            true => self.write_attribute(&self.line(word, epoch)),
+            false => self.write_file(&self.line(word, epoch)),
+        }
+    }
+
+    fn line(&self, word: &str, epoch: u64) -> String {
+        format!("{VERSION} {:19} {word:5} {epoch:19}\n", self.id.0)
+    }
+
+    /// The file has one sector and is overwritten in place, which also works on a full disk.
+    fn write_file(&self, line: &str) -> io::Result<()> {
+        let path = self.path("state");
         let write = |mut file: std::fs::File| file.write_all(line.as_bytes()).and_then(|()| file.sync_data());
         if std::fs::exists(&path)? {
             return write(std::fs::File::options().write(true).open(&path)?);
         }
         write(std::fs::File::create(self.path("new"))?)?;
         std::fs::rename(self.path("new"), path)?;
-        Ok(fs::fsync(&self.private)?)
+        Ok(fs::fsync(self.private()?)?)
     }
 
     pub fn is_placed(&self) -> bool {
@@ -303,8 +407,8 @@ impl Disk {
 
     /// The ctime that a change gets now.
     pub fn stamp(&self) -> Option<FileTime> {
-        fs::fchmod(&self.private, Mode::RWXU).ok()?;
-        let time = stat_at(&self.private, b"").ok()?.stx_ctime;
+        fs::fchmod(self.private().ok()?, Mode::RWXU).ok()?;
+        let time = stat_at(&self.private().ok()?, b"").ok()?.stx_ctime;
         Some((time.tv_sec, time.tv_nsec))
     }
 
@@ -315,7 +419,7 @@ impl Disk {
 
     pub fn sync_entries(&self) -> io::Result<()> {
         fs::fsync(&self.directory)?;
-        Ok(fs::fsync(subdirectory(&self.private, COPY)?)?)
+        Ok(fs::fsync(subdirectory(&self.private()?, COPY)?)?)
     }
 
     /// What a process outside the nest has put in the way is kept under another name.
@@ -333,7 +437,7 @@ impl Disk {
                 Err(Errno::EXIST) => {
                     let stray = format!("stray-{:016x}", dunlin_sys::random());
                     tracing::warn!(name = ?String::from_utf8_lossy(&name), stray, "a file was in the way of a volume");
-                    fs::renameat(to, &name[..], &self.private, stray).and_then(|()| rename())?;
+                    fs::renameat(to, &name[..], self.private()?, stray).and_then(|()| rename())?;
                 }
                 renamed => renamed.map_err(|error| spot.blame(error))?,
             }
@@ -344,11 +448,10 @@ impl Disk {
     /// Makes it a plain directory, unless something is set aside.
     pub fn forget(&self) -> io::Result<()> {
         self.take_back(0)?;
-        if !self.has_copy() {
-            self.remove(COPY).and(self.remove(SPARE))?;
-            self.note_protections(&Protections::new())?;
-            std::fs::remove_file(self.path("state"))?;
-            fs::unlinkat(&self.directory, VOLUME_DIRECTORY, AtFlags::REMOVEDIR)?;
+        if self.is_folded() {
+            fs::fremovexattr(&self.directory, FOLDED)?;
+        } else if !self.has_copy() {
+            self.remove_private()?;
         }
         Ok(())
     }

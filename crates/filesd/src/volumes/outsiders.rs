@@ -5,7 +5,7 @@ use super::tree::{Inventory, Tree};
 use crate::daemon::Daemon;
 use crate::server::Server;
 use crate::server::blocker::OpenBlocker;
-use dunlin_files::local::Inode;
+use dunlin_files::local::{Inode, watched_by};
 use dunlin_files::wire::ROOT;
 use dunlin_sys::holders::{self, Access, Answer, FileId, Holder, Inquiry};
 use dunlin_sys::procfs::{self, ProcDir};
@@ -34,9 +34,27 @@ pub(super) struct Fence {
 }
 
 impl Outsiders<'_> {
-    /// Fails for any use by a program, which is then older than the volume, and for a writer outside the nest.
+    /// Fails for any use by a program, and for a writer outside the nest.
     pub fn check(&self, inventory: &Inventory) -> io::Result<()> {
         self.search(inventory, true)
+    }
+
+    /// The files that a process of this machine may have a shared mapping of. Only the inode numbers are compared.
+    pub fn mapped(&self, inventory: &Inventory) -> io::Result<HashSet<Inode>> {
+        let mut numbers = HashSet::new();
+        for process in procfs::pids()?.filter(|it| ProcDir::process(*it).link("exe").is_ok()) {
+            let read = move || procfs::maps::parse(&ProcDir::process(process).bytes("maps").unwrap_or_default());
+            match READ_MAPS.run(Subject::Process(process), read) {
+                Ok(Ok(all)) => numbers.extend(all.iter().filter(|it| it.shared).map(|it| it.inode)),
+                _ => return Ok(inventory.files.keys().copied().collect()),
+            }
+        }
+        Ok(inventory
+            .files
+            .keys()
+            .filter(|it| numbers.contains(&it.1))
+            .copied()
+            .collect())
     }
 
     /// Unless the files `may_have_writers`, it reads only the descriptors and working directories of programs.
@@ -53,7 +71,6 @@ impl Outsiders<'_> {
         let devices = HashSet::from_iter(files.iter().map(|it| it.0));
         let nest = rustix::fs::readlinkat(&self.root.table.any_node(ROOT)?.file, "proc/1/ns/pid", Vec::new())?;
         let mut stalled = None;
-        let is_init = |process| ProcDir::process(process).status().is_ok_and(|it| it.nest_pid() == 1);
         for process in procfs::pids()?
             .filter(|it| !self.daemon.is_ours(*it) && !holders::shares_descriptors(self.daemon.pid(), *it))
         {
@@ -62,19 +79,7 @@ impl Outsiders<'_> {
             if !is_program && !may_have_writers {
                 continue;
             }
-            let find = |files| find_use(process, is_program, files, may_have_writers.then_some(&devices));
-            let answer = match find(files.clone()) {
-                // It keeps the top of a layer for the daemon.
-                Answer::Found(_) if is_program && is_init(process) => find(Arc::new(
-                    files
-                        .iter()
-                        .copied()
-                        .filter(|it| top.is_none_or(|top| (top.0, top.1) != *it))
-                        .collect(),
-                )),
-                answer => answer,
-            };
-            match answer {
+            match find_use(process, is_program, files.clone(), may_have_writers.then_some(&devices)) {
                 Answer::None => {}
                 Answer::Found(all) => all.iter().try_for_each(blame)?,
                 Answer::Unknown => stalled = Some(process),
@@ -165,6 +170,9 @@ fn find_use(process: i32, is_program: bool, files: Arc<HashSet<FileId>>, devices
     let (mut thread, access) = (process, if is_program { Access::Any } else { Access::Write });
     for descriptor in holders::descriptors(process) {
         if files.contains(&descriptor.file) && (is_program || descriptor.has(access)) {
+            return Answer::Found(vec![descriptor.holder()]);
+        }
+        if is_program && watched_by(&descriptor).iter().any(|it| files.contains(it)) {
             return Answer::Found(vec![descriptor.holder()]);
         }
         thread = descriptor.thread;

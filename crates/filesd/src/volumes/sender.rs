@@ -1,6 +1,7 @@
 //! Copies a volume in rounds while it is used. Each round sends what has changed during the one before. The last one holds
 //! the calls.
 
+use super::Volume;
 use super::census::{Census, Difference};
 use super::content::Feed;
 use super::lead::{Aim, Lead};
@@ -11,10 +12,9 @@ use super::steps::{CopyStep, Receipt, SessionState, Shape, Spot};
 use super::tree::{Look, MAX_NAMES, Tree, properties_of, reopen};
 use crate::server::{BLOCK, Dirt, Movable, Passage, Server};
 use dunlin_files::local::{Inode, stat_at};
-use dunlin_files::wire::FileTime;
 use dunlin_transport::Channel;
 use rustix::fs::OFlags;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,8 +49,7 @@ pub(super) struct Original<'a> {
     pub outsiders: Outsiders<'a>,
     /// If the copy goes ahead of a move.
     pub lead: Option<&'a Lead>,
-    /// See [`Disk::layered_at`](super::disk::Disk::layered_at).
-    pub layered_at: Option<FileTime>,
+    pub volume: &'a Volume,
 }
 
 struct Sender<'a> {
@@ -60,8 +59,8 @@ struct Sender<'a> {
     census: Census,
     dirt: HashMap<Inode, Dirt>,
     staging: Staging,
-    /// Whether the copy has begun while a container used its layer without the view.
-    is_bypassed: bool,
+    /// While programs use the files without the view: those that they may have changed through a mapping.
+    suspects: Option<HashSet<Inode>>,
 }
 
 /// The steps for the names of a round, and about how many bytes it has.
@@ -83,7 +82,7 @@ impl Original<'_> {
             census: Census::new()?,
             dirt: HashMap::new(),
             staging: Staging::default(),
-            is_bypassed: false,
+            suspects: None,
         };
         let result = sender.run().inspect_err(|_| turnstile.set(Passage::Open));
         tracking.end();
@@ -122,8 +121,8 @@ impl Sender<'_> {
             work = self.keep_close(lead, work)?;
             std::thread::sleep(AFTER_COMMIT);
         }
-        if let Some(since) = self.original.layered_at.filter(|_| self.is_bypassed) {
-            work = self.compare_layer(since)?;
+        if self.suspects.is_some() {
+            work = self.compare_suspects()?;
         }
         tracing::debug!("the handover of a volume begins");
         self.catch_up(work)
@@ -140,9 +139,17 @@ impl Sender<'_> {
                 .now,
             Vec::new(),
         );
-        match original.outsiders.check(&now) {
-            Err(_) if original.lead.is_some() && original.layered_at.is_some() => self.is_bypassed = true,
-            checked => checked?,
+        let Volume { disk, .. } = original.volume;
+        if original.lead.is_some() && (disk.is_folded() || disk.is_layer) {
+            let is_bypassed = disk.is_folded() || original.outsiders.check(&now).is_err();
+            self.suspects = is_bypassed.then(|| original.outsiders.mapped(&now)).transpose()?;
+        } else if disk.is_folded() {
+            original.volume.await_view(&now)?;
+        } else {
+            original
+                .outsiders
+                .check(&now)
+                .inspect_err(|_| original.volume.want_view())?;
         }
         self.feed.receipt()?;
         self.feed.send(&CopyStep::Begin(original.epoch, now.taken()))?;
@@ -200,24 +207,27 @@ impl Sender<'_> {
         }
     }
 
-    /// No event tells of each store to a mapping. So once the container has left, all files that it may have written are compared.
-    fn compare_layer(&mut self, since: FileTime) -> io::Result<u64> {
-        let (began, mut pause) = (Instant::now(), AFTER_COMMIT);
-        while let Err(error) = self.original.outsiders.check(&self.census.all) {
-            if began.elapsed() > HELD_PATIENCE {
-                return Err(error);
-            }
-            std::thread::sleep(pause);
-            pause = REST.min(pause * 2);
-        }
-        let written = self
-            .census
-            .all
-            .files
-            .iter()
-            .filter(|it| it.1.changed >= since && it.1.shape == Shape::Regular);
-        distrust(&mut self.dirt, written.map(|it| it.0));
-        self.census.distrust();
+    /// No event tells of a store to a mapping. So the files that may have had one are compared again, once all use the view.
+    fn compare_suspects(&mut self) -> io::Result<u64> {
+        self.original.volume.await_view(&self.census.all)?;
+        self.note_events();
+        let is_writable = |it: &OwnedFd| rustix::fs::fcntl_getfl(it).is_ok_and(|it| it.contains(OFlags::RDWR));
+        let open = self
+            .original
+            .server
+            .table
+            .all_files()
+            .1
+            .into_iter()
+            .filter(|it| is_writable(&it.file));
+        let all = Vec::from_iter(
+            self.suspects
+                .take()
+                .into_iter()
+                .flatten()
+                .chain(open.flat_map(|it| it.inode())),
+        );
+        distrust(&mut self.dirt, all.iter());
         let plan = self.plan()?;
         self.round(plan)
     }
@@ -310,7 +320,13 @@ impl Sender<'_> {
             .writes
             .drain(|file| written.push(stat_at(&file, b"").map(|it| Inode::of(&it))));
         distrust(&mut self.dirt, written.iter().flatten());
+        self.suspects
+            .iter_mut()
+            .for_each(|it| it.extend(written.iter().flatten()));
         if !is_complete || written.iter().any(Result::is_err) {
+            self.suspects
+                .iter_mut()
+                .for_each(|it| it.extend(self.census.all.files.keys()));
             distrust(&mut self.dirt, self.census.all.files.keys());
         }
         self.census.is_undisturbed &= is_complete && written.is_empty();

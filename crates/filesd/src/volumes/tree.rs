@@ -20,7 +20,14 @@ const MAX_PATH_BYTES: usize = 256 << 20;
 const MAX_EXTENDED: usize = 64 << 10;
 /// The attributes that stay on their disk. Each machine labels its files by its own policy. XFS shows each ACL under a second
 /// name, which another file system would keep after the ACL has changed.
-const OF_DISK: [&[u8]; 3] = [b"security.selinux", b"trusted.SGI_ACL_FILE", b"trusted.SGI_ACL_DEFAULT"];
+const OF_DISK: [&[u8]; 4] = [
+    b"security.selinux",
+    b"trusted.SGI_ACL_FILE",
+    b"trusted.SGI_ACL_DEFAULT",
+    FOLDED.as_bytes(),
+];
+/// It has the state of a volume that is [folded](super::disk).
+pub(super) const FOLDED: &str = "trusted.dunlin.volume";
 /// How the attributes begin that only tell one kind of file system how to store a file.
 const HINTS: [&[u8]; 3] = [b"btrfs.", b"bcachefs.", b"bcachefs_effective."];
 

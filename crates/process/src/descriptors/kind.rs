@@ -4,6 +4,7 @@ use crate::descriptors::{Common, Kit, Look, Refusal};
 use crate::error::{During, RestoreError};
 use crate::files::FileRoot;
 use crate::tracee::Tracee;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::holders::FuseHandle;
 use dunlin_sys::procfs::ParseError;
 use dunlin_sys::rights::Rights;
@@ -41,7 +42,7 @@ pub(crate) trait Frozen {
 
     /// Has the description lent together with others, and then get its opening. Its file has this number in `root`, which is
     /// no view.
-    fn lend_later(&mut self, root: Arc<dyn FileRoot>, number: u64, description: OwnedFd);
+    fn lend_later(&mut self, root: Arc<dyn FileRoot>, file: (Option<VolumeId>, u64), description: OwnedFd);
 
     /// The key of a description in flight (SCM_RIGHTS), of which `fd` is our own descriptor.
     fn in_flight(&mut self, fd: OwnedFd) -> Found<u64>;

@@ -8,6 +8,7 @@ use crate::descriptors::{Description, DescriptionKind, Look};
 use crate::files::FileRoot;
 use crate::surroundings::Surroundings;
 use dunlin_proto::ids::Pid;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::holders::FuseHandle;
 use dunlin_sys::procfs::ProcDir;
 use std::cell::OnceCell;
@@ -49,7 +50,7 @@ pub struct Recapture<'a> {
 pub struct Unlent {
     root: Option<Arc<dyn FileRoot>>,
     /// Each after the number of its file.
-    descriptions: Vec<(u64, OwnedFd)>,
+    descriptions: Vec<((Option<VolumeId>, u64), OwnedFd)>,
     keys: Vec<u64>,
 }
 
@@ -113,9 +114,9 @@ impl Frozen for Recapture<'_> {
         self.met.entry(look.host, look.glimpse.number)?.fuse
     }
 
-    fn lend_later(&mut self, root: Arc<dyn FileRoot>, number: u64, description: OwnedFd) {
+    fn lend_later(&mut self, root: Arc<dyn FileRoot>, file: (Option<VolumeId>, u64), description: OwnedFd) {
         self.unlent.root = Some(root);
-        self.unlent.descriptions.push((number, description));
+        self.unlent.descriptions.push((file, description));
     }
 
     /// A new description is added to `found`.

@@ -213,21 +213,20 @@ impl Kind for Served {
             refused => return Ok(refused),
         };
         let (root, number) = (served.root(&look.around.files)?, served.file.served);
-        if root.view().is_none() {
-            frozen.lend_later(root, number.unwrap_or_default(), look.handle()?.try_clone_to_owned()?);
+        let is_native_file =
+            served.file.kind() == FileType::RegularFile.as_raw_mode() && root.is_native(look.handle()?);
+        if root.view().is_none() || is_native_file {
+            frozen.lend_later(
+                root,
+                (served.file.volume, number.unwrap_or_default()),
+                look.handle()?.try_clone_to_owned()?,
+            );
             return Ok(Ok(Captured::State(served)));
         }
         if served.shared_at.is_some() {
             root.share_offset(look.handle()?, true)?;
         }
-        let (opening, records) = match root.lend_description(number.unwrap_or_default(), look.handle()?, look.host) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                return look.not_now(
-                    "it has listed a part of this directory, and the next node would list it in another order",
-                );
-            }
-            lent => lent?,
-        };
+        let (opening, records) = root.lend_description(number.unwrap_or_default(), look.handle()?, look.host)?;
         (served.opening, served.records) = (Some(opening), records);
         Ok(Ok(Captured::State(served)))
     }

@@ -62,8 +62,8 @@ pub trait FileRoot: std::fmt::Debug {
     /// The number of an open file description of the file with this number. In a view, also the record locks that the
     /// process `host` has set through it.
     fn lend_description(&self, number: u64, description: BorrowedFd<'_>, host: i32) -> io::Result<(u64, Vec<Record>)>;
-    /// Outside a view: the numbers of several descriptions, each of which comes after the number of its file.
-    fn lend_descriptions(&self, all: &[(u64, OwnedFd)]) -> io::Result<Vec<u64>>;
+    /// The numbers of several descriptions of this node's kernel. Each comes after the volume and the number of its file.
+    fn lend_descriptions(&self, all: &[((Option<VolumeId>, u64), OwnedFd)]) -> io::Result<Vec<u64>>;
     /// In a freeze: the number of a description of any view, if it is known to have no record locks and no shared offset.
     fn plain_opening(&self, handle: FuseHandle) -> Option<u64>;
     /// Opens the file with this number (O_PATH). `path` is where the source has seen it.
@@ -87,8 +87,10 @@ pub trait FileRoot: std::fmt::Debug {
     fn has_volumes(&self) -> bool;
     /// The volume of a file with this device number and path. Its files have numbers, whichever file root the processes get.
     fn volume_of(&self, device: u64, path: &[u8]) -> Option<VolumeId>;
-    /// The top directory of a volume that is the layer of a container.
-    fn layer_of(&self, volume: VolumeId) -> Option<OwnedFd>;
+    /// The top of a volume's own directory on this node, and its path in the nest. `None` for the device of its view.
+    fn plain_top(&self, volume: VolumeId, device: u64) -> Option<(OwnedFd, PathBuf)>;
+    /// Whether a file of a volume was opened past its view.
+    fn is_native(&self, file: BorrowedFd<'_>) -> bool;
     /// The files of a volume, as the processes see them. That is a view on each node.
     fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>>;
     /// In a view: a description uses the offset of the one that it stands for. That first gets its offset, if it `is_newer`.

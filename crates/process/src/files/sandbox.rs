@@ -15,7 +15,7 @@ mod viewers;
 mod whereabouts;
 
 pub use outer::{mounts_of, shows_devices};
-pub use paths::mount_of;
+pub use paths::{enter, mount_of, open_same};
 pub use read::MAX_MOUNTS;
 pub use table::{MountTable, NestMounts, TmpfsChanges};
 pub use viewers::Viewers;

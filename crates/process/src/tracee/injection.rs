@@ -125,6 +125,11 @@ impl<'a> Injection<'a> {
         Ok(done?)
     }
 
+    /// The thread and its memory for scripts.
+    pub fn parts(&mut self) -> (&mut Pause, &Foothold) {
+        (&mut self.pause, &self.foothold)
+    }
+
     /// Makes the process drop the pages of these ranges, each with its start and its end.
     pub fn drop_pages(&self, runs: &[(u64, u64)]) -> Result<(), CaptureError> {
         let mut script = Script::new(&self.foothold.arena);

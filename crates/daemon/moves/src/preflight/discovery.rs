@@ -2,7 +2,6 @@
 //!
 //! Also reserves the processes for the move, so that no other move touches them.
 
-use crate::EXAMINATION;
 use crate::asker::Asker;
 use crate::outcome::MoveOutcome;
 use crate::parts::sockets::owner;
@@ -27,6 +26,7 @@ use dunlin_storage::roots::Root;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::open_files;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::EXAMINATION;
 use dunlin_tasks::processes::{census, fence};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

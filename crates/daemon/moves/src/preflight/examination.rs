@@ -1,6 +1,5 @@
 //! Finds the obstacles of a move without moving anything: for `dunlin can-move`, and before each move.
 
-use crate::EXAMINATION;
 use crate::asker::Asker;
 use crate::attempts::Attempts;
 use crate::machine::{GetMachine, hidden_features};
@@ -20,6 +19,7 @@ use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::Reason;
 use dunlin_storage::volumes::VolumeUser;
 use dunlin_sys::mutex::lock;
+use dunlin_tasks::EXAMINATION;
 use dunlin_tasks::processes::quotas;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,6 +99,7 @@ impl Preflight {
         terms @ (asker, _): (Asker, bool),
         notes: &mut Notes,
     ) -> Result<(), MoveOutcome> {
+        self.volumes.cover_for_split(process_set);
         let root = self.files.root_of(process_set, asker);
         let known = (&mut Met::default(), root.as_ref());
         let mut sources = self.prepare_sources(process_set, 0, known, Purpose::Examine(asker))?;

@@ -86,7 +86,9 @@ fn boundaries(all: &[MountInfo]) -> Vec<DeviceBoundary> {
     let mut found = Vec::from_iter(all.iter().filter(|it| {
         !LEFT_OUT.contains(&&*it.kind)
             && !KERNEL_TREES.iter().any(|tree| it.point.starts_with(tree))
-            && by_id.get(&it.parent).is_some_and(|parent| parent.kind != "autofs")
+            && by_id.get(&it.parent).is_some_and(|parent| {
+                parent.kind != "autofs" && (&*parent.kind, &parent.point) != ("fuse.dunlin", &it.point)
+            })
     }));
     found.sort_by_key(|it| it.point.components().count());
     let found = found.into_iter().filter(|it| {

@@ -20,15 +20,18 @@ impl Root {
     /// process that it cannot keep out. Processes without such locks cause no call.
     pub fn guard_locks(&self, all: &[(Pid, i32, &Files)], is_leaving: bool) -> io::Result<Option<Obstacle>> {
         let mut guarded = BTreeMap::new();
-        for (pid, _, files) in all.iter().filter(|_| self.view().is_none()) {
+        for (pid, _, files) in all {
             let exclusive = locks::of(files)
                 .into_iter()
                 .filter(|(_, it)| it.write && it.kind == LockKind::Process);
             for (description, held) in exclusive.filter_map(|(number, held)| Some((files.at(number)?, held))) {
                 if let DescriptionKind::Served(served) = &description.kind
                     && let Some(opening) = served.opening
-                    && served.file.volume.is_none()
-                    && self.is_own(served.shared_at.or(self.node()))
+                    && match served.file.volume {
+                        // Only the kernel lists a lock that was taken past the view.
+                        Some(_) => is_leaving && description.locks.contains(&held),
+                        None => self.view().is_none() && self.is_own(served.shared_at.or(self.node())),
+                    }
                 {
                     let lock = RangeLock {
                         write: Some(true),
@@ -38,6 +41,7 @@ impl Root {
                     self.link()?.tell(
                         &Order::Guard(GuardedLock {
                             opening,
+                            volume: served.file.volume,
                             pid: pid.0,
                             lock,
                             is_leaving,
@@ -45,7 +49,7 @@ impl Root {
                         None,
                     )?;
                     let can_share = OFlags::from_bits_retain(description.flags) & OFlags::ACCMODE != OFlags::WRONLY;
-                    guarded.insert(opening, (*pid, &served.file.path, can_share));
+                    guarded.insert(opening, (*pid, &served.file, can_share));
                 }
             }
         }
@@ -58,9 +62,16 @@ impl Root {
             return Err(io::ErrorKind::InvalidData.into());
         };
         for (host, opening) in &openers {
-            let (pid, path, can_share) = *guarded.get(opening).ok_or(io::ErrorKind::InvalidData)?;
-            let stat = rustix::fs::fstat(self.reclaim(*opening)?)?;
-            let waits = waiting::for_locks(*host, (stat.st_dev, stat.st_ino), Default::default());
+            let (pid, file, can_share) = *guarded.get(opening).ok_or(io::ErrorKind::InvalidData)?;
+            let stat = rustix::fs::fstat(
+                file.volume
+                    .map_or_else(|| self.reclaim(*opening), |it| self.roots.directory_of(it))?,
+            )?;
+            let waits = waiting::for_locks(
+                *host,
+                (stat.st_dev, file.volume.map_or(stat.st_ino, |_| file.inode)),
+                Default::default(),
+            );
             let why = match &waits[..] {
                 [] => "another process on the node of the file has it open, and could get its lock in the move",
                 // A shared lock keeps a writer out.
@@ -78,7 +89,7 @@ impl Root {
             return Ok(Some(passing(obstacle(
                 pid,
                 "file",
-                String::from_utf8_lossy(path),
+                String::from_utf8_lossy(&file.path),
                 why,
                 hint,
             ))));

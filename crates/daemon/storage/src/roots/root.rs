@@ -125,7 +125,7 @@ impl Root {
         let volumes = lock(&self.roots.volumes);
         let volume = volumes
             .values()
-            .find(|it| it.mounted.device == device && it.service == service)?;
+            .find(|it| it.mounted.device == device && it.is_of(service))?;
         Some(volume.mounted.set)
     }
 
@@ -138,13 +138,6 @@ impl Root {
         self.volume
             .as_ref()
             .map_or(FileSet::Root(self.roots.peers.own()), |it| it.set)
-    }
-
-    /// Whether a file of the volume was opened past its view: before that has covered the directory, or in a layer.
-    fn is_native(&self, file: BorrowedFd<'_>) -> bool {
-        self.volume
-            .as_ref()
-            .is_some_and(|it| device_of(file) != Some(it.device))
     }
 
     fn in_view(&self) -> io::Result<(&Mounted, &Link)> {
@@ -233,10 +226,11 @@ impl FileRoot for Root {
         Ok((opening, records.collect()))
     }
 
-    fn lend_descriptions(&self, all: &[(u64, OwnedFd)]) -> io::Result<Vec<u64>> {
+    fn lend_descriptions(&self, all: &[((Option<VolumeId>, u64), OwnedFd)]) -> io::Result<Vec<u64>> {
+        let set = |volume: Option<VolumeId>| volume.map_or(FileSet::Root(self.roots.peers.own()), FileSet::Volume);
         let orders = all
             .iter()
-            .map(|(number, it)| (Order::LendOpening(self.own_set(), *number), it.as_fd()));
+            .map(|((volume, number), it)| (Order::LendOpening(set(*volume), *number), it.as_fd()));
         self.link()?.lend_all(&Vec::from_iter(orders))
     }
 
@@ -342,8 +336,19 @@ impl FileRoot for Root {
         (is_covered && !self.is_view(device) && self.sandbox.is_none()).then_some(volume.id)
     }
 
-    fn layer_of(&self, volume: VolumeId) -> Option<OwnedFd> {
-        self.roots.volume(volume).ok()?.layer.as_ref()?.top.try_clone().ok()
+    fn plain_top(&self, volume: VolumeId, device: u64) -> Option<(OwnedFd, PathBuf)> {
+        let mount = self
+            .roots
+            .volume(volume)
+            .ok()
+            .filter(|it| it.mounted.device != device)?;
+        Some((self.roots.directory_of(volume).ok()?, mount.path.clone()))
+    }
+
+    fn is_native(&self, file: BorrowedFd<'_>) -> bool {
+        self.volume
+            .as_ref()
+            .is_some_and(|it| device_of(file) != Some(it.device))
     }
 
     fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>> {
@@ -352,9 +357,14 @@ impl FileRoot for Root {
             .as_ref()
             .map_or(self.roots.nest.root(), |view| view.mounted.root.as_fd());
         let root = self.sandbox.as_ref().map_or(root, |it| it.root.as_fd());
+        let mount = self.roots.volume(volume)?;
+        let seen = match mount.is_plain() && self.view.is_none() && self.sandbox.is_none() {
+            true => mount.mounted.seen_below(root, &mount.path)?,
+            false => mount.mounted.seen_from(self.namespace(), root)?,
+        };
         Ok(Arc::new(Root {
             sandbox: self.sandbox.clone(),
-            volume: Some(self.roots.volume(volume)?.mounted.seen_from(self.namespace(), root)?),
+            volume: Some(seen),
             loans: self.loans.clone(),
             ..Root::new(self.roots.clone(), self.node, self.view.clone())
         }))

@@ -127,14 +127,15 @@ impl Root {
         let views = all
             .iter()
             .map(|(id, it)| (*id, it.mounted.device, it.mounted.root.as_fd()));
-        let layers = all
-            .iter()
-            .filter_map(|(id, it)| Some((*id, it.layer.as_ref()?.device, it.mounted.root.as_fd())));
+        let (table, own) = (roots.peers.members.table(), roots.peers.own());
+        let owned = table.register.volumes.values().filter(|it| it.owner == own);
+        let plain = owned.filter_map(|it| all.get(&it.id).map(|mount| (it.id, mount.below.0, &*mount.below.1)));
         act(&NestMounts {
             namespace: roots.mounts.as_fd(),
             root: roots.nest.root(),
             outer: &NestFiles::new(roots.nest.root(), &roots.config.shared).with_root(Some(self)),
-            volumes: views.chain(layers).collect(),
+            volumes: views.collect(),
+            plain: plain.collect(),
         })
     }
 }

@@ -41,6 +41,11 @@ impl FileRoots {
         volume.find(&self.link()?, number, b"/")
     }
 
+    /// Whether the programs of this node use a volume without its view.
+    pub fn is_plain(&self, id: VolumeId) -> bool {
+        self.volume(id).is_ok_and(|it| it.is_plain())
+    }
+
     /// Opens a file of this node that a view has (O_PATH).
     pub fn own_file(self: &Arc<Self>, number: u64) -> io::Result<OwnedFd> {
         self.link()?.reclaim(&Order::ReclaimNode(number))

@@ -3,20 +3,22 @@
 use super::{FileRoots, View};
 use dunlin_files::control::{FileSet, Fulfilled, Order, VolumeOrder, VolumeSetup};
 use dunlin_files::mount::{Mounted, unmount};
-use dunlin_nest::Record;
+use dunlin_nest::{Nest, Record};
 use dunlin_peers::failure::log;
 use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
 use dunlin_process::files::{identify, proc_fd};
+use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::members::NodeKey;
 use dunlin_proto::volumes::{Volume, VolumeId};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, mounts};
 use rustix::fs::{AtFlags, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// Asks a node which volumes its nest has.
 #[derive(Debug, Serialize, Deserialize)]
@@ -24,7 +26,7 @@ struct GetMountedVolumes;
 
 request!(GetMountedVolumes, "mounted-volumes", Vec<VolumeId>);
 
-/// Init keeps the top directory of a volume's mount with this record, and before it that of a layer.
+/// Init keeps the top directory of a volume's mount with this record.
 #[derive(Debug, Serialize, Deserialize)]
 struct VolumeRecord {
     id: VolumeId,
@@ -40,25 +42,52 @@ impl Record for VolumeRecord {
 
 /// A volume in the nest.
 #[derive(Debug)]
-pub(super) struct VolumeMount {
+pub(crate) struct VolumeMount {
     pub mounted: Mounted,
     pub path: PathBuf,
-    pub service: NodeKey,
-    /// The overlay below the view, if the volume is a container's layer.
-    pub layer: Option<Below>,
+    service: NodeKey,
+    /// The device of its own directory, as mountinfo has it, and the path of that directory on its file system.
+    pub below: (u64, PathBuf),
+    /// Whether that is the overlay of a container.
+    pub is_layer: bool,
+    /// Whether the nest has that directory on top of the view.
+    pub is_plain: AtomicBool,
+    top: OnceLock<OwnedFd>,
 }
 
-/// The top directory of a layer, and its device number. That is the layer's alone.
-#[derive(Debug)]
-pub(super) struct Below {
-    pub top: OwnedFd,
-    pub device: u64,
-}
+impl VolumeMount {
+    /// Fails unless the view is mounted in the nest.
+    fn of(nest: &Nest, mounted: Mounted, path: PathBuf, service: NodeKey) -> io::Result<VolumeMount> {
+        let all = Vec::from_iter(mounts::parse(&ProcDir::process(nest.init_pid()).bytes("mountinfo")?));
+        let own = statx(
+            &mounted.root,
+            "",
+            AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+            StatxFlags::MNT_ID,
+        )?;
+        let by_id = |id: u64| all.iter().find(|it| it.id == id);
+        let mut stack = std::iter::successors(by_id(own.stx_mnt_id), |it| by_id(it.parent)).take(all.len());
+        let below = stack.find(|it| it.device != mounted.device && it.kind != "fuse.dunlin");
+        let (below, rest) = below
+            .and_then(|it| Some((it, path.strip_prefix(&it.point).ok()?)))
+            .ok_or_else(|| io::Error::other("its view is not mounted"))?;
+        Ok(VolumeMount {
+            is_layer: below.kind == "overlay" && below.point == path && path.starts_with(CONTAINERS),
+            below: (below.device, below.top.join(rest)),
+            is_plain: AtomicBool::new(mounted.found_at(nest.root(), &path).is_none()),
+            top: OnceLock::new(),
+            mounted,
+            path,
+            service,
+        })
+    }
 
-impl Below {
-    fn of(top: OwnedFd) -> io::Result<Below> {
-        let device = rustix::fs::fstat(&top)?.st_dev;
-        Ok(Below { top, device })
+    pub fn is_plain(&self) -> bool {
+        self.is_plain.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_of(&self, service: NodeKey) -> bool {
+        self.service == service
     }
 }
 
@@ -71,18 +100,10 @@ impl FileRoots {
             let mounted = Mounted::of(FileSet::Volume(id), self.mounts.try_clone()?.into(), top.try_clone()?);
             // The last daemon may have died before it has covered the directory.
             match mounted
+                .and_then(|it| VolumeMount::of(&self.nest, it, path.into(), service))
                 .ok()
-                .filter(|it| it.found_at(self.nest.root(), Path::new(&path)).is_some())
             {
-                Some(mounted) => drop(lock(&self.volumes).insert(
-                    id,
-                    Arc::new(VolumeMount {
-                        mounted,
-                        path: path.into(),
-                        service,
-                        layer: entry.fds.pop().map(Below::of).transpose()?,
-                    }),
-                )),
+                Some(volume) => drop(lock(&self.volumes).insert(id, Arc::new(volume))),
                 None => {
                     let _ = unmount(&top, self.mounts.as_fd());
                     self.nest.shelf::<VolumeRecord>().forget(id.0)?;
@@ -106,15 +127,12 @@ impl FileRoots {
             .collect()
     }
 
-    /// The device number of a volume's own files, if it is a layer.
-    pub(crate) fn layer_of(&self, id: VolumeId) -> Option<u64> {
-        Some(lock(&self.volumes).get(&id)?.layer.as_ref()?.device)
-    }
-
     /// The volume whose layer has this device number.
     pub(super) fn volume_in_layer(&self, device: u64) -> Option<VolumeId> {
-        let has_it = |it: &VolumeMount| it.layer.as_ref().is_some_and(|it| it.device == device);
-        lock(&self.volumes).iter().find(|it| has_it(it.1)).map(|it| *it.0)
+        let all = lock(&self.volumes);
+        all.iter()
+            .find(|(_, it)| it.is_layer && it.below.0 == device)
+            .map(|it| *it.0)
     }
 
     /// Whether the root directory of the process with this PID on the machine is in a layer, and not in its view.
@@ -122,7 +140,7 @@ impl FileRoots {
         identify(ProcDir::process(host).path("root")).is_some_and(|(device, _)| self.volume_in_layer(device).is_some())
     }
 
-    pub(super) fn volume(&self, id: VolumeId) -> io::Result<Arc<VolumeMount>> {
+    pub(crate) fn volume(&self, id: VolumeId) -> io::Result<Arc<VolumeMount>> {
         let found = lock(&self.volumes).get(&id).cloned();
         found.ok_or_else(|| io::Error::other("its volume is not mounted on this node"))
     }
@@ -134,7 +152,12 @@ impl FileRoots {
 
     /// The directory that a mounted volume covers.
     pub fn directory_of(self: &Arc<Self>, id: VolumeId) -> io::Result<OwnedFd> {
-        self.link()?.reclaim(&Order::Volume(id, VolumeOrder::Directory))
+        let volume = self.volume(id)?;
+        if let Some(top) = volume.top.get() {
+            return top.try_clone();
+        }
+        let top = self.link()?.reclaim(&Order::Volume(id, VolumeOrder::Directory))?;
+        volume.top.get_or_init(|| top).try_clone()
     }
 
     /// Mounts a volume in the nest, unless it is there. `open` finds its directory, and tells whether that is a layer.
@@ -145,13 +168,16 @@ impl FileRoots {
         open: impl FnOnce() -> io::Result<(OwnedFd, bool)>,
     ) -> io::Result<()> {
         let (id, own, service) = (volume.id, self.peers.own(), self.service()?.key);
-        match self.volume(id) {
-            Ok(known) if known.service == service => return Ok(()),
-            Ok(_) => self.unmount_volume(id)?,
-            Err(_) => {}
+        let known = self.volume(id).ok();
+        // Programs on the plain directory notice nothing of a new service. The dead view stays below it.
+        let stays_plain = known.as_ref().is_some_and(|it| it.is_plain());
+        match known {
+            Some(known) if known.service == service => return Ok(()),
+            Some(known) if stays_plain => self.hide_volume(id, &known)?,
+            Some(_) => self.unmount_volume(id)?,
+            None => {}
         }
         let link = self.link()?;
-        // The last daemon may have died before it has covered the directory.
         let (found, is_layer) = open()?;
         let directory = match link.ask(&Order::Volume(id, VolumeOrder::Directory), None)?.1 {
             Some(directory) => directory,
@@ -166,7 +192,6 @@ impl FileRoots {
                 found
             }
         };
-        let layer = is_layer.then(|| Below::of(directory.try_clone()?)).transpose()?;
         let mounted = Mounted::of_volume(&link, id, &directory, self.mounts.as_fd())?;
         self.nest.shelf().keep(
             id.0,
@@ -175,26 +200,22 @@ impl FileRoots {
                 path: path.into(),
                 service,
             },
-            &Vec::from_iter(layer.iter().map(|it| it.top.as_fd()).chain([mounted.root.as_fd()])),
+            &[mounted.root.as_fd()],
         )?;
         super::mount_points::tell_outside(self);
-        mounted.cover(&directory)?;
-        lock(&self.volumes).insert(
-            id,
-            Arc::new(VolumeMount {
-                mounted,
-                path: path.into(),
-                service,
-                layer,
-            }),
-        );
+        match stays_plain {
+            true => mounted.slide_beneath(&directory)?,
+            false => mounted.cover(&directory)?,
+        }
+        let volume = VolumeMount::of(&self.nest, mounted, path.into(), service)?;
+        lock(&self.volumes).insert(id, Arc::new(volume));
         self.announce_volumes();
         Ok(())
     }
 
-    /// Takes a volume out of the nest and of all views.
-    pub fn unmount_volume(self: &Arc<Self>, id: VolumeId) -> io::Result<()> {
-        let (volume, link, _mounting) = (self.volume(id)?, self.link()?, lock(&self.mounting));
+    /// Takes a volume out of all views.
+    fn hide_volume(self: &Arc<Self>, id: VolumeId, volume: &VolumeMount) -> io::Result<()> {
+        let (link, _mounting) = (self.link()?, lock(&self.mounting));
         for view in self.listed_views() {
             log(
                 "taking a volume out of a view",
@@ -202,6 +223,14 @@ impl FileRoots {
             );
             lock(&view.volumes).remove(&id);
         }
+        Ok(())
+    }
+
+    /// Takes a volume out of the nest and of all views.
+    pub fn unmount_volume(self: &Arc<Self>, id: VolumeId) -> io::Result<()> {
+        let (volume, link) = (self.volume(id)?, self.link()?);
+        lock(&self.volumes).remove(&id);
+        self.hide_volume(id, &volume)?;
         log(
             "unmounting a volume",
             unmount(&volume.mounted.root, self.mounts.as_fd()),
@@ -210,7 +239,6 @@ impl FileRoots {
             "tidying the directory of a volume",
             link.tell(&Order::Volume(id, VolumeOrder::Forget), None),
         );
-        lock(&self.volumes).remove(&id);
         self.nest.shelf::<VolumeRecord>().forget(id.0)
     }
 

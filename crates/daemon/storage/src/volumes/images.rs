@@ -2,7 +2,7 @@
 //! container's volume there, so only what the container has changed is sent.
 
 use super::{Volumes, failed};
-use dunlin_files::control::{Order, VolumeOrder, VolumeStatus};
+use dunlin_files::control::VolumeStatus;
 use dunlin_files::link::Link;
 use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
 use dunlin_images::Image;
@@ -127,14 +127,8 @@ impl Volumes {
             .volumes
             .get(&container.directory())?
             .id;
-        self.roots
-            .layer_of(id)
-            .filter(|_| self.owner(id) == Some(self.tasks.peers.own()))?;
-        let link = self.roots.link().ok()?;
-        let told = link.tell(&Order::Volume(id, VolumeOrder::Bypass), None);
-        told.inspect_err(|error| tracing::info!(%error, "a container uses the view of its files"))
-            .ok()?;
-        Some(link)
+        self.roots.volume(id).ok().filter(|it| it.is_layer)?;
+        self.announce_bypass(id)
     }
 
     pub(super) fn store(&self) -> io::Result<Store> {

@@ -15,6 +15,12 @@ use std::sync::atomic::Ordering;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holds(u32, BTreeMap<u64, u64>);
 
+impl Holds {
+    pub fn holders(&self) -> impl Iterator<Item = u64> {
+        self.1.keys().copied()
+    }
+}
+
 /// The inode numbers that programs see.
 #[derive(Default)]
 pub(super) struct Numbering {

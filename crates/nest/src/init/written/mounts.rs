@@ -47,6 +47,8 @@ pub struct Mounts {
     pub except: Vec<PathBuf>,
     /// Whether opens are reported too.
     pub has_opens: bool,
+    /// The same holds for these. A volume has its view mounted, also below its plain directory.
+    volumes: Vec<PathBuf>,
     layers: Layers,
     /// A bind mount of a directory comes before the mount of its whole file system.
     watched: Vec<Mount>,
@@ -64,6 +66,7 @@ impl Mounts {
         Mounts {
             except: Vec::new(),
             has_opens: false,
+            volumes: Vec::new(),
             layers,
             watched: Vec::new(),
         }
@@ -72,6 +75,10 @@ impl Mounts {
     /// Watches the present mounts, as far as the kernel can.
     pub fn watch(&mut self, watch: &NameWatch) {
         let Ok(list) = std::fs::read(LIST) else { return };
+        self.volumes = mounts::parse(&list)
+            .filter(|it| it.kind == "fuse.dunlin")
+            .map(|it| it.point)
+            .collect();
         // A later mount covers an earlier one.
         let all = HashMap::<_, _>::from_iter(mounts::parse(&list).map(|it| (it.point.clone(), it)));
         let is_local = |it: &mounts::MountInfo| LOCAL.contains(&&*it.kind);
@@ -79,6 +86,7 @@ impl Mounts {
         let except = self
             .except
             .iter()
+            .chain(&self.volumes)
             .chain(remote.map(|it| &it.point))
             .map(PathBuf::as_path);
         let except = Vec::from_iter(except.chain(KERNEL_TREES.map(Path::new)));
@@ -112,7 +120,7 @@ impl Mounts {
             let Some((directory, path)) = mounts.find_map(|mount| self.open(mount, &directory)) else {
                 continue;
             };
-            if self.except.iter().any(|top| path.starts_with(top)) {
+            if self.except.iter().chain(&self.volumes).any(|top| path.starts_with(top)) {
                 continue;
             }
             // The name may be the mount point of a file system whose server is silent.

@@ -93,13 +93,13 @@ pub fn mount_of(all: &[MountInfo], path: &Path) -> Option<u64> {
 }
 
 /// Opens a path if it leads to this file.
-pub(super) fn open_same(root: impl AsFd, path: &Path, file: impl AsFd) -> Option<OwnedFd> {
+pub fn open_same(root: impl AsFd, path: &Path, file: impl AsFd) -> Option<OwnedFd> {
     let found = open_below(root, path.components().as_path(), AS_PATH | OFlags::NOFOLLOW).ok()?;
     (place_of(&found).ok()?.1 == place_of(file).ok()?.1).then_some(found)
 }
 
 /// The root directory of a namespace, and its mountinfo.
-pub(super) fn enter(namespace: BorrowedFd<'_>) -> io::Result<(OwnedFd, File)> {
+pub fn enter(namespace: BorrowedFd<'_>) -> io::Result<(OwnedFd, File)> {
     let proc = fs::open("/proc", AS_PATH, Mode::empty())?;
     in_mounts(namespace, || {
         Ok((

@@ -64,7 +64,11 @@ impl Reader<'_> {
         let is_device =
             mount.device == self.nests_devices && DEVICES.iter().any(|name| mount.top == Path::new("/").join(name));
         let known = volume.or(is_device.then_some(FileSystem::Devices));
-        let is_outer = known.is_none() && self.outer.mounts.iter().any(|it| it.device == mount.device);
+        let mut plain = self.nest.plain.iter().filter(|it| it.1 == mount.device);
+        let plain =
+            plain.find_map(|(id, _, base)| Some((*id, Path::new("/").join(mount.top.strip_prefix(base).ok()?))));
+        let is_outer =
+            known.is_none() && plain.is_none() && self.outer.mounts.iter().any(|it| it.device == mount.device);
         // This also fails for a mount that has not followed a rename yet.
         let seen = visible(self.root, mount)?;
         if seen.is_none() && mount_of(self.all, &mount.point) == Some(mount.id) {
@@ -86,12 +90,13 @@ impl Reader<'_> {
             Some(parent) => self.directory_of(mount, &self.table.mounts[parent])?,
             None => None,
         };
-        let (system, top) = match seen.filter(|_| is_outer) {
-            Some(top) => (
+        let (system, top) = match (seen.filter(|_| is_outer), plain) {
+            (_, Some((id, top))) => (self.push(0, FileSystem::Volume(id)), top),
+            (Some(top), _) => (
                 self.push(0, FileSystem::Outer(self.outer.describe(mount, &top)?)),
                 PathBuf::new(),
             ),
-            None => self.own_system(mount, known)?,
+            (None, None) => self.own_system(mount, known)?,
         };
         self.table.mounts.push(Mount {
             system,

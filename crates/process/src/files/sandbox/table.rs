@@ -13,7 +13,7 @@ pub(super) const KERNEL_KINDS: [&str; 4] = ["proc", "sysfs", "devpts", "mqueue"]
 /// The files of the nest's /dev that are alike on all nodes.
 pub(super) const DEVICES: [&str; 6] = ["null", "zero", "full", "random", "urandom", "tty"];
 
-/// A volume with a device number that it has, and the top directory of its view. A layer has a second number.
+/// A volume with its device number and its top directory.
 pub(super) type VolumeTop<'a> = (VolumeId, u64, BorrowedFd<'a>);
 
 /// What a nest has to mount.
@@ -27,6 +27,8 @@ pub struct NestMounts<'a> {
     pub outer: &'a NestFiles<'a>,
     /// Its volumes.
     pub volumes: Vec<VolumeTop<'a>>,
+    /// Those that this node owns, each with the device of its own directory, and its path on that file system.
+    pub plain: Vec<(VolumeId, u64, &'a Path)>,
 }
 
 /// The mounts of a namespace.
@@ -173,7 +175,7 @@ impl MountTable {
         })
     }
 
-    fn volume(&self, system: usize) -> Option<VolumeId> {
+    pub(super) fn volume(&self, system: usize) -> Option<VolumeId> {
         match self.systems.get(system)? {
             FileSystem::Volume(id) => Some(*id),
             _ => None,

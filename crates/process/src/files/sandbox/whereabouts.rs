@@ -79,12 +79,25 @@ impl<'a> NestFiles<'a> {
         )
     }
 
-    /// The same for a file in the layer of a container.
-    pub(in crate::files) fn twin_in_layer(&self, volume: VolumeId, file: &OwnedFd, path: &[u8]) -> Option<OwnedFd> {
-        let (top, (mount, (device, _))) = (self.file_root()?.layer_of(volume)?, place_of(file).ok()?);
-        let mount = self.reading()?.mounts.iter().find(|it| it.id == mount)?;
-        let rest = Path::new(OsStr::from_bytes(path)).strip_prefix(&mount.point).ok()?;
-        (place_of(&top).ok()?.1.0 == device).then(|| open_same(&top, &mount.top.join(rest), file))?
+    /// A mount of the sandbox, if it shows a volume.
+    pub(in crate::files) fn part_of_volume(&self, mount: u64) -> Option<(VolumeId, &'a Path, &'a Path)> {
+        let Reading { table, places, .. } = self.reading()?;
+        let mount = &table.mounts[(*places.get(&mount)?)?];
+        Some((table.volume(mount.system)?, &mount.point, &mount.top))
+    }
+
+    /// Like [`NestFiles::twin`], for a file that was opened past the view of its volume.
+    pub(in crate::files) fn twin_in_volume(&self, volume: VolumeId, file: &OwnedFd, path: &[u8]) -> Option<OwnedFd> {
+        let (mount, (device, _)) = place_of(file).ok()?;
+        let (top, in_nest) = self.file_root()?.plain_top(volume, device)?;
+        let (point, part) = self
+            .part_of_volume(mount)
+            .map_or((&*in_nest, Path::new("/")), |it| (it.1, it.2));
+        open_same(
+            &top,
+            &part.join(Path::new(OsStr::from_bytes(path)).strip_prefix(point).ok()?),
+            file,
+        )
     }
 
     /// Whether the path of a file would lead to another one in the sandbox.

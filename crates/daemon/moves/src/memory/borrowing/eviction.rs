@@ -2,7 +2,6 @@
 
 use super::lenders::NoLender;
 use super::{Borrowing, Notes, Run};
-use crate::EXAMINATION;
 use crate::memory::loans::{AddToLoan, FIRST_SOURCE, LOAN_SPAN};
 use crate::memory::userfaultfds::SecondHand;
 use dunlin_cluster::page_map::{Lending, Lot, PageMap};
@@ -18,6 +17,7 @@ use dunlin_sys::inspect::{self, Sharing};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::uffd::Features;
+use dunlin_tasks::EXAMINATION;
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
 use std::io;

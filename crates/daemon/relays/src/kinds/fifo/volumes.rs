@@ -39,7 +39,8 @@ pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
         let is_coming = lock(&relays.volume_openers.0)
             .iter()
             .any(|it| it.0 == pipe && it.1.may_be_opening());
-        Ok(is_coming || is_held(relays, pipe) == Some(true))
+        // Nothing tells of the users of a plain directory. The lookup asks for the view, and the opener comes again.
+        Ok(is_coming || is_held(relays, pipe) == Some(true) || relays.roots.is_plain(pipe.volume))
     });
 }
 

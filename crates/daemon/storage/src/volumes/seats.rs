@@ -1,0 +1,173 @@
+//! Makes the descriptions of a view that replace those of stopped processes. The server gets the old ones, with their locks.
+
+use super::natives::{Native, User};
+use crate::roots::VolumeMount;
+use dunlin_checkpoint::reseat::{Seat, Seats, rights_of};
+use dunlin_files::control::{GuardedLock, Order};
+use dunlin_files::link::Link;
+use dunlin_files::mount::{Mounted, handle_of};
+use dunlin_files::wire::RangeLock;
+use dunlin_process::descriptors::{FileLock, LockKind};
+use dunlin_process::files::reopen;
+use dunlin_process::files::sandbox::{enter, open_same};
+use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::holders::Descriptor;
+use dunlin_sys::inspect::same_description;
+use dunlin_sys::procfs::{ProcDir, fdinfo};
+use rustix::fs::{self, Mode, OFlags, SeekFrom};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+/// What the server has got of the stopped users of one volume. It keeps that, and guards their locks, while the link lasts.
+pub(super) struct Usher<'a> {
+    id: VolumeId,
+    volume: &'a VolumeMount,
+    top: &'a OwnedFd,
+    link: Link,
+    /// The number of each file, by its link in /proc.
+    nodes: BTreeMap<PathBuf, u64>,
+    /// Each description once, with its opening and what replaces it.
+    openings: Vec<(Descriptor, u64, Option<OwnedFd>)>,
+}
+
+impl<'a> Usher<'a> {
+    pub fn new(id: VolumeId, volume: &'a VolumeMount, top: &'a OwnedFd, link: Link) -> Usher<'a> {
+        let (nodes, openings) = Default::default();
+        Usher {
+            id,
+            volume,
+            top,
+            link,
+            nodes,
+            openings,
+        }
+    }
+
+    fn place_of(&self, it: &Descriptor) -> Option<usize> {
+        let is_it = |known: &Descriptor| {
+            known.file == it.file && same_description((known.thread, it.thread), (known.number, it.number)) == Ok(true)
+        };
+        self.openings.iter().position(|known| is_it(&known.0))
+    }
+
+    /// Changes nothing for the process.
+    pub fn lend(&mut self, user: &User) -> io::Result<()> {
+        let set = self.volume.mounted.set;
+        let files = user
+            .descriptors
+            .iter()
+            .map(|it| &it.2)
+            .chain(user.mappings.iter().map(|it| &it.2));
+        for Native { link, within, .. } in files.chain(&user.directory) {
+            let file = fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+            let file = open_same(self.top, within, &file).unwrap_or(file);
+            self.nodes
+                .insert(link.clone(), self.link.lend(&Order::LendNode(set), file.as_fd())?);
+        }
+        for (it, info, file) in user
+            .descriptors
+            .iter()
+            .filter(|it| it.1.flags & OFlags::PATH.bits() == 0)
+        {
+            let at = match self.place_of(it) {
+                Some(at) => at,
+                None => {
+                    let order = Order::LendOpening(set, self.nodes[&file.link]);
+                    let opening = self
+                        .link
+                        .lend(&order, take_descriptor(it.process, it.number)?.as_fd())?;
+                    self.openings.push((*it, opening, None));
+                    self.openings.len() - 1
+                }
+            };
+            for FileLock {
+                write, start, length, ..
+            } in records(info)
+            {
+                let guarded = GuardedLock {
+                    opening: self.openings[at].1,
+                    volume: Some(self.id),
+                    pid: user.pid.0,
+                    lock: RangeLock {
+                        write: Some(write),
+                        start,
+                        length,
+                    },
+                    is_leaving: true,
+                };
+                self.link.tell(&Order::Guard(guarded), None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The view must be on top in the mount namespace of the process.
+    pub fn seats(&mut self, user: &User) -> io::Result<Seats> {
+        let namespace = File::open(ProcDir::process(user.host).path("ns/mnt"))?;
+        let view = self
+            .volume
+            .mounted
+            .seen_from(namespace.as_fd(), enter(namespace.as_fd())?.0.as_fd())?;
+        let (mut seats, rights) = (Seats::default(), rights_of(user.host)?);
+        for (it, info, file) in &user.descriptors {
+            let flags = OFlags::from_bits_retain(info.flags);
+            let seat = match self.place_of(it) {
+                None => Seat::Path(file.path.as_os_str().as_bytes().into()),
+                Some(at) if self.openings[at].2.is_some() => Seat::Open(self.copy_of(at)?),
+                Some(at) => {
+                    let blank = view.open_blank(&self.link, &self.find(&view, file)?, flags - OFlags::LARGEFILE)?;
+                    view.bind_openings(&self.link, &[(handle_of(blank.as_fd())?, self.openings[at].1, &rights)])?;
+                    fs::seek(&blank, SeekFrom::Start(info.position))?;
+                    self.openings[at].2 = Some(blank);
+                    Seat::Open(self.copy_of(at)?)
+                }
+            };
+            seats
+                .descriptors
+                .push((it.number, flags.contains(OFlags::CLOEXEC), seat));
+            seats.locks.extend(records(info).map(|lock| (it.number, lock)));
+        }
+        for (mapping, flags, file) in &user.mappings {
+            let access = if flags.contains(b"mw") {
+                OFlags::RDWR
+            } else {
+                OFlags::RDONLY
+            };
+            seats.mappings.push((
+                mapping.clone(),
+                flags.clone(),
+                reopen(&self.find(&view, file)?, access)?,
+            ));
+        }
+        if let Some(directory) = &user.directory {
+            seats.directory = Some(reopen(&self.find(&view, directory)?, OFlags::DIRECTORY)?);
+        }
+        Ok(seats)
+    }
+
+    fn copy_of(&self, at: usize) -> io::Result<OwnedFd> {
+        self.openings[at].2.as_ref().ok_or(io::ErrorKind::NotFound)?.try_clone()
+    }
+
+    fn find(&self, view: &Mounted, file: &Native) -> io::Result<OwnedFd> {
+        view.find_at(&self.link, self.nodes[&file.link], file.path.as_os_str().as_bytes())
+    }
+}
+
+/// The locks that belong to the process, and not to the description.
+fn records(info: &fdinfo::FdInfo) -> impl Iterator<Item = FileLock> {
+    info.locks
+        .iter()
+        .filter(|it| it.kind == fdinfo::LockKind::Posix)
+        .map(|it| FileLock {
+            kind: LockKind::Process,
+            write: it.write,
+            start: it.start,
+            length: it.last.map_or(0, |last| last - it.start + 1),
+        })
+}

@@ -1,0 +1,185 @@
+//! A volume is a plain directory until another node needs it. Its programs then change to the view, and notice nothing.
+
+use super::{DATA, agent, listed, move_with_volume, shell, sleeper, until_on};
+use crate::file_root::does;
+use crate::support::agent::Agent;
+use crate::support::commands::must;
+use crate::support::disks::Disks;
+use crate::support::{Workshop, until};
+use dunlin_lab::{Lab, Options};
+
+/// Teaches an agent `kinds()`: what serves its working directory, its files and new names.
+const KINDS: [&str; 3] = [
+    "import fcntl, sqlite3; libc = ctypes.CDLL(None); room = ctypes.create_string_buffer(200)",
+    "def kind(path): libc.statfs(path.encode(), room); return 'view' if room.raw[:4] == b'FUse' else 'plain'",
+    "kinds = lambda: {kind(it) for it in ['.', '/disk/data', f'/proc/self/fd/{log.fileno()}']}",
+];
+
+/// An agent with a database in a transaction, and with all that a program can hold.
+fn holder(lab: &Lab, workshop: &Workshop) -> Agent {
+    let mut it = agent(lab, "n1", workshop, &[DATA]);
+    does(&mut it, &KINDS);
+    does(
+        &mut it,
+        &[
+            &format!(
+                "os.chdir('{DATA}'); log = open('log', 'wb', 0); log.write(b'one '); fcntl.flock(log, fcntl.LOCK_EX)"
+            ),
+            "twin = os.dup(log.fileno()); handle = os.open('log', os.O_PATH)",
+            "gone = open('gone', 'w+b', 0); gone.write(b'deleted'); os.unlink('gone'); kept = mmap.mmap(gone.fileno(), 0)",
+            "db = sqlite3.connect('db', isolation_level=None); db.executescript('pragma journal_mode=wal; create table t(n)')",
+            "db.execute('begin immediate'); db.execute('insert into t values (1)')",
+            "numbers = lambda: [os.stat(it)[1:3] for it in ('.', 'log', 'db', twin, handle, gone.fileno())]",
+        ],
+    );
+    it
+}
+
+/// Whether a program of this node finds the locks of the [`holder`].
+#[track_caller]
+fn assert_locked(lab: &Lab, node: &str) {
+    let script = format!(
+        "cd {DATA}; flock -n log true || echo locked
+         /usr/bin/python3 -c 'import sqlite3; sqlite3.connect(\"db\", timeout=0).execute(\"begin immediate\")' 2>&1 | tail -1"
+    );
+    let expected = "locked\nsqlite3.OperationalError: database is locked\n";
+    assert_eq!(shell(lab, node, &script), expected, "{node}");
+}
+
+#[track_caller]
+fn assert_goes_on(it: &mut Agent) {
+    does(
+        it,
+        &["log.write(b'two '); os.write(twin, b'three'); kept[0] = ord('D'); db.execute('commit')"],
+    );
+    assert_eq!(
+        it.ask("open('log').read(), os.pread(gone.fileno(), 9, 0), db.execute('select * from t').fetchall()"),
+        "('one two three', b'Deleted', [(1,)])"
+    );
+}
+
+#[test]
+fn a_program_changes_to_the_view_when_another_node_maps_its_database() {
+    let (lab, workshop) = (Lab::up("plain-map", &Options::default()), Workshop::new("plain-map"));
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = holder(&lab, &workshop);
+    let numbers = it.ask("numbers()");
+    assert_eq!(it.ask("sorted(os.listdir())"), "['db', 'db-shm', 'db-wal', 'log']");
+    assert_eq!(shell(&lab, "n2", &format!("cat {DATA}/log")), "one ");
+    assert_eq!(it.ask("kinds()"), "{'plain'}");
+
+    assert_locked(&lab, "n2");
+    assert_eq!(it.ask("kinds()"), "{'view'}");
+    assert_locked(&lab, "n1");
+    assert_eq!(it.ask("numbers()"), numbers);
+    assert_goes_on(&mut it);
+    let read = format!(
+        "/usr/bin/python3 -c 'import sqlite3; print(*sqlite3.connect(\"{DATA}/db\").execute(\"select * from t\"))'"
+    );
+    assert_eq!(shell(&lab, "n3", &read), "(1,)\n");
+}
+
+#[test]
+fn a_program_that_stays_keeps_its_files_when_the_volume_leaves() {
+    let (lab, workshop) = (Lab::up("plain-stay", &Options::default()), Workshop::new("plain-stay"));
+    let _disks = Disks::new(&lab, [32; 3]);
+    let (owner, (mut stayer, _run)) = (sleeper(&lab, "n1"), Agent::start_on(&lab, "n1", &workshop, "stayer"));
+    does(&mut stayer, &KINDS);
+    does(
+        &mut stayer,
+        &[&format!(
+            "os.chdir('{DATA}'); log = open('log', 'wb', 0); log.write(b'one '); fcntl.lockf(log, fcntl.LOCK_EX)"
+        )],
+    );
+    assert_eq!(stayer.ask("kinds()"), "{'plain'}");
+    move_with_volume(&lab, owner, "n2");
+    assert_eq!(stayer.ask("log.write(b'two'), kinds()"), "(3, {'view'})");
+    let script = format!(
+        "cd {DATA}; cat log; /usr/bin/python3 -c 'import fcntl; fcntl.lockf(open(\"log\", \"a\"), 6)' 2>/dev/null || echo ' locked'"
+    );
+    assert_eq!(shell(&lab, "n2", &script), "one two locked\n");
+}
+
+#[test]
+fn a_program_takes_all_that_it_holds_from_node_to_node() {
+    let (lab, workshop) = (Lab::up("plain-move", &Options::default()), Workshop::new("plain-move"));
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = holder(&lab, &workshop);
+    let numbers = it.ask("numbers()");
+    for node in ["n2", "n3", "n1"] {
+        move_with_volume(&lab, it.pid, node);
+        assert_eq!(it.ask("numbers()"), numbers, "{node}");
+        assert_locked(&lab, node);
+    }
+    assert_goes_on(&mut it);
+}
+
+#[test]
+fn a_killed_file_service_does_not_harm_the_plain_directory() {
+    let (lab, workshop) = (Lab::up("plain-kill", &Options::default()), Workshop::new("plain-kill"));
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = holder(&lab, &workshop);
+    let service = crate::file_root::named(&lab, "dunlin-files\n", "n1");
+    rustix::process::kill_process(
+        rustix::process::Pid::from_raw(service).unwrap(),
+        rustix::process::Signal::KILL,
+    )
+    .unwrap();
+    assert_locked(&lab, "n1");
+    until("another node sees the volume again", || {
+        lab.node("n2").run(&["cat", &format!("{DATA}/log")]).wait().stdout == "one "
+    });
+    assert_eq!(it.ask("kinds()"), "{'plain'}");
+    move_with_volume(&lab, it.pid, "n2");
+    assert_goes_on(&mut it);
+}
+
+#[test]
+fn a_plain_directory_is_still_a_volume_after_a_power_cut() {
+    let lab = Lab::up("plain-power", &Options::default());
+    let mut disks = Disks::new(&lab, [32; 3]);
+    sleeper(&lab, "n1");
+    shell(&lab, "n1", &format!("echo kept >{DATA}/file; sync {DATA}/file {DATA}"));
+    assert!(!disks.path("n1", DATA).join(".dunlin-volume").exists());
+    disks.cut_power("n1");
+    disks.restore_power("n1");
+    until_on(&lab, "n1");
+    let pid = sleeper(&lab, "n1");
+    assert_eq!(
+        shell(&lab, "n1", &format!("ls -A {DATA}; stat -fc %T {DATA}")),
+        "file\next2/ext3\n"
+    );
+    move_with_volume(&lab, pid, "n2");
+    assert_eq!(std::fs::read(disks.path("n2", DATA).join("file")).unwrap(), b"kept\n");
+}
+
+#[test]
+fn a_program_that_cannot_change_keeps_the_volume_and_is_named() {
+    let (lab, workshop) = (
+        Lab::up("plain-unfit", &Options::default()),
+        Workshop::new("plain-unfit"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let (owner, (mut stayer, _run)) = (sleeper(&lab, "n1"), Agent::start_on(&lab, "n1", &workshop, "stayer"));
+    does(
+        &mut stayer,
+        &[&format!(
+            "s = socket.socket(socket.AF_UNIX); s.bind('{DATA}/socket'); s.listen()"
+        )],
+    );
+    must(&lab, &["move", &owner.to_string(), "n2"]);
+    let named = format!(
+        "process {} uses the plain directory, and has a unix socket there",
+        stayer.pid
+    );
+    until("the process is named", || {
+        listed(&lab)["faults"].to_string().contains(&named)
+    });
+    does(
+        &mut stayer,
+        &[&format!(
+            "socket.socket(socket.AF_UNIX).connect('{DATA}/socket'); s.close()"
+        )],
+    );
+    until_on(&lab, "n2");
+}
