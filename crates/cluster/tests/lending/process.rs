@@ -64,7 +64,7 @@ impl Process {
         self.map.remap(from * PAGE, to * PAGE, pages * PAGE);
         for all in [&mut self.here, &mut self.expected] {
             all.retain(|at, _| !(to..to + pages).contains(at));
-            let moved = Vec::from_iter(all.extract_if(from..from + pages, |_, _| true));
+            let moved = Vec::from_iter((from..from + pages).filter_map(|at| all.remove_entry(&at)));
             all.extend(moved.into_iter().map(|(at, content)| (to + at - from, content)));
         }
     }
@@ -89,7 +89,7 @@ impl Process {
             lots,
         };
         self.map.begin_lending(lending.clone()).unwrap();
-        let pages = Vec::from_iter(self.here.extract_if(first..first + LOT, |_, _| true));
+        let pages = Vec::from_iter((first..first + LOT).filter_map(|at| self.here.remove_entry(&at)));
         for (page, content) in &pages {
             self.map.remove(page * PAGE, (page + 1) * PAGE);
             // The daemon is killed, and the next one goes on.
