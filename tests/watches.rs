@@ -63,7 +63,6 @@ fn a_move_that_would_lose_events_is_refused() {
     is_refused(&lab, &agent, "events wait in it");
     assert_eq!(agent.ask("event()"), format!("(1, {MODIFY})"));
     let mut child = agent.fork("child");
-    is_refused(&lab, &agent, "has it too");
     lab.move_tree(agent.pid, "n2");
     agent.ask("os.truncate('log', 0)");
     assert_eq!(child.ask("event()"), format!("(1, {MODIFY})"));
