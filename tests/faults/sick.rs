@@ -51,13 +51,36 @@ fn crash_and_await_start(lab: &Lab, service: Pid) {
 
 const SERVICE: [&str; 4] = ["--name", "app", "--restart", "always"];
 
-#[test]
-fn a_node_with_a_full_disk_boots_votes_and_is_drained() {
+fn with_small_disks(name: &str) -> Lab {
     let options = Options {
         disk_bytes: Some(32 << 20),
         ..Options::default()
     };
-    let lab = Lab::up("full-disk", &options);
+    Lab::up(name, &options)
+}
+
+/// Its move makes directories in the volume, for its socket. Returns the path of that on the disk of n1.
+fn fill_and_drain_a_server(lab: &Lab) -> PathBuf {
+    let server = "exec python3 -uc 'import socket; s = socket.socket(socket.AF_UNIX); s.bind(\"/srv/data/socket\"); \
+                  s.listen(); s.accept()'";
+    start(lab, "n1", &["--volume", "/srv/data", "--cwd", "/"], server);
+    let socket = lab.layout().layers_dir("n1").join("upper/srv/data/socket");
+    until("it has its socket", || socket.exists());
+    fill(lab, "n1");
+    must(lab, &["drain", "n1"]);
+    socket
+}
+
+#[test]
+fn a_server_in_a_plain_directory_leaves_a_full_disk() {
+    let lab = with_small_disks("full-plain");
+    let socket = fill_and_drain_a_server(&lab);
+    until("the old copy is set aside", || !socket.exists());
+}
+
+#[test]
+fn a_node_with_a_full_disk_boots_votes_and_is_drained() {
+    let lab = with_small_disks("full-disk");
     let run = |node, script| {
         must(
             &lab,
@@ -86,13 +109,9 @@ fn a_node_with_a_full_disk_boots_votes_and_is_drained() {
     until("n1 serves its volume", || status(&lab).contains("/srv/data is on n1\n"));
     let named = format!("on n1, the disk of {} is full", disk_dir(&lab, "n1").display());
     until("the disk is named", || status(&lab).contains(&named));
-    // Its move makes directories in the volume.
-    let server = "exec python3 -uc 'import socket; s = socket.socket(socket.AF_UNIX); s.bind(\"/srv/data/socket\"); \
-                  s.listen(); s.accept()'";
-    start(&lab, "n1", &["--volume", "/srv/data", "--cwd", "/"], server);
-    until("it has its socket", || file.with_file_name("socket").exists());
-    fill(&lab, "n1");
-    must(&lab, &["drain", "n1"]);
+    fill_and_drain_a_server(&lab);
+    // The reboot has given the volume's spare room to the filler.
+    fs::remove_file(lab.layout().layers_dir("n1").join("filler")).unwrap();
     until("the old copy is set aside", || !file.exists());
     assert_eq!(run("n2", "cat /srv/data/file"), "kept\n");
     let log = log_of(&lab, "n1");

@@ -3,6 +3,7 @@
 //!
 //! The daemon decides, by the register and by the [`Standing`] that it gets here.
 
+mod ballast;
 mod census;
 mod content;
 mod disk;
@@ -207,6 +208,7 @@ impl Volume {
         let mut state = lock_after(&self.state, &self.changed, NEWS_WITHIN, |it| !it.can_send());
         let lead = state.can_send().then(|| Arc::new(Lead::new(to))).ok_or(Errno::BUSY)?;
         state.lead = Arc::downgrade(&lead);
+        self.disk.ballast.ease();
         Ok(Leader(lead))
     }
 
@@ -288,6 +290,7 @@ impl Volume {
         let _fence = state.fence.take().inspect(|it| it.blocker.refuse());
         state.end_server();
         if seen.copy == CopyKind::Live {
+            self.disk.unfold(seen.epoch)?;
             self.disk.set_aside()?;
         }
         self.store(&mut state, CopyKind::Old, epoch)

@@ -4,6 +4,7 @@
 //! `.dunlin-volume/state` lies with the files, so that a disk that is not mounted does not pass for an empty volume.
 //! While programs use the plain directory, they must not see that name. So it is *folded*: an extended attribute has the state.
 
+use super::ballast::Ballast;
 use super::steps::Spot;
 use super::tree::protections::{self, Protections};
 use super::tree::{FOLDED, Tree, names_in, properties_of, reopen, set_properties};
@@ -13,7 +14,7 @@ use dunlin_files::wire::FileTime;
 use dunlin_proto::form;
 use dunlin_proto::volumes::{CopyKind, VolumeId};
 use dunlin_sys::mutex::lock;
-use rustix::fs::{self, AtFlags, FallocateFlags, Mode, OFlags, RenameFlags, XattrFlags};
+use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::{DupFlags, Errno};
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -32,7 +33,6 @@ const KINDS: [((CopyKind, bool), &str); 5] = [
 ];
 /// So many entries are renamed while the calls are held.
 const FEW_ENTRIES: usize = 128;
-const BALLAST_BYTES: u64 = 64 << 10;
 pub(super) const COPY: &str = dunlin_files::local::VOLUME_COPY;
 pub(super) const SPARE: &str = "spare";
 /// The file with the [`Protections`] of a whole copy, if that has any. Its name ends in its version.
@@ -45,8 +45,9 @@ pub(super) struct Disk {
     /// `.dunlin-volume`, which only root can enter. Its number never changes. It leads nowhere while the volume is folded.
     private: Mutex<OwnedFd>,
     is_folded: AtomicBool,
-    /// Meanwhile this file without a name keeps room for that directory.
-    ballast: Mutex<Option<OwnedFd>>,
+    /// Whether programs may use the plain directory. A full disk can keep the volume folded for longer.
+    is_plain: AtomicBool,
+    pub ballast: Ballast,
     is_placed: AtomicBool,
     /// Whether it is an overlay on the image of a container.
     pub is_layer: bool,
@@ -130,10 +131,15 @@ impl Disk {
             }),
             directory,
             is_folded: AtomicBool::new(folded.is_some()),
-            ballast: Mutex::default(),
+            is_plain: AtomicBool::new(folded.is_some()),
+            ballast: Ballast::default(),
             is_placed: AtomicBool::new(false),
             is_layer,
         };
+        // The last file service had that room, so it was free a moment ago.
+        if folded.is_some() {
+            let _ = disk.keep_room();
+        }
         let unreadable = || io::Error::other(format!("{VOLUME_DIRECTORY}/state is damaged, or of a later version"));
         let stored = match std::fs::read_to_string(disk.path("state")) {
             _ if folded.is_some() => folded,
@@ -181,8 +187,17 @@ impl Disk {
         Ok(rustix::io::dup3(private, &mut lock(&self.private), DupFlags::CLOEXEC)?)
     }
 
-    pub fn is_folded(&self) -> bool {
+    pub fn is_plain(&self) -> bool {
+        self.is_plain.load(Ordering::Relaxed)
+    }
+
+    fn is_folded(&self) -> bool {
         self.is_folded.load(Ordering::Relaxed)
+    }
+
+    /// Programs are about to use the directory without the view.
+    pub fn keep_room(&self) -> io::Result<()> {
+        Ok(self.ballast.take(&self.directory, &self.private()?)?)
     }
 
     /// Takes `.dunlin-volume` out of a live directory. It fails if programs would see another name that the view hides.
@@ -197,19 +212,12 @@ impl Disk {
         if self.has_copy() || !private.iter().all(is_known) || names_in(&self.directory)?.iter().any(is_other) {
             return Err(io::Error::other("it has lost+found, or files that were set aside"));
         }
-        let ballast = fs::openat(
-            &self.directory,
-            ".",
-            OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
-            Mode::empty(),
-        );
-        *lock(&self.ballast) = ballast
-            .ok()
-            .filter(|it| fs::fallocate(it, FallocateFlags::empty(), 0, BALLAST_BYTES).is_ok());
         if self.is_folded() {
+            self.is_plain.store(true, Ordering::Relaxed);
             return Ok(());
         }
         self.write_attribute(&self.line("live", epoch))?;
+        self.is_plain.store(true, Ordering::Relaxed);
         self.is_folded.store(true, Ordering::Relaxed);
         self.unnoticed(|| self.remove_private())?;
         self.set_private(nowhere()?)
@@ -226,8 +234,22 @@ impl Disk {
         Ok(fs::futimens(&self.directory, &times).map(|()| done)?)
     }
 
+    /// All programs use the view now. Without room for `.dunlin-volume`, the volume can still leave.
+    pub fn cover(&self, epoch: u64) -> io::Result<()> {
+        match self.unfold(epoch) {
+            Err(error) if !matches!(Errno::from_io_error(&error), Some(Errno::NOSPC | Errno::DQUOT)) => {
+                return Err(error);
+            }
+            _ => self.is_plain.store(false, Ordering::Relaxed),
+        }
+        Ok(())
+    }
+
     pub fn unfold(&self, epoch: u64) -> io::Result<()> {
-        lock(&self.ballast).take();
+        self.ballast.free();
+        if !self.is_folded() {
+            return Ok(());
+        }
         self.set_private(self.unnoticed(|| private_of(&self.directory))?)?;
         self.aside(COPY)?;
         self.write_file(&self.line("live", epoch))?;
@@ -235,6 +257,7 @@ impl Disk {
         fs::fremovexattr(&self.directory, FOLDED)?;
         fs::fsync(&self.directory)?;
         self.is_folded.store(false, Ordering::Relaxed);
+        self.is_plain.store(false, Ordering::Relaxed);
         Ok(())
     }
 

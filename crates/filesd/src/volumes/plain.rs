@@ -45,6 +45,7 @@ impl Volume {
         if !is_present || !state.can_send() || is_in_use() {
             return Err(Errno::BUSY.into());
         }
+        self.disk.keep_room()?;
         if !self.disk.is_layer {
             self.disk.fold(state.standing.epoch)?;
             server.own_cache().inspect(|it| it.allow(false));
@@ -63,7 +64,7 @@ impl Volume {
     /// See [`VolumeOrder::Covered`](dunlin_files::control::VolumeOrder::Covered).
     pub fn covered(self: &Arc<Self>, obstacle: Option<String>) -> io::Result<()> {
         let mut state = lock(&self.state);
-        let unfolds = obstacle.is_none() && self.disk.is_folded();
+        let unfolds = obstacle.is_none() && self.disk.is_plain();
         let failure = unfolds
             .then(|| self.unfold(state.server.as_deref(), state.standing.epoch).err())
             .flatten();
@@ -83,7 +84,7 @@ impl Volume {
         };
         let ((top, before), table) = (look()?, server.map(|it| &it.table));
         let shown = table.map_or(before, |it| it.change_time(top, before));
-        self.disk.unfold(epoch)?;
+        self.disk.cover(epoch)?;
         if let Some(table) = table {
             table.inherit_change_time(top, look()?.1, shown);
             table.settle_change_times(|| self.disk.stamp(), || ());
@@ -102,7 +103,7 @@ impl Volume {
         let (deadline, mut pause) = (Instant::now() + LEFT_WITHIN, PAUSES.0);
         loop {
             let refusal = lock(&self.state).wish.refusal.clone().map(|it| it.1);
-            let checked = match self.disk.is_folded() {
+            let checked = match self.disk.is_plain() {
                 true => Err(io::Error::other(
                     refusal.unwrap_or("its programs do not use its view yet".into()),
                 )),
@@ -118,7 +119,7 @@ impl Volume {
     }
 
     pub(super) fn new_server(self: &Arc<Self>) -> io::Result<Arc<Server>> {
-        let server = self.server_with(self.was_plain || self.disk.is_folded())?;
+        let server = self.server_with(self.was_plain || self.disk.is_plain())?;
         if self.was_plain {
             self.allow_caches_later(Arc::downgrade(&server), Duration::ZERO);
         }
@@ -132,7 +133,7 @@ impl Volume {
             Arc::downgrade(self),
         );
         let on_conflict = move || {
-            let Some(this) = this.upgrade().filter(|it| it.disk.is_folded()) else {
+            let Some(this) = this.upgrade().filter(|it| it.disk.is_plain()) else {
                 return false;
             };
             let refused_at = lock(&this.state).wish.refusal.as_ref().map(|it| it.0);
@@ -152,7 +153,7 @@ impl Volume {
     fn allow_caches_later(self: &Arc<Self>, server: Weak<Server>, pause: Duration) {
         let this = Arc::downgrade(self);
         crate::reactor::after(pause, "outsiders", move || {
-            let Some(this) = this.upgrade().filter(|it| !it.disk.is_folded()) else {
+            let Some(this) = this.upgrade().filter(|it| !it.disk.is_plain()) else {
                 return;
             };
             let present = lock(&this.state).server.clone();
@@ -164,7 +165,7 @@ impl Volume {
                 Ok(()) => present
                     .own_cache()
                     .into_iter()
-                    .for_each(|it| it.allow(!this.disk.is_folded())),
+                    .for_each(|it| it.allow(!this.disk.is_plain())),
                 Err(_) => this.allow_caches_later(server, (pause * 2).max(Duration::from_secs(1))),
             }
         });

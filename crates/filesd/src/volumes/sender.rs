@@ -140,10 +140,10 @@ impl Sender<'_> {
             Vec::new(),
         );
         let Volume { disk, .. } = original.volume;
-        if original.lead.is_some() && (disk.is_folded() || disk.is_layer) {
-            let is_bypassed = disk.is_folded() || original.outsiders.check(&now).is_err();
+        if original.lead.is_some() && (disk.is_plain() || disk.is_layer) {
+            let is_bypassed = disk.is_plain() || original.outsiders.check(&now).is_err();
             self.suspects = is_bypassed.then(|| original.outsiders.mapped(&now)).transpose()?;
-        } else if disk.is_folded() {
+        } else if disk.is_plain() {
             original.volume.await_view(&now)?;
         } else {
             original

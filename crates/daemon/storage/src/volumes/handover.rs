@@ -106,6 +106,7 @@ impl Volumes {
     }
 
     /// Gives those on a full disk away, ahead of their programs. A move may have to make a file there, such as a socket.
+    /// One that programs use without the view has kept room for that.
     pub fn leave_full_disks(&self, tell: &mut dyn FnMut(String)) {
         let is_full = |path: &str, volume: &Volume| {
             // A call on a volume that is not served would wait.
@@ -113,6 +114,7 @@ impl Volumes {
                 .is_ok_and(|it| it.standing.role == VolumeRole::Serving)
                 && paths::open(&self.tasks.nest, &self.tasks.config, path, volume)
                     .is_ok_and(|top| disk_fault(&proc_fd(&top)).is_some())
+                && !self.is_bypassed(volume.id)
         };
         // Those that stay are tried again after their programs.
         self.give_away(is_full, tell);

@@ -123,6 +123,19 @@ impl Volumes {
         all.filter(|it| self.tasks.hidden.kind(it.0).is_none()).collect()
     }
 
+    fn search<'a>(&self, id: VolumeId, volume: &'a VolumeMount) -> Option<Search<'a>> {
+        let device = fs::fstat(self.roots.directory_of(id).ok()?).ok()?.st_dev;
+        Some(Search::new(volume, device, self.tasks.nest.init_pid()))
+    }
+
+    /// Whether a program of this node uses a volume without its view.
+    pub(super) fn is_bypassed(&self, id: VolumeId) -> bool {
+        let has_user = |mut search: Search<'_>| self.programs().iter().any(|it| search.look_at(it.0, it.1).is_some());
+        self.roots
+            .volume(id)
+            .is_ok_and(|it| self.search(id, &it).is_some_and(has_user))
+    }
+
     /// Gives the service the views that it has asked for.
     pub(super) fn cover_wanted(&self) -> Next {
         let all = self.roots.mounted_volumes().into_iter().map(|it| it.0);
@@ -145,8 +158,7 @@ impl Volumes {
     pub fn cover_for_split(&self, members: &[(Pid, i32)]) {
         for (id, _) in self.roots.mounted_volumes() {
             let is_split = |volume: &VolumeMount| {
-                let device = fs::fstat(self.roots.directory_of(id).ok()?).ok()?.st_dev;
-                let mut search = Search::new(volume, device, self.tasks.nest.init_pid());
+                let mut search = self.search(id, volume)?;
                 members
                     .iter()
                     .find(|it| search.look_at(it.0, it.1).is_some_and(|it| it.needs_view()))?;
