@@ -48,6 +48,16 @@ fn until_held_by(lab: &Lab, pid: Pid, nodes: &[&str]) {
     });
 }
 
+/// What the only limited run has on n1.
+fn private_bytes(lab: &Lab) -> u64 {
+    let groups = crate::limits::groups(lab, "n1").into_iter();
+    let stat = String::from_iter(groups.flat_map(|it| std::fs::read_to_string(it.join("memory.stat"))));
+    let mut counts = stat
+        .lines()
+        .filter_map(|it| it.strip_prefix("anon ").or(it.strip_prefix("rss ")));
+    counts.next().expect("a count of memory").parse().unwrap()
+}
+
 fn four_nodes() -> Options {
     Options {
         nodes: 4,
@@ -229,6 +239,8 @@ fn no_page_is_lost_with_a_daemon() {
         lab.signal_daemon("n1", 9);
         lab.start_daemon_with_fuse("n1", steps);
         crate::support::fuse::while_fused(&lab, "n1", None, || std::thread::sleep(Duration::from_millis(400)));
+        // No page leaves without a daemon, so daemons that keep dying would use the reserve up.
+        until("the run has its reserve again", || private_bytes(&lab) < 150 * MIB);
         steps += stride;
     }
     for node in ["n1", "n2", "n3"] {

@@ -23,7 +23,7 @@ fn agent(lab: &Lab, workshop: &Workshop, cpu_percent: Option<u32>, memory_bytes:
 }
 
 /// The groups of the runs with limits on a node, that of the unified hierarchy first.
-fn groups(lab: &Lab, node: &str) -> Vec<PathBuf> {
+pub fn groups(lab: &Lab, node: &str) -> Vec<PathBuf> {
     let unified = cgroup::of_lab(&cgroup::mount().unwrap(), lab.name());
     let all = [unified].into_iter().chain(cgroup::limits_of_lab(lab.name()));
     let entries = all.flat_map(|lab| lab.join(node).read_dir()).flatten().flatten();

@@ -33,6 +33,7 @@ impl<'a> Checked<'a> {
             ..spec(argv)
         };
         let modules = format!("PYTHONPATH={}", workshop.path("programs").display());
+        spec.env.retain(|it| !it.starts_with(b"PYTHONPATH="));
         spec.env
             .extend([modules.into_bytes(), b"PYTHONDONTWRITEBYTECODE=1".to_vec()]);
         let pid = lab.node("n1").run_detached_as(spec);

@@ -1,10 +1,10 @@
 """Gives confined.py one of each thing that a program can have of the files in its container."""
+import _socket
 import ctypes
 import os
 import select
 import threading
 import time
-import _socket
 
 PAGES, IN_CREATE, F_WRLCK, F_SETLK = 4096, 0x100, 1, 6
 c = ctypes.CDLL(None, use_errno=True)
@@ -41,7 +41,7 @@ def faults():
     checks = {
         "stores": firsts == b"\2" * count,
         "image": os.pread(of_image, 4, 0) == b"root",
-        "changed": os.write(changed, name.encode()) and open("/etc/group").read().endswith(name),
+        "changed": os.write(changed, name.encode()) and os.pread(os.open("/etc/group", os.O_RDONLY), 1 << 16, 0).endswith(name.encode()),
         "deleted": os.pread(deleted, 9, 0) == b"deleted",
         "lock": os.waitpid(child, 0)[1] == 0,
         "pipe": os.read(os.open("pipe", os.O_RDONLY), 9) == b"through",
