@@ -171,6 +171,12 @@ fn a_service_keeps_its_address_and_its_port_when_it_starts_elsewhere() {
     });
     let from_narrow = format!("--node n2 exec narrow wget -qO- {address} box");
     assert_eq!(must(&it.lab, &Vec::from_iter(from_narrow.split(' '))), "hello\nhello\n");
+
+    must(&it.lab, &["lab", "on", "n1"]);
+    until("a node that has returned finds the containers of the others", || {
+        let curl = it.lab.node("n1").run(&["curl", "-sm", "1", "--noproxy", "*", "narrow"]);
+        curl.wait().stdout == "hello\n"
+    });
 }
 
 #[test]

@@ -123,7 +123,7 @@ impl Datapath {
     }
 }
 
-/// Sends news to a peer until it has left the cluster. Without news, it repeats the list of open ports.
+/// Sends news to a peer until it has left the cluster. Without news, it repeats the list of open ports and private addresses.
 struct Teller {
     inner: Arc<super::Inner>,
     peer: Slot,
@@ -163,6 +163,7 @@ impl Teller {
         if news.is_empty() {
             let ports = inner.news.board().ports.clone().into_iter().take(MAX_TOLD);
             news.extend(ports.map(|(endpoint, Open { epoch, .. })| SocketNews::At { endpoint, node, epoch }));
+            news.extend(inner.news_of_private());
         }
         let mac = inner.mac();
         match peers.ask(peer, &SocketUpdate { mac, news }) {
@@ -194,7 +195,8 @@ pub fn serve_peers(datapath: &Datapath, peers: &Arc<Peers>, handlers: &mut Reque
     handlers.add(inner, move |inner, from, SocketUpdate { mac, news }| {
         let datapath = Datapath(Some(inner.clone()), None);
         // News of ports must not wait for the check of connections.
-        let (ports, connections): (Vec<_>, Vec<_>) = news.into_iter().partition(|news| {
+        let news = news.into_iter().filter(|it| !inner.knows_private(it));
+        let (ports, connections): (Vec<_>, Vec<_>) = news.partition(|news| {
             let (SocketNews::At { endpoint, .. } | SocketNews::Closed { endpoint }) = news;
             endpoint.peer().is_none()
         });

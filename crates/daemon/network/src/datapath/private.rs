@@ -222,6 +222,32 @@ impl Inner {
         [Proto::Tcp, Proto::Udp].map(|proto| Endpoint::flow(proto, 0, SocketAddr::from((self.address(number), 0))))
     }
 
+    /// Where the private addresses of this node are.
+    pub(super) fn news_of_private(&self) -> Vec<SocketNews> {
+        let (node, places) = (
+            self.own,
+            self.present().into_keys().flat_map(|number| self.places(number)),
+        );
+        let news = |endpoint| {
+            let entry = self.entry_of(&name(&endpoint)).ok()??;
+            let epoch = entry.epoch;
+            (entry.hop == node.0 && !entry.hold).then_some(SocketNews::At { endpoint, node, epoch })
+        };
+        places.filter_map(news).collect()
+    }
+
+    /// Whether this is such news, and only repeats what the table has.
+    pub(super) fn knows_private(&self, news: &SocketNews) -> bool {
+        let SocketNews::At { endpoint, epoch, .. } = news else {
+            return false;
+        };
+        let is_known = || {
+            self.entry_of(&name(endpoint))
+                .is_ok_and(|it| it.is_some_and(|it| it.epoch >= *epoch))
+        };
+        endpoint.port == 0 && is_known()
+    }
+
     fn present(&self) -> BTreeMap<u8, Presence> {
         lock(&self.private).present.clone()
     }

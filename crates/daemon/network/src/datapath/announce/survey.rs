@@ -47,6 +47,12 @@ pub(super) fn serve_peers(inner: &Arc<Inner>, handlers: &mut RequestHandlers) {
         inner.has(&ends).map_err(nest_failure)
     });
     handlers.add(inner, |inner, from, RetellConnections| {
+        // It has been away, and would get no news yet. It asks again.
+        if !inner.news.board().queues.contains_key(&from) {
+            return Err(nest_failure(io::Error::other(
+                "the node has not heard of that member yet",
+            )));
+        }
         let here = inner
             .surveyed()
             .and_then(|all| arrivals(inner, &all))
