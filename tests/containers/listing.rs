@@ -49,3 +49,15 @@ fn a_run_has_one_row_wherever_its_processes_are() {
     assert_eq!(table.lines().count(), 3, "{table}");
     has(table, "/srv/site [box] nginx");
 }
+
+#[test]
+fn the_sessions_of_a_container_share_its_row() {
+    let it = Dock::new("box-sessions", "shell");
+    it.start(&["--", "sh", "-c", "setsid sleep 1001 & wait"]);
+    until("the child sleeps", || {
+        it.lab.ps().iter().any(|it| it.command == "sleep 1001")
+    });
+    let listed = rows(&it.lab, &["ps", "--programs"]);
+    assert_eq!(listed.len(), 1, "{listed:?}");
+    assert_eq!(listed[0]["processes"].as_array().unwrap().len(), 2);
+}

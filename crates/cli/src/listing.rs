@@ -53,7 +53,10 @@ pub fn ask(target: &Target) -> Result<Vec<ProgramRow>, Failed> {
 pub fn group(runs: Vec<ProgramRow>, processes: &[ProcessRow]) -> Vec<Program> {
     let by_pid = BTreeMap::from_iter(processes.iter().map(|it| (it.pid, it)));
     let (mut all, mut places) = (Vec::new(), BTreeMap::<Pid, usize>::new());
-    for about in runs {
+    // The sessions that a container's processes begin stem from its runtime, which is no run.
+    let has_parent = |pid: &Pid| by_pid.get(pid).is_none_or(|it| by_pid.contains_key(&it.ppid));
+    let is_own = |it: &ProgramRow| !it.command.is_empty() || it.name.is_some() || !it.processes.iter().all(has_parent);
+    for about in runs.into_iter().filter(is_own) {
         let is_new = |pid: &&Pid| by_pid.contains_key(pid) && *places.entry(**pid).or_insert(all.len()) == all.len();
         let mut processes = Vec::from_iter(about.processes.iter().filter(is_new).map(|pid| by_pid[pid].clone()));
         // A process is on two nodes while it moves.
