@@ -1,5 +1,6 @@
 """The same servers as containers with private networks. They find each other by name, and only nginx has a published port."""
 
+import json
 import shlex
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -29,13 +30,14 @@ class PrivateStack(Stack):
     def start_services(self):
         images = {name: self.make_image(image) for name, (image, _) in CONTAINERS.items()}
         self.lab.up()
-        prepare = f"{self.work}/files/install; chown -R 999:999 /srv/db /srv/cache; sed -i s/www-data/server/ /srv/web/nginx.conf"
+        prepare = f"""{self.work}/files/install; sed -i /timezone/d /srv/db/postgresql.conf; chown -R 999:999 /srv/db /srv/cache
+            sed -i s/www-data/server/ /srv/web/nginx.conf"""
         self.lab.must("--node", "n1", "run", "--env", "INSIDE=app", "sh", "-ec", prepare)
         for name, (_, command) in CONTAINERS.items():
             network = ["-p", "80:80"] if name == "web" else ["--network", "private"]
             self.lab.must("--node", "n1", "run", "-d", "--restart", "always", "--name", name, *network, "--image", images[name],
                           "--volume", f"/srv/{name}:/srv/{name}", "--cwd", f"/srv/{name}", "--", *shlex.split(command))
-            self.names[self.lab.json("inspect", name)["container"]["directory"]] = name
+            self.names[json.loads(self.lab.must("inspect", name))["container"]["directory"]] = name
 
     def owner_of(self, container):
         return self.names[container]
