@@ -115,6 +115,24 @@ fn a_program_takes_all_that_it_holds_from_node_to_node() {
 }
 
 #[test]
+fn a_program_with_a_large_volume_changes_to_the_view_before_it_moves() {
+    let (lab, workshop) = (
+        Lab::up("plain-large", &Options::default()),
+        Workshop::new("plain-large"),
+    );
+    let _disks = Disks::new(&lab, [160; 3]);
+    let mut it = holder(&lab, &workshop);
+    does(&mut it, &["open('large', 'wb', 0).write(b'x' * (80 << 20))"]);
+    let (numbers, pid) = (it.ask("numbers()"), it.pid.to_string());
+    must(&lab, &["can-move", &pid, "n2", "--trial"]);
+    assert_eq!(it.ask("kinds()"), "{'plain'}");
+    move_with_volume(&lab, it.pid, "n2");
+    assert_eq!(it.ask("numbers()"), numbers);
+    assert_locked(&lab, "n2");
+    assert_goes_on(&mut it);
+}
+
+#[test]
 fn a_killed_file_service_does_not_harm_the_plain_directory() {
     let (lab, workshop) = (Lab::up("plain-kill", &Options::default()), Workshop::new("plain-kill"));
     let _disks = Disks::new(&lab, [32; 3]);

@@ -96,6 +96,9 @@ impl<'a> Outgoing<'a> {
             home,
             destination: to,
         };
+        if history.needs_views {
+            mover.preflight.volumes.cover_for_copy(&members);
+        }
         let mut process_set = ProcessSet::new(mover.clone(), id, members, request.tree, asker);
         process_set.is_keeperless = history.is_keeperless && request.mode == MoveMode::Precopy;
         process_set.avoids_children = history.was_hindered && !request.tree;
@@ -256,14 +259,17 @@ impl Work for Outgoing<'_> {
     fn act(&mut self, action: SourceAction, driver: &mut Driver<'_>) -> Result<(), MoveOutcome> {
         match (action, &mut self.stage) {
             (SourceAction::Prepare(accepted), Stage::Prepared(prepared)) => {
-                self.progress.history.pre_copies += u32::from(self.context.request.mode != MoveMode::Demand);
                 prepared.acceptance = payload::decode::<Acceptance>(&accepted).unwrap_or_default();
                 if self.progress.history.is_trial && !prepared.acceptance.is_trial {
                     let why = "the destination's dunlin makes no trials; upgrade it, or leave out --trial";
                     driver.push(SourceEvent::Failed(why.into()));
                     return Ok(());
                 }
-                self.progress.copy_volumes(&self.context, prepared, &self.members);
+                if let Err(error) = self.progress.copy_volumes(&self.context, prepared, &self.members) {
+                    driver.push(SourceEvent::Failed(error.into()));
+                    return Ok(());
+                }
+                self.progress.history.pre_copies += u32::from(self.context.request.mode != MoveMode::Demand);
                 let event = match prepared.open(&self.context) {
                     Ok(payload) => SourceEvent::Prepared(payload),
                     Err(error) => SourceEvent::Failed(error.into()),

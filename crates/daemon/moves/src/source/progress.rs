@@ -39,6 +39,8 @@ pub(crate) struct MoveHistory {
     pub(crate) is_for_forks: bool,
     /// Whether an attempt has met an obstacle that passes.
     pub(crate) was_hindered: bool,
+    /// Whether the processes change to the views of their volumes before they are examined.
+    pub(crate) needs_views: bool,
     /// Whether the move is aborted in place of its commit.
     pub(super) is_trial: bool,
     /// The processes for which the mode was chosen, and when they were found.
@@ -63,6 +65,7 @@ impl MoveHistory {
             is_keeperless: false,
             is_for_forks: false,
             was_hindered: false,
+            needs_views: false,
         }
     }
 }
@@ -108,11 +111,22 @@ impl<'a> Progress<'a> {
     }
 
     /// Begins to copy the volumes of processes that the destination has accepted. The balancer cannot wait for that.
-    pub(super) fn copy_volumes(&mut self, context: &Context, prepared: &PreparedMove, members: &[Pid]) {
+    /// Fails the attempt if they must change to the view of a volume first.
+    pub(super) fn copy_volumes(
+        &mut self,
+        context: &Context,
+        prepared: &PreparedMove,
+        members: &[Pid],
+    ) -> Result<(), CaptureError> {
         let (set, volumes) = (&prepared.process_set, &context.mover.preflight.volumes);
         if !self.history.is_trial && !set.is_stopped_first && set.asker != Asker::Balancer {
+            if !self.history.needs_views && !volumes.large_plain(members).is_empty() {
+                self.history.needs_views = true;
+                return Err(CaptureError::Changed("its volume has to leave the plain directory"));
+            }
             volumes.copy_ahead(&mut self.history.copies, members, context.plan.destination);
         }
+        Ok(())
     }
 
     /// Waits for the volumes, and sends memory ahead. Fails if the pause would then be longer than the request allows.

@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 pub(super) const LEADS_SINCE: u32 = 2;
 /// How long a move waits for its volumes. Its destination waits twice as long for the freeze.
 const LONGEST_WAIT: Duration = Duration::from_secs(1800);
+/// A smaller volume can be compared again after the move without a long wait.
+const LARGE_BYTES: u64 = 64 << 20;
 
 /// The copies of one move, over all its attempts. They are discarded if this is dropped before the handover.
 #[derive(Default)]
@@ -36,14 +38,26 @@ impl Volumes {
     /// At least so many bytes the files take in the volumes that would leave this node with these processes.
     pub fn bytes_leaving_with(&self, members: &[Pid]) -> u64 {
         let all = BTreeSet::from_iter(members.iter().flat_map(|pid| self.following(*pid)));
-        let measure = |id| match self.roots.tend(id, VolumeOrder::Measure) {
-            Ok(Fulfilled::Number(taken)) => taken,
-            _ => 0,
-        };
         all.into_iter()
             .filter(|id| self.leaves_with(*id, members))
-            .map(measure)
+            .map(|id| self.measure(id))
             .sum()
+    }
+
+    fn measure(&self, id: VolumeId) -> u64 {
+        match self.roots.tend(id, VolumeOrder::Measure) {
+            Ok(Fulfilled::Number(taken)) => taken,
+            _ => 0,
+        }
+    }
+
+    /// Those that would leave, and are copied too slowly from the plain directory. Only the view tells which blocks are written.
+    pub fn large_plain(&self, members: &[Pid]) -> Vec<VolumeId> {
+        let all = BTreeSet::from_iter(members.iter().flat_map(|pid| self.following(*pid))).into_iter();
+        let plain = all.filter(|id| self.roots.is_plain(*id) && self.leaves_with(*id, members));
+        plain
+            .filter(|id| !self.is_hurried.load(Ordering::Relaxed) && self.measure(*id) > LARGE_BYTES)
+            .collect()
     }
 
     /// From now on, no move waits for a volume. A shutdown would end the programs that are still here at its deadline.

@@ -31,7 +31,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The pause before another attempt, if a program could not be stopped.
 const RETRY_AFTER: Duration = Duration::from_millis(10);
@@ -151,6 +151,13 @@ impl Volumes {
     pub(super) fn cover_for_arrival(&self, id: VolumeId) {
         if self.roots.volume(id).is_ok_and(|it| it.is_plain()) {
             timers::retry(PATIENCE, RETRY_AFTER, || self.cover(id, &[]), |is_done| !is_done);
+        }
+    }
+
+    /// Covers the [large volumes](Volumes::large_plain) that will follow these reserved processes, as far as that is possible.
+    pub fn cover_for_copy(&self, members: &[(Pid, i32)]) {
+        for id in self.large_plain(&Vec::from_iter(members.iter().map(|it| it.0))) {
+            timers::retry(PATIENCE, RETRY_AFTER, || self.cover(id, members), |is_done| !is_done);
         }
     }
 
@@ -282,6 +289,7 @@ impl Switch<'_> {
 
     fn run(&mut self) -> Result<(), Uncovered> {
         let (was_plain, all) = (self.volume.is_plain(), self.halt()?);
+        let (processes, halted_at) = (all.len(), Instant::now());
         let mut usher = Usher::new(self.id, self.volume, &self.top, self.of.roots.link()?);
         for (_, user) in &all {
             usher
@@ -317,6 +325,9 @@ impl Switch<'_> {
             }
         }
         drop(usher);
+        if processes > 0 {
+            tracing::info!(processes, took = ?halted_at.elapsed(), "programs have changed to the view of a volume");
+        }
         // A process may have opened a file between the search and the mount.
         if was_plain { self.run() } else { Ok(()) }
     }

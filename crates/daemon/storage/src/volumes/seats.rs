@@ -17,6 +17,7 @@ use dunlin_sys::inspect::same_description;
 use dunlin_sys::procfs::{ProcDir, fdinfo};
 use rustix::fs::{self, Mode, OFlags, SeekFrom};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -33,11 +34,13 @@ pub(super) struct Usher<'a> {
     nodes: BTreeMap<PathBuf, u64>,
     /// Each description once, with its opening and what replaces it.
     openings: Vec<(Descriptor, u64, Option<OwnedFd>)>,
+    /// The files of the view, by the mount namespace, the path and the number. The workers of a server have the same ones.
+    found: BTreeMap<(u64, PathBuf, u64), OwnedFd>,
 }
 
 impl<'a> Usher<'a> {
     pub fn new(id: VolumeId, volume: &'a VolumeMount, top: &'a OwnedFd, link: Link) -> Usher<'a> {
-        let (nodes, openings) = Default::default();
+        let (nodes, openings, found) = Default::default();
         Usher {
             id,
             volume,
@@ -45,6 +48,7 @@ impl<'a> Usher<'a> {
             link,
             nodes,
             openings,
+            found,
         }
     }
 
@@ -113,15 +117,45 @@ impl<'a> Usher<'a> {
             .volume
             .mounted
             .seen_from(namespace.as_fd(), enter(namespace.as_fd())?.0.as_fd())?;
-        let (mut seats, rights) = (Seats::default(), rights_of(user.host)?);
+        let (view, rights) = ((&view, fs::fstat(&namespace)?.st_ino), rights_of(user.host)?);
+        let (mut seats, mut blanks) = (Seats::default(), Vec::new());
+        // Other processes may share the blanks, so those are bound also after an error.
+        let opened = self.open(view, user, &mut seats, &mut blanks);
+        let blanks = Vec::from_iter(blanks.into_iter().map(|(handle, opening)| (handle, opening, &rights)));
+        view.0.bind_openings(&self.link, &blanks).and(opened)?;
+        for (mapping, flags, file) in &user.mappings {
+            let access = if flags.contains(b"mw") {
+                OFlags::RDWR
+            } else {
+                OFlags::RDONLY
+            };
+            seats
+                .mappings
+                .push((mapping.clone(), flags.clone(), reopen(&self.find(view, file)?, access)?));
+        }
+        if let Some(directory) = &user.directory {
+            seats.directory = Some(reopen(&self.find(view, directory)?, OFlags::DIRECTORY)?);
+        }
+        Ok(seats)
+    }
+
+    /// Adds the descriptors, and each new blank with its opening.
+    fn open(
+        &mut self,
+        view: (&Mounted, u64),
+        user: &User,
+        seats: &mut Seats,
+        blanks: &mut Vec<(u64, u64)>,
+    ) -> io::Result<()> {
         for (it, info, file) in &user.descriptors {
             let flags = OFlags::from_bits_retain(info.flags);
             let seat = match self.place_of(it) {
                 None => Seat::Path(file.path.as_os_str().as_bytes().into()),
                 Some(at) if self.openings[at].2.is_some() => Seat::Open(self.copy_of(at)?),
                 Some(at) => {
-                    let blank = view.open_blank(&self.link, &self.find(&view, file)?, flags - OFlags::LARGEFILE)?;
-                    view.bind_openings(&self.link, &[(handle_of(blank.as_fd())?, self.openings[at].1, &rights)])?;
+                    let found = self.find(view, file)?;
+                    let blank = view.0.open_blank(&self.link, &found, flags - OFlags::LARGEFILE)?;
+                    blanks.push((handle_of(blank.as_fd())?, self.openings[at].1));
                     fs::seek(&blank, SeekFrom::Start(info.position))?;
                     self.openings[at].2 = Some(blank);
                     Seat::Open(self.copy_of(at)?)
@@ -132,30 +166,19 @@ impl<'a> Usher<'a> {
                 .push((it.number, flags.contains(OFlags::CLOEXEC), seat));
             seats.locks.extend(records(info).map(|lock| (it.number, lock)));
         }
-        for (mapping, flags, file) in &user.mappings {
-            let access = if flags.contains(b"mw") {
-                OFlags::RDWR
-            } else {
-                OFlags::RDONLY
-            };
-            seats.mappings.push((
-                mapping.clone(),
-                flags.clone(),
-                reopen(&self.find(&view, file)?, access)?,
-            ));
-        }
-        if let Some(directory) = &user.directory {
-            seats.directory = Some(reopen(&self.find(&view, directory)?, OFlags::DIRECTORY)?);
-        }
-        Ok(seats)
+        Ok(())
     }
 
     fn copy_of(&self, at: usize) -> io::Result<OwnedFd> {
         self.openings[at].2.as_ref().ok_or(io::ErrorKind::NotFound)?.try_clone()
     }
 
-    fn find(&self, view: &Mounted, file: &Native) -> io::Result<OwnedFd> {
-        view.find_at(&self.link, self.nodes[&file.link], file.path.as_os_str().as_bytes())
+    fn find(&mut self, (view, namespace): (&Mounted, u64), file: &Native) -> io::Result<OwnedFd> {
+        let (node, path) = (self.nodes[&file.link], file.path.as_os_str().as_bytes());
+        match self.found.entry((namespace, file.path.clone(), node)) {
+            Entry::Occupied(known) => known.get().try_clone(),
+            Entry::Vacant(place) => place.insert(view.find_at(&self.link, node, path)?).try_clone(),
+        }
     }
 }
 
