@@ -462,6 +462,15 @@ impl Runs {
         })
     }
 
+    /// Reads what the pipes have now, because they end with the nest. Takes at most `within`.
+    pub fn read_rest(&self, within: Duration) {
+        let runs: Vec<_> = lock(&self.runs).values().cloned().collect();
+        let all = runs
+            .into_iter()
+            .map(|run| (Subject::OfUser(run.owner.uid, run.id.nonce), run));
+        Task::within("last output", within).each(all, |run| run.pipes.drain());
+    }
+
     /// Reads no more output, because the daemon ends. Waits until what was read has gone out, at most for `within`.
     pub fn finish(&self, within: Duration) {
         let runs: Vec<_> = lock(&self.runs).values().cloned().collect();

@@ -23,6 +23,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long the last output of the programs may take to reach their logs.
+const READ_WITHIN: Duration = Duration::from_secs(1);
 /// How long other nodes may take to collect the exit statuses of the last programs.
 const REAPED_WITHIN: Duration = Duration::from_secs(2);
 
@@ -55,6 +57,7 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
             tracing::warn!(why = why.message, "this node has not handed over everything");
         }
     }
+    node.runs.runs.read_rest(READ_WITHIN);
     daemon.stop(super::ending::finish_output);
     Err(io_error("killing the nest")(kill_without_threads(&group)))
 }
