@@ -127,7 +127,13 @@ fn tour(name: &str, single_device: bool) {
         "lab off n1",
     ];
     for step in steps {
-        must(&it.lab, &Vec::from_iter(step.split(' ')));
+        until(step, || {
+            let done = it.lab.dunlin(&Vec::from_iter(step.split(' ')));
+            // A half-open connection keeps its listener for some seconds, see docs/reference/network.md.
+            let waits = String::from_utf8_lossy(&done.stderr).contains("is being opened");
+            assert!(done.status.success() || waits, "{step}: {done:?}");
+            done.status.success()
+        });
         all.iter_mut().for_each(|caller| caller.check(step));
     }
 }
