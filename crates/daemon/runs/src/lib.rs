@@ -464,22 +464,21 @@ impl Runs {
 
     /// Reads what the pipes have now, because they end with the nest. Takes at most `within`.
     pub fn read_rest(&self, within: Duration) {
-        let runs: Vec<_> = lock(&self.runs).values().cloned().collect();
-        let all = runs
-            .into_iter()
-            .map(|run| (Subject::OfUser(run.owner.uid, run.id.nonce), run));
-        Task::within("last output", within).each(all, |run| run.pipes.drain());
+        Task::within("last output", within).each(self.by_subject(), |run| run.pipes.drain());
+    }
+
+    /// All runs, each with the subject of a task that may stall on its pipes.
+    fn by_subject(&self) -> Vec<(Subject, Arc<Run>)> {
+        let named = |run: &Arc<Run>| (Subject::OfUser(run.owner.uid, run.id.nonce), run.clone());
+        lock(&self.runs).values().map(named).collect()
     }
 
     /// Reads no more output, because the daemon ends. Waits until what was read has gone out, at most for `within`.
     pub fn finish(&self, within: Duration) {
-        let runs: Vec<_> = lock(&self.runs).values().cloned().collect();
-        let all = runs
-            .iter()
-            .map(|run| (Subject::OfUser(run.owner.uid, run.id.nonce), run.clone()));
-        Task::within("stop output", within).each(all, |run| run.pipes.stop());
+        let runs = self.by_subject();
+        Task::within("stop output", within).each(runs.clone(), |run| run.pipes.stop());
         let deadline = Instant::now() + within;
-        for run in runs {
+        for (_, run) in runs {
             run.pipes
                 .outbox()
                 .wait_closed(deadline.saturating_duration_since(Instant::now()));

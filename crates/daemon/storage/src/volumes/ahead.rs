@@ -37,11 +37,13 @@ impl Volumes {
 
     /// At least so many bytes the files take in the volumes that would leave this node with these processes.
     pub fn bytes_leaving_with(&self, members: &[Pid]) -> u64 {
+        self.leaving_with(members).map(|id| self.measure(id)).sum()
+    }
+
+    /// The volumes of this node that follow these processes, and have no other program here.
+    fn leaving_with(&self, members: &[Pid]) -> impl Iterator<Item = VolumeId> {
         let all = BTreeSet::from_iter(members.iter().flat_map(|pid| self.following(*pid)));
-        all.into_iter()
-            .filter(|id| self.leaves_with(*id, members))
-            .map(|id| self.measure(id))
-            .sum()
+        all.into_iter().filter(move |id| self.leaves_with(*id, members))
     }
 
     fn measure(&self, id: VolumeId) -> u64 {
@@ -51,11 +53,11 @@ impl Volumes {
         }
     }
 
-    /// Those that would leave, and are copied too slowly from the plain directory. Only the view tells which blocks are written.
+    /// The large plain directories that would leave with these processes. Their copy would be slow, because only the view tells
+    /// which blocks are written.
     pub fn large_plain(&self, members: &[Pid]) -> Vec<VolumeId> {
-        let all = BTreeSet::from_iter(members.iter().flat_map(|pid| self.following(*pid))).into_iter();
-        let plain = all.filter(|id| self.roots.is_plain(*id) && self.leaves_with(*id, members));
-        plain
+        self.leaving_with(members)
+            .filter(|id| self.roots.is_plain(*id))
             .filter(|id| !self.is_hurried.load(Ordering::Relaxed) && self.measure(*id) > LARGE_BYTES)
             .collect()
     }
@@ -67,9 +69,9 @@ impl Volumes {
 
     /// Begins to copy the volumes of this node that will follow these processes.
     pub fn copy_ahead(&self, copies: &mut CopiesAhead, members: &[Pid], to: Slot) {
-        for id in BTreeSet::from_iter(members.iter().flat_map(|pid| self.following(*pid))) {
+        for id in self.leaving_with(members) {
             let is_new = copies.all.iter().all(|it| it.0 != id);
-            if is_new && self.leaves_with(id, members) && !self.is_hurried.load(Ordering::Relaxed) {
+            if is_new && !self.is_hurried.load(Ordering::Relaxed) {
                 match self.lead(id, to) {
                     Ok(link) => copies.all.push((id, link)),
                     Err(error) => tracing::info!(%error, "a volume is copied after the move"),
