@@ -1,13 +1,15 @@
 //! Test suites for file systems that others have written: pjdfstest and fsx. `scripts/prepare` installs them.
 
 use super::{Apart, OWN};
-use crate::support::commands::must;
-use crate::support::spec_in;
+use crate::support::commands::{must, rows, start};
+use crate::support::{spec_in, until};
 use dunlin_proto::control::ExitStatus;
 use std::collections::BTreeSet;
 use std::path::Path;
 
 const VOLUME: &str = "/var/tmp/volume";
+/// A volume that changes its owner all the while.
+const MOVING: &str = "/var/tmp/moving";
 
 /// All operations of fsx, on a file that has several reads and writes of FUSE.
 const FSX: &str = "flen = 4194304
@@ -75,9 +77,30 @@ fn pjdfstest_fails_nowhere_that_the_home_does_not() {
         &it.lab,
         &["--node", "n1", "run", "--cwd", "/", "--volume", VOLUME, "true"],
     );
-    let places = [("n1", OWN), ("n2", OWN), ("n3", "/dev/shm"), ("n1", VOLUME)];
+    let owner = start(&it.lab, "n1", &["--cwd", "/", "--volume", MOVING], "exec sleep 1000").to_string();
+    let places = [
+        ("n1", OWN),
+        ("n2", OWN),
+        ("n3", "/dev/shm"),
+        ("n1", VOLUME),
+        ("n1", MOVING),
+    ];
     let all = std::thread::scope(|scope| {
         let runs = places.map(|(node, directory)| scope.spawn(move || passed(node, directory)));
+        let is_on = |node: &str| {
+            rows(&it.lab, &["volumes"])
+                .iter()
+                .any(|it| it["path"] == MOVING && it["node"] == node)
+        };
+        for node in ["n2", "n3", "n1"]
+            .into_iter()
+            .cycle()
+            .take_while(|_| !runs[4].is_finished())
+        {
+            must(&it.lab, &["move", &owner, node]);
+            until("the volume has followed", || is_on(node));
+            println!("{MOVING} is on {node}");
+        }
         runs.map(|run| run.join().unwrap())
     });
     assert!(all[0].len() > 300, "only {} tests pass at home", all[0].len());
@@ -141,7 +164,7 @@ fn fsx_finds_no_fault_in_a_segment() {
 }
 
 mod soak {
-    /// The pause lets the new owner cache.
+    /// The pause lets it return to the plain directory.
     #[test]
     fn fsx_finds_no_fault_in_a_volume_that_follows_it() {
         let pause = std::time::Duration::from_secs(4);

@@ -1,4 +1,4 @@
-//! A volume is a plain directory until another node needs it. Its programs then change to the view, and notice nothing.
+//! A volume is a plain directory until another node needs it. Its programs then change to the view and back, and notice nothing.
 
 use super::{DATA, agent, listed, move_with_volume, shell, sleeper, until_on};
 use crate::file_root::does;
@@ -35,6 +35,11 @@ fn holder(lab: &Lab, workshop: &Workshop) -> Agent {
     it
 }
 
+#[track_caller]
+fn until_plain(it: &mut Agent) {
+    until("it uses the plain directory", || it.ask("kinds()") == "{'plain'}");
+}
+
 /// Whether a program of this node finds the locks of the [`holder`].
 #[track_caller]
 fn assert_locked(lab: &Lab, node: &str) {
@@ -68,8 +73,14 @@ fn a_program_changes_to_the_view_when_another_node_maps_its_database() {
     assert_eq!(shell(&lab, "n2", &format!("cat {DATA}/log")), "one ");
     assert_eq!(it.ask("kinds()"), "{'plain'}");
 
-    assert_locked(&lab, "n2");
+    let (mut reader, _run) = Agent::start_on(&lab, "n2", &workshop, "reader");
+    let open = format!("import sqlite3; db = sqlite3.connect('{DATA}/db'); db.execute('select * from t').fetchall()");
+    does(&mut reader, &[&open]);
     assert_eq!(it.ask("kinds()"), "{'view'}");
+    ["n1", "n2"].iter().for_each(|node| assert_locked(&lab, node));
+    assert_eq!(it.ask("numbers()"), numbers);
+    does(&mut reader, &["db.close()"]);
+    until_plain(&mut it);
     assert_locked(&lab, "n1");
     assert_eq!(it.ask("numbers()"), numbers);
     assert_goes_on(&mut it);
@@ -105,13 +116,88 @@ fn a_program_takes_all_that_it_holds_from_node_to_node() {
     let (lab, workshop) = (Lab::up("plain-move", &Options::default()), Workshop::new("plain-move"));
     let _disks = Disks::new(&lab, [32; 3]);
     let mut it = holder(&lab, &workshop);
+    does(
+        &mut it,
+        &[
+            "open('text', 'wb', 0).write(b'a' * 8192); os.mkdir('below'); os.symlink('text', 'below/link')",
+            "private = mmap.mmap(os.open('text', os.O_RDONLY), 0, flags=mmap.MAP_PRIVATE); private[0] = ord('b')",
+            "listed = os.open('below', os.O_RDONLY); names = lambda: libc.getdents64(listed, room, 200); names()",
+            "times = lambda: [(os.lstat(it)[1:3], os.lstat(it).st_ctime_ns) for it in ['text', 'below', 'below/link', *made]]",
+            "made = []; agree = lambda: all(it.inode() == it.stat().st_ino for it in os.scandir())",
+            "distinct = lambda: len({it.stat()[1:3] for it in os.scandir()} | {os.stat('.')[1:3]}) - len(os.listdir())",
+            "outer = os.stat('/etc/passwd')[1:3]",
+        ],
+    );
     let numbers = it.ask("numbers()");
-    for node in ["n2", "n3", "n1"] {
+    for node in ["n2", "n3", "n1", "n2"] {
+        does(
+            &mut it,
+            &["made.append(f'file{len(made)}'); open(made[-1], 'w').close()"],
+        );
+        let times = it.ask("times(), os.stat('.').st_ctime_ns");
         move_with_volume(&lab, it.pid, node);
         assert_eq!(it.ask("numbers()"), numbers, "{node}");
+        until_plain(&mut it);
+        assert_eq!(it.ask("numbers()"), numbers, "{node}");
+        assert_eq!(it.ask("times(), os.stat('.').st_ctime_ns"), times, "{node}");
+        let rest = "agree(), distinct(), names(), private[:2], outer == os.stat('/etc/passwd')[1:3]";
+        assert_eq!(it.ask(rest), "(True, 1, 0, b'ba', True)", "{node}");
         assert_locked(&lab, node);
     }
+    let changes =
+        "(before := os.stat('text').st_ctime_ns, os.chmod('text', 0o600), os.stat('text').st_ctime_ns > before)[2]";
+    assert_eq!(it.ask(changes), "True");
     assert_goes_on(&mut it);
+}
+
+#[test]
+fn a_sandbox_returns_to_the_plain_directory_and_gathers_no_mounts() {
+    let (lab, workshop) = (Lab::up("plain-box", &Options::default()), Workshop::new("plain-box"));
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = agent(&lab, "n1", &workshop, &[DATA]);
+    does(&mut it, &KINDS);
+    does(
+        &mut it,
+        &[
+            &format!("os.chdir('{DATA}'); os.mkdir('part'); open('part/file', 'w').close(); libc.unshare(0x20000)"),
+            "os.system('mount --make-rprivate / && mount -o bind,ro part /mnt')",
+            "log = open('/mnt/file'); fcntl.flock(log, fcntl.LOCK_EX)",
+            "state = lambda: (os.stat('/mnt/file')[1:3], os.fstat(log.fileno())[1:3], os.access('/mnt/file', os.W_OK))",
+            "mounts = lambda: open('/proc/self/mountinfo').read().count(' /mnt ')",
+        ],
+    );
+    let state = it.ask("state()");
+    for node in ["n2", "n3", "n2"] {
+        move_with_volume(&lab, it.pid, node);
+        until_plain(&mut it);
+        assert_eq!(
+            (it.ask("state()"), it.ask("mounts()")),
+            (state.clone(), "2".into()),
+            "{node}"
+        );
+        assert_eq!(
+            shell(&lab, node, &format!("flock -n {DATA}/part/file true || echo locked")),
+            "locked\n"
+        );
+    }
+}
+
+#[test]
+fn a_listing_that_has_begun_ends_on_the_view() {
+    let (lab, workshop) = (Lab::up("plain-list", &Options::default()), Workshop::new("plain-list"));
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = holder(&lab, &workshop);
+    let many = "os.mkdir('many'); [open(f'many/{n:040}', 'w').close() for n in range(1500)]";
+    does(&mut it, &[many, "rest = os.scandir('many'); first = next(rest).name"]);
+    move_with_volume(&lab, it.pid, "n2");
+    until("the listing is named", || {
+        std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap().contains("is listing a directory")
+    });
+    assert_eq!(
+        it.ask("kinds(), len({first, *(it.name for it in rest)})"),
+        "({'view'}, 1500)"
+    );
+    until_plain(&mut it);
 }
 
 #[test]

@@ -1,21 +1,25 @@
-//! Replaces descriptors, shared mappings and the working directory of a process by others of the same files, where it runs.
+//! Replaces descriptors, mappings and the working directory of a process by others of the same files, where it runs.
 //! See docs/design/volumes.md.
 //!
 //! Both kinds lead to the same files. So a process works after each single step, unless it lacks a record lock for a moment.
 
-use crate::identities::live;
+pub use crate::identities::live::{Places, Return, Ways};
+
+use crate::identities::live::{self, Shim};
+use dunlin_process::confinement::filters;
 use dunlin_process::error::CaptureError;
 use dunlin_process::locks::{Holder, Locks};
 use dunlin_process::tracee::injection::Injection;
 use dunlin_process::tracee::install::Installer;
 use dunlin_process::tracee::pause::Pause;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::nr;
+use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
-use dunlin_sys::stat_shim::table::Numbers;
+use dunlin_sys::stat_shim::MOUNT_CALL;
+use dunlin_sys::{nr, verdict, vmcopy};
 use rustix::fs::OFlags;
 use rustix::mm::{MapFlags, ProtFlags};
 use std::io;
@@ -45,6 +49,14 @@ pub struct Seats {
     pub locks: Locks,
 }
 
+/// What becomes of the numbers of its files.
+pub enum Numbering<'a> {
+    /// It leaves the plain directory.
+    View(Ways),
+    /// It leaves the view.
+    Plain(&'a mut Return, Places),
+}
+
 /// A process whose threads are all stopped. They run on when this is dropped.
 pub struct Halted {
     pid: Pid,
@@ -64,8 +76,8 @@ pub fn rights_of(host: i32) -> io::Result<Rights> {
     })
 }
 
-/// Does what takes long, while the process runs.
-pub fn prepare(host: i32) -> io::Result<()> {
+/// Does what takes long, while the process runs. Returns whether it can keep the numbers of its files.
+pub fn prepare(host: i32) -> io::Result<bool> {
     live::prepare(host, rights_of(host)?)
 }
 
@@ -83,11 +95,39 @@ impl Halted {
         Ok(this)
     }
 
-    /// The process goes on afterwards. It sees the files on the device `view` as those of the directory with the numbers `plain`.
-    pub fn reseat(mut self, seats: Seats, numbers: (Numbers, u64), installer: &Installer) -> Result<(), CaptureError> {
+    /// Whether its seccomp filters allow the calls of a [`Numbering::Plain`].
+    pub fn may_renumber(&self) -> bool {
+        const OF_NEST: usize = 1;
+        let all = self
+            .first
+            .as_ref()
+            .and_then(|it| filters::read(self.pid, it, OF_NEST).ok());
+        all.is_some_and(|all| all.iter().all(|it| verdict::passes(it, MOUNT_CALL.0, MOUNT_CALL.1)))
+    }
+
+    /// Whether a thread has just got names from a directory. Its shim would take their numbers for later ones.
+    pub fn is_listing(&self) -> bool {
+        let mut threads = self.first.iter().chain(&self.others);
+        threads.any(|it| it.own().registers.orig_rax as i64 == nr::GETDENTS64)
+    }
+
+    /// The process stays stopped.
+    pub fn reseat(
+        &mut self,
+        seats: Seats,
+        numbering: Numbering<'_>,
+        installer: &Installer,
+    ) -> Result<(), CaptureError> {
         let (first, rights) = (self.first.take().ok_or(CaptureError::Gone)?, rights_of(self.host));
-        Injection::run(first, self.pid, installer, |thread| {
-            live::renumber(thread, &mut self.others, rights?, numbers)?;
+        let (mut first, done) = Injection::run_paused(first, self.pid, installer, |thread| {
+            let mut shim = Shim::of(self.host)?;
+            let has_changed = match numbering {
+                Numbering::View(ways) => shim.add_view(ways),
+                Numbering::Plain(all, places) => shim.add_plain(thread, all, &places).map(|()| true)?,
+            };
+            if has_changed {
+                shim.install(thread, &mut self.others, rights?)?;
+            }
             let replaced = replace(thread, seats.descriptors, seats.mappings, seats.directory);
             let (first, foothold) = thread.parts();
             if let Some(mut holder) = Holder::new(self.pid, first, foothold, seats.locks) {
@@ -97,7 +137,10 @@ impl Halted {
                 }
             }
             replaced
-        })
+        })?;
+        first.give_back()?;
+        self.first = Some(first);
+        done
     }
 }
 
@@ -119,18 +162,7 @@ fn replace(
     directory: Option<OwnedFd>,
 ) -> Result<(), CaptureError> {
     for (mapping, flags, file) in mappings {
-        let (start, bytes, number) = (mapping.start, mapping.end - mapping.start, thread.install(file)?);
-        let mut protection = ProtFlags::empty();
-        protection.set(ProtFlags::READ, mapping.read);
-        protection.set(ProtFlags::WRITE, mapping.write);
-        protection.set(ProtFlags::EXEC, mapping.execute);
-        let [protection, how] = [protection.bits(), (MapFlags::SHARED | MapFlags::FIXED).bits()].map(u64::from);
-        thread.closing(number, || {
-            thread.call(nr::MMAP, &[start, bytes, protection, how, number, mapping.offset])
-        })?;
-        for (_, advice) in ADVICE.iter().filter(|it| flags.contains(it.0)) {
-            thread.call(nr::MADVISE, &[start, bytes, *advice])?;
-        }
+        remap(thread, &mapping, &flags, file)?;
     }
     for (number, closes_on_exec, seat) in descriptors {
         let new = match seat {
@@ -149,6 +181,49 @@ fn replace(
     if let Some(directory) = directory {
         let number = thread.install(directory)?;
         thread.closing(number, || thread.call(nr::FCHDIR, &[number]))?;
+    }
+    Ok(())
+}
+
+/// A private mapping is made beside the old one, and gets its written pages before it takes its place.
+fn remap(thread: &Injection<'_>, mapping: &Mapping, flags: &VmFlags, file: OwnedFd) -> Result<(), CaptureError> {
+    /// MREMAP_MAYMOVE and MREMAP_FIXED.
+    const TO_ADDRESS: u64 = 3;
+    let (start, bytes, number) = (mapping.start, mapping.end - mapping.start, thread.install(file)?);
+    let mut protection = ProtFlags::empty();
+    protection.set(ProtFlags::READ, mapping.read);
+    protection.set(ProtFlags::WRITE, mapping.write);
+    protection.set(ProtFlags::EXEC, mapping.execute);
+    let (wanted, mut how) = match mapping.shared {
+        true => (start, MapFlags::SHARED | MapFlags::FIXED),
+        false => (0, MapFlags::PRIVATE),
+    };
+    how.set(MapFlags::NORESERVE, flags.contains(b"nr"));
+    let [protection, how] = [protection.bits(), how.bits()].map(u64::from);
+    let new = thread.closing(number, || {
+        thread.call(nr::MMAP, &[wanted, bytes, protection, how, number, mapping.offset])
+    })?;
+    for (_, advice) in ADVICE.iter().filter(|it| flags.contains(it.0)) {
+        thread.call(nr::MADVISE, &[new, bytes, *advice])?;
+    }
+    if new != start {
+        let copied = copy_written(thread.host, mapping, new).map_err(CaptureError::from);
+        let placed = copied.and_then(|()| thread.call(nr::MREMAP, &[new, bytes, bytes, TO_ADDRESS, start]));
+        placed.inspect_err(|_| drop(thread.call(nr::MUNMAP, &[new, bytes])))?;
+    }
+    Ok(())
+}
+
+fn copy_written(host: i32, from: &Mapping, to: u64) -> io::Result<()> {
+    const PIECE: u64 = 1 << 20;
+    let (memory, pages) = (vmcopy::open_mem_writable(host)?, vmcopy::open_pagemap(host)?);
+    for range in pagemap::scan(&pages, from.start, from.end, Query::CONTENT) {
+        let pagemap::Range { start, end, .. } = range?;
+        for at in (start..end).step_by(PIECE as usize) {
+            let mut bytes = vec![0; PIECE.min(end - at) as usize];
+            vmcopy::read(&memory, at, &mut bytes)?;
+            vmcopy::write(&memory, to + (at - from.start), &bytes)?;
+        }
     }
     Ok(())
 }

@@ -191,6 +191,15 @@ pub enum VolumeOrder {
     Bypass,
     /// Answers [`VolumeStatus::wants_view`]: the view covers the directory again, or else why it cannot.
     Covered(Option<String>),
+    /// Fails if `Bypass` would. The answer is the length that a renumbering has at most.
+    CheckBypass,
+    /// The view shows the numbers and ctimes of the disk from now on. The answer comes with a file that has the former ones, as a
+    /// [`Renumbering`](dunlin_sys::stat_shim::renumbering::Renumbering).
+    Renumber,
+    /// The answer comes with this node (O_PATH).
+    ReclaimNode(u64),
+    /// The answer comes with this opening.
+    ReclaimOpening(u64),
 }
 
 /// What a service must know of a volume.

@@ -21,6 +21,8 @@ const QUIET_FOR: Duration = Duration::from_secs(1);
 pub const VOLUME_DIRECTORY: &str = ".dunlin-volume";
 /// In that: the copy that a node has set aside.
 pub const VOLUME_COPY: &str = "copy";
+/// Where fsck(8) puts the files that have lost their names.
+pub const LOST_AND_FOUND: &str = "lost+found";
 
 /// The device and the inode number of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -35,7 +37,7 @@ impl Inode {
 
 /// Whether a name in the directory of a volume belongs to its node's disk, and not to the volume.
 pub fn is_reserved(name: &[u8]) -> bool {
-    name == VOLUME_DIRECTORY.as_bytes() || name == b"lost+found"
+    name == VOLUME_DIRECTORY.as_bytes() || name == LOST_AND_FOUND.as_bytes()
 }
 
 /// lstat(2) of a name, or of the descriptor itself without one. No file server is asked.

@@ -7,7 +7,7 @@ mod devices;
 mod points;
 mod volumes;
 
-pub use volumes::unmount;
+pub use volumes::{take_off, unmount};
 
 use crate::DELETED;
 use crate::control::{Expectation, FileSet, Fulfilled, HAS_RECORDS, IDENTIFY, IS_UNCACHED, Order, SHARES_OFFSET};

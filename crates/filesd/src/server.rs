@@ -181,7 +181,7 @@ impl Server {
         self.table.opening(number)?.file.try_clone().map_err(errno)
     }
 
-    fn holder_of(&self, node: Slot) -> Option<u64> {
+    pub fn holder_of(&self, node: Slot) -> Option<u64> {
         lock(&self.sessions).get(&node).map(|it| it.holder)
     }
 

@@ -176,11 +176,17 @@ impl Pairing {
 
     /// The rules by which the process sees here what it has seen by its `earlier` ones.
     pub fn rules(&self, earlier: &[Rule]) -> Vec<Rule> {
-        let mut rules = Vec::from_iter(
-            self.pairs
-                .iter()
-                .flat_map(|(old, new)| rules_of(old, new, &self.mounts, earlier)),
-        );
+        let (renumbered, earlier): (Vec<Rule>, Vec<Rule>) = earlier.iter().partition(|it| it.renumbering != 0);
+        let (earlier, mut rules, mut pairs) = (&earlier[..], Vec::new(), Vec::new());
+        for pair @ (old, new) in &self.pairs {
+            match renumbered_rules(old, new, &renumbered) {
+                Some(kept) => rules.extend(kept),
+                None => {
+                    rules.extend(rules_of(old, new, &self.mounts, earlier));
+                    pairs.push(pair);
+                }
+            }
+        }
         // Another device of this node may have a number that is shown.
         let taken = BTreeSet::from_iter(rules.iter().map(|it| it.shown));
         let others = taken
@@ -198,13 +204,9 @@ impl Pairing {
         let root = root.filter(|(new, seen)| new.1 == 1 || seen.1 == 1);
         root.map(|(new, seen)| Rule::of_file(new, seen))
             .into_iter()
+            .chain(pairs.iter().filter_map(|(old, new)| rule_of_top(old, new, earlier)))
             .chain(
-                self.pairs
-                    .iter()
-                    .filter_map(|(old, new)| rule_of_top(old, new, earlier)),
-            )
-            .chain(
-                self.pairs
+                pairs
                     .iter()
                     .flat_map(|(old, new)| self.rules_of_subvolumes(old, new, earlier)),
             )
@@ -265,6 +267,16 @@ fn rule_of_top(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Op
     let top = |it: &MountedDevice| (it.device, if it.kind == VIEW { inode | tag } else { inode });
     let seen = shown(earlier, top(old));
     (seen.1 != top(new).1).then(|| Rule::of_file(top(new), seen))
+}
+
+/// Each view of a volume shows the numbers of its last plain directory. So the rules for one view hold for the next.
+fn renumbered_rules(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Option<Vec<Rule>> {
+    let mut whole = earlier.iter().filter(|it| it.mask == 0 && new.kind == VIEW);
+    let is_of_old = |it: &&Rule| it.device == old.device && [0, old.id].contains(&it.mount);
+    let renumbering = whole.clone().find(is_of_old)?.renumbering;
+    let view = whole.find(|it| (it.renumbering, it.mount) == (renumbering, 0))?.device;
+    let (of_view, device) = (earlier.iter().filter(|it| it.device == view), new.device);
+    Some(of_view.map(|it| Rule { device, ..*it }).collect())
 }
 
 /// `mounts` are all those of the source.

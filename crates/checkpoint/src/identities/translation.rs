@@ -164,7 +164,8 @@ impl Translation {
             Some((subject.identify(number)?, table::shown(seen, (device, inode))))
         };
         let files = BTreeSet::from_iter(essence.identities.iter().filter_map(each)).into_iter();
-        let files = files.filter(|(here, shown)| table::shown(&devices, *here) != *shown);
+        let is_renumbered = |here| table::rule_for(&devices, here).is_some_and(|it| it.renumbering != 0);
+        let files = files.filter(|(here, shown)| table::shown(&devices, *here) != *shown && !is_renumbered(*here));
         Table {
             rules: files
                 .map(|(here, shown)| Rule::of_file(here, shown))

@@ -10,7 +10,10 @@ mod images;
 mod natives;
 mod paths;
 mod plain;
+mod plain_seats;
+mod returns;
 mod seats;
+mod switch;
 
 pub use ahead::CopiesAhead;
 pub use images::FETCHED_WITHIN;
@@ -76,6 +79,7 @@ pub struct Volumes {
     expecting: Mutex<()>,
     /// Held while a volume changes between its plain directory and its view.
     switching: Mutex<()>,
+    returns: returns::Returns,
     is_hurried: AtomicBool,
 }
 
@@ -96,6 +100,7 @@ impl Volumes {
             voting: Mutex::default(),
             expecting: Mutex::default(),
             switching: Mutex::default(),
+            returns: Default::default(),
             is_hurried: AtomicBool::new(false),
         })
     }
@@ -113,7 +118,7 @@ impl Volumes {
         self.serve_commands(handlers);
         self.serve_handovers(handlers);
         self.serve_images(handlers);
-        self.serve_switches(handlers);
+        self.serve_returns(handlers);
     }
 
     /// Mounts the volumes, and starts the timers. Calls wait for the one that follows the votes, so it does nothing else.
@@ -134,6 +139,8 @@ impl Volumes {
             })?;
         let views = Timer::new("views of volumes").woken_by(self.roots.news_of_volumes());
         views.start(self, |this| this.cover_wanted())?;
+        let returns = Timer::new("plain volumes").woken_by(&self.returns.trigger);
+        returns.start(self, |this| this.return_due())?;
         Timer::new("volumes").polls(LOOK_EVERY, when_any()).start(self, |this| {
             this.mount_all();
             if !this.tasks.peers.members.table().register.volumes.is_empty() {
@@ -243,11 +250,15 @@ impl Volumes {
                 order(VolumeOrder::Serve(standing, epoch))?;
                 // A client may have died while the last owner told of it.
                 self.roots.follow_members();
+                self.returns.trigger.fire();
                 if standing.copy == CopyKind::Whole {
                     self.tasks.events.record(&What::VolumeArrived(path.clone(), uid));
                 }
             }
-            Duty::Cede => order(VolumeOrder::Cede(standing, epoch))?,
+            Duty::Cede => {
+                order(VolumeOrder::Cede(standing, epoch))?;
+                self.returns.trigger.fire();
+            }
             Duty::Fail => {
                 order(VolumeOrder::Fail)?;
                 return Err(io::Error::other(

@@ -5,7 +5,7 @@ use crate::control::{FileSet, Order, VolumeOrder};
 use crate::link::Link;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::namespace::{attach_mount, in_mounts};
-use rustix::fs::{self, AtFlags, Mode, OFlags, StatVfsMountFlags, StatxFlags};
+use rustix::fs::{self, AtFlags, Mode, OFlags, StatVfsMountFlags, StatxAttributes, StatxFlags};
 use rustix::mount::{self, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -51,20 +51,15 @@ impl Mounted {
         in_mounts(self.namespace.as_fd(), || Ok(slide()?))
     }
 
-    /// Puts the plain directory on top of this view, which is at a path below `root`.
-    pub fn uncover(&self, root: BorrowedFd<'_>, path: &Path, directory: &OwnedFd) -> io::Result<()> {
-        let top = self.found_at(root, path).ok_or(io::ErrorKind::NotFound)?;
-        let mount_of = |it: &OwnedFd| fs::statx(it, "", CACHED, StatxFlags::MNT_ID).map(|it| it.stx_mnt_id);
-        if mount_of(&top)? != mount_of(&self.root)? {
-            return detach(&top, self.namespace.as_fd(), UnmountFlags::empty());
-        }
-        stack(self.copy_of(directory)?, (&top, self.namespace.as_fd()), directory)
+    /// Mounts a part of the plain directory on top of a mount that shows the same in this view, and with its flags.
+    pub fn uncover(&self, part: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
+        stack(self.copy_of(part)?, (place, namespace))
     }
 
     /// Mounts a part of this volume on top of a mount that shows the same without the view, and with its flags.
     /// The files that programs have of that mount keep their paths.
     pub fn cover_again(&self, part: &Path, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
-        stack(self.copy_of(&look_up(&self.root, part)?)?, (place, namespace), place)
+        stack(self.copy_of(&look_up(&self.root, part)?)?, (place, namespace))
     }
 
     fn copy_of(&self, file: &OwnedFd) -> io::Result<OwnedFd> {
@@ -100,20 +95,32 @@ impl Mounted {
 
     /// Mounts this volume in the view of a node, unless it is there.
     pub fn show_in(&self, link: &Link, view: &Mounted, path: &Path) -> io::Result<()> {
-        if self.found_at(view.root.as_fd(), path).is_some() {
+        if top_in(view, path).is_some() {
             return Ok(());
         }
         view.graft(link, &self.copy_of(&self.root)?, path)
     }
 
     /// Undoes [`Mounted::show_in`].
-    pub fn hide_in(&self, link: &Link, view: &Mounted, path: &Path) -> io::Result<()> {
-        let Some(top) = self.found_at(view.root.as_fd(), path) else {
-            return Ok(());
-        };
-        detach(&top, view.namespace.as_fd(), UnmountFlags::empty())?;
+    pub fn hide_in(link: &Link, view: &Mounted, path: &Path) -> io::Result<()> {
+        while let Some(top) = top_in(view, path) {
+            take_off(&top, view.namespace.as_fd())?;
+        }
         link.tell(&Order::Unpin(view.set, path.as_os_str().as_bytes().to_vec()), None)
     }
+}
+
+/// The mount of a volume in the view of a node. It may be of its plain directory.
+fn top_in(view: &Mounted, path: &Path) -> Option<OwnedFd> {
+    let top = look_up(&view.root, path).ok()?;
+    let stat = fs::statx(&top, "", CACHED, StatxFlags::empty()).ok()?;
+    let is_own = view.has(fs::makedev(stat.stx_dev_major, stat.stx_dev_minor));
+    (!is_own && stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)).then_some(top)
+}
+
+/// Takes the mount off whose top this is. Programs keep what they have of it.
+pub fn take_off(top: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
+    detach(top, namespace, UnmountFlags::empty())
 }
 
 /// Unmounts a volume whose top this is. What processes still have of it fails, in all namespaces.
@@ -121,11 +128,11 @@ pub fn unmount(top: &OwnedFd, nest: BorrowedFd<'_>) -> io::Result<()> {
     detach(top, nest, UnmountFlags::FORCE)
 }
 
-/// Attaches a mount, and gives it the flags that the mount of `model` has. No device can be opened there.
-fn stack(tree: OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>), model: &OwnedFd) -> io::Result<()> {
+/// Attaches a mount, and gives it the flags of the one below. No device can be opened there.
+fn stack(tree: OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>)) -> io::Result<()> {
     let kept = StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC;
     // mount(2) has the same bits.
-    let flags = MountFlags::from_bits_truncate((fs::fstatvfs(model)?.f_flag & kept).bits() as u32);
+    let flags = MountFlags::from_bits_truncate((fs::fstatvfs(place)?.f_flag & kept).bits() as u32);
     by_name(&tree, namespace, |name| {
         attach_mount(&tree, place)?;
         Ok(mount::mount_remount(

@@ -41,6 +41,9 @@ pub enum SessionState {
         /// The holders that hear of its growth.
         #[serde(default)]
         mappers: Vec<u64>,
+        /// Whether lookups give its file another number.
+        #[serde(default)]
+        is_retired: bool,
     },
     /// It has an opening.
     Opening {
@@ -81,7 +84,7 @@ pub enum HeldFile {
 
 /// Such a state with its open file. To inherit it takes no system call.
 pub(crate) enum Staged {
-    Node(u64, InodeEntry, Holds, Vec<u64>),
+    Node(u64, InodeEntry, Holds, Vec<u64>, bool),
     Opening(u64, u64, OwnedFd, Holds),
 }
 
@@ -89,9 +92,14 @@ impl Staged {
     /// `selected` is opened with O_PATH.
     pub fn new(holding: SessionState, selected: &OwnedFd) -> Result<Staged> {
         match holding {
-            SessionState::Node { number, holds, mappers } => {
+            SessionState::Node {
+                number,
+                holds,
+                mappers,
+                is_retired,
+            } => {
                 let own = fs::open(link_of(selected), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-                Ok(Staged::Node(number, InodeEntry::of(own)?.0, holds, mappers))
+                Ok(Staged::Node(number, InodeEntry::of(own)?.0, holds, mappers, is_retired))
             }
             SessionState::Opening {
                 number,
@@ -147,7 +155,13 @@ impl Server {
         let mut all = Vec::new();
         for (number, node, holds) in self.table.all_nodes() {
             let mappers = self.oplocks.mappers(node.key.inode(), number);
-            let state = SessionState::Node { number, holds, mappers };
+            let is_retired = self.table.is_retired(number, node.key);
+            let state = SessionState::Node {
+                number,
+                holds,
+                mappers,
+                is_retired,
+            };
             all.push((HeldFile::Node(number), (node.key.inode(), state)));
         }
         for (number, opening, holds) in self.table.all_openings() {
@@ -211,11 +225,11 @@ impl Server {
 
     pub fn inherit_staged(&self, staged: Staged) -> Result<()> {
         match staged {
-            Staged::Node(number, entry, holds, mappers) => {
+            Staged::Node(number, entry, holds, mappers, is_retired) => {
                 for holder in mappers.into_iter().filter(|it| self.table.has_holder(*it)) {
                     self.oplocks.send_sizes(entry.key.inode(), (holder, number));
                 }
-                self.table.inherit_node(number, entry, holds)
+                self.table.inherit_node(number, entry, holds, is_retired)
             }
             Staged::Opening(number, node, file, holds) => self.table.inherit_opening(number, node, file, holds),
         }

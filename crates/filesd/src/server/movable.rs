@@ -24,9 +24,9 @@ pub(crate) struct Movable {
     pub turnstile: Turnstile,
     pub tracking: Tracking,
     pub(super) listings: Listings,
-    /// It is called for each call that programs without the view would not take part in.
+    /// It is called for each call that programs without the view would not take part in, with whether that is of this node.
     /// It returns whether there may be such programs.
-    pub on_conflict: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    pub on_conflict: OnceLock<Box<dyn Fn(bool) -> bool + Send + Sync>>,
 }
 
 impl Server {
@@ -116,6 +116,6 @@ impl CallContext<'_> {
     fn ask_for_view(&self) -> bool {
         self.movable
             .and_then(|it| it.on_conflict.get())
-            .is_some_and(|tell| tell())
+            .is_some_and(|tell| tell(self.is_local))
     }
 }

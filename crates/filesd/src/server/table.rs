@@ -479,7 +479,9 @@ impl Inner {
     fn release_node(&mut self, holder: u64, number: u64, times: u64) -> Option<Arc<InodeEntry>> {
         self.nodes.get_mut(&number)?.release(holder, times).then_some(())?;
         let entry = self.nodes.remove(&number)?;
-        self.numbers.remove(&entry.value.key);
+        if self.numbers.get(&entry.value.key) == Some(&number) {
+            self.numbers.remove(&entry.value.key);
+        }
         self.tops.closed.remove(&number);
         self.refund(entry.user);
         Some(entry.value)

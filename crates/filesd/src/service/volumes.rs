@@ -67,6 +67,12 @@ impl Service {
             }
             VolumeOrder::AwaitHandover => volume?.await_handover(MOMENT),
             VolumeOrder::Bypass => *bypass = Some(volume?.bypass()?),
+            VolumeOrder::CheckBypass => return volume?.check_bypass().map(Fulfilled::Number),
+            VolumeOrder::Renumber => *returned = Some(volume?.renumber()?),
+            VolumeOrder::ReclaimNode(node) => {
+                *returned = Some(volume?.server(Duration::ZERO)?.table.any_node(node)?.file.try_clone()?);
+            }
+            VolumeOrder::ReclaimOpening(opening) => *returned = Some(volume?.server(Duration::ZERO)?.reclaim(opening)?),
             VolumeOrder::Covered(obstacle) => volume?.covered(obstacle)?,
             VolumeOrder::Forget => {
                 self.server.covers.remove(id);

@@ -9,7 +9,7 @@ use super::steps::Spot;
 use super::tree::protections::{self, Protections};
 use super::tree::{FOLDED, Tree, names_in, properties_of, reopen, set_properties};
 use dunlin_files::control::VolumeSetup;
-use dunlin_files::local::{VOLUME_DIRECTORY, file_system, is_reserved, link_of, stat_at};
+use dunlin_files::local::{LOST_AND_FOUND, VOLUME_DIRECTORY, file_system, is_reserved, link_of, stat_at};
 use dunlin_files::wire::FileTime;
 use dunlin_proto::form;
 use dunlin_proto::volumes::{CopyKind, VolumeId};
@@ -200,17 +200,36 @@ impl Disk {
         Ok(self.ballast.take(&self.directory, &self.private()?)?)
     }
 
-    /// Takes `.dunlin-volume` out of a live directory. It fails if programs would see another name that the view hides.
-    pub fn fold(&self, epoch: u64) -> io::Result<()> {
+    /// Fails if programs would see something in the plain directory that the view hides.
+    pub fn check_fold(&self) -> io::Result<()> {
         let private = names_in(&self.private()?).unwrap_or_default();
         let is_known = |name: &Vec<u8>| {
             ["state", COPY, SPARE, PROTECTIONS]
                 .iter()
                 .any(|it| it.as_bytes() == name)
         };
-        let is_other = |name: &Vec<u8>| is_reserved(name) && (self.is_folded() || name != VOLUME_DIRECTORY.as_bytes());
-        if self.has_copy() || !private.iter().all(is_known) || names_in(&self.directory)?.iter().any(is_other) {
-            return Err(io::Error::other("it has lost+found, or files that were set aside"));
+        let has = |name: &str| stat_at(&self.directory, name.as_bytes()).is_ok();
+        let is_empty = |name: &str| {
+            let directory = self
+                .tree()
+                .open(name.as_bytes())
+                .and_then(|it| reopen(&it.0, OFlags::DIRECTORY));
+            directory.and_then(|it| names_in(&it)).is_ok_and(|it| it.is_empty())
+        };
+        let has_other = self.is_folded() && has(VOLUME_DIRECTORY) || has(LOST_AND_FOUND) && !is_empty(LOST_AND_FOUND);
+        match self.has_copy() || !private.iter().all(is_known) || has_other {
+            true => Err(io::Error::other(
+                "it has files in lost+found, or files that were set aside",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Takes `.dunlin-volume` out of a live directory, and an empty `lost+found`, which fsck(8) makes again.
+    pub fn fold(&self, epoch: u64) -> io::Result<()> {
+        self.check_fold()?;
+        if stat_at(&self.directory, LOST_AND_FOUND.as_bytes()).is_ok() {
+            self.unnoticed(|| Ok(fs::unlinkat(&self.directory, LOST_AND_FOUND, AtFlags::REMOVEDIR)?))?;
         }
         if self.is_folded() {
             self.is_plain.store(true, Ordering::Relaxed);

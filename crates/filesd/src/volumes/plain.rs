@@ -8,8 +8,12 @@ use dunlin_files::control::Wish;
 use dunlin_files::local::{Inode, stat_at};
 use dunlin_proto::volumes::VolumeRole;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stat_shim::renumbering;
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -29,28 +33,44 @@ pub(super) struct ViewWish {
 }
 
 impl Volume {
+    /// Whether a client has files open that programs without the view would not share with it.
+    fn is_in_use(&self, server: &Server) -> bool {
+        match self.disk.is_layer {
+            true => server.table.has_inherited() && server.table.has_openings(),
+            false => server.table.has_openings_beside(server.holder_of(self.own)),
+        }
+    }
+
+    /// See [`VolumeOrder::CheckBypass`](dunlin_files::control::VolumeOrder::CheckBypass).
+    pub fn check_bypass(&self) -> io::Result<u64> {
+        let server = self.server(Duration::ZERO)?;
+        if !lock(&self.state).can_send() || self.is_in_use(&server) {
+            return Err(io::Error::other("another node uses it"));
+        }
+        self.disk.check_fold()?;
+        Ok((server.table.count_renumbered() * renumbering::ROW_BYTES) as u64)
+    }
+
     /// See [`VolumeOrder::Bypass`](dunlin_files::control::VolumeOrder::Bypass).
     ///
-    /// Programs will see the numbers of the disk, and must keep them when they move. So a server with other ones is replaced.
+    /// A container will see the numbers of the disk, and must keep them when it moves. So a server with other ones is replaced,
+    /// which also renews the pinned names.
     pub fn bypass(self: &Arc<Self>) -> io::Result<Arc<()>> {
-        let server = self.server(Duration::ZERO)?;
-        let (deadline, has_other_numbers) = (Instant::now() + CLOSED_WITHIN, server.table.has_inherited());
+        let (server, deadline) = (self.server(Duration::ZERO)?, Instant::now() + CLOSED_WITHIN);
         let _visit = server.own_cache().map(|it| it.visit());
-        let is_in_use = || server.table.has_openings() && (has_other_numbers || !self.disk.is_layer);
-        while is_in_use() && Instant::now() < deadline {
+        while self.is_in_use(&server) && Instant::now() < deadline {
             std::thread::sleep(CLOSED_WITHIN / 500);
         }
         let mut state = lock(&self.state);
         let is_present = state.server.as_ref().is_some_and(|it| Arc::ptr_eq(it, &server));
-        if !is_present || !state.can_send() || is_in_use() {
+        if !is_present || !state.can_send() || self.is_in_use(&server) {
             return Err(Errno::BUSY.into());
         }
         self.disk.keep_room()?;
         if !self.disk.is_layer {
-            self.disk.fold(state.standing.epoch)?;
+            self.keeping_time(Some(&server), || self.disk.fold(state.standing.epoch))?;
             server.own_cache().inspect(|it| it.allow(false));
-        }
-        if has_other_numbers {
+        } else if server.table.has_inherited() {
             let next = self.new_server()?;
             state.end_server();
             next.set_passage(Passage::Open);
@@ -61,13 +81,19 @@ impl Volume {
         Ok(bypass)
     }
 
+    /// See [`VolumeOrder::Renumber`](dunlin_files::control::VolumeOrder::Renumber).
+    pub fn renumber(&self) -> io::Result<OwnedFd> {
+        let mut file = File::from(memfd_create("dunlin-numbers", MemfdFlags::CLOEXEC)?);
+        file.write_all(&self.server(Duration::ZERO)?.table.renumber().write())?;
+        Ok(file.into())
+    }
+
     /// See [`VolumeOrder::Covered`](dunlin_files::control::VolumeOrder::Covered).
     pub fn covered(self: &Arc<Self>, obstacle: Option<String>) -> io::Result<()> {
         let mut state = lock(&self.state);
         let unfolds = obstacle.is_none() && self.disk.is_plain();
-        let failure = unfolds
-            .then(|| self.unfold(state.server.as_deref(), state.standing.epoch).err())
-            .flatten();
+        let unfold = || self.keeping_time(state.server.as_deref(), || self.disk.cover(state.standing.epoch));
+        let failure = unfolds.then(unfold).and_then(Result::err);
         let refusal = obstacle.or(failure.map(|it| format!("its .dunlin-volume cannot be made: {it}")));
         if let Some(server) = state.server.as_ref().filter(|_| unfolds && refusal.is_none()) {
             self.allow_caches_later(Arc::downgrade(server), Duration::ZERO);
@@ -76,18 +102,17 @@ impl Volume {
         Ok(())
     }
 
-    /// The view goes on showing the ctime that the directory had.
-    fn unfold(&self, server: Option<&Server>, epoch: u64) -> io::Result<()> {
+    /// The view goes on showing the ctime that the directory had before a change of `.dunlin-volume`.
+    fn keeping_time(&self, server: Option<&Server>, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let look = || {
             let stat = stat_at(&self.directory()?, b"")?;
             io::Result::Ok((Inode::of(&stat), (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec)))
         };
         let ((top, before), table) = (look()?, server.map(|it| &it.table));
         let shown = table.map_or(before, |it| it.change_time(top, before));
-        self.disk.cover(epoch)?;
+        change()?;
         if let Some(table) = table {
-            table.inherit_change_time(top, look()?.1, shown);
-            table.settle_change_times(|| self.disk.stamp(), || ());
+            table.hide_change(top, look()?.1, shown, || self.disk.stamp());
         }
         Ok(())
     }
@@ -132,12 +157,20 @@ impl Volume {
             self.root.for_volume(self.directory()?, was_plain)?,
             Arc::downgrade(self),
         );
-        let on_conflict = move || {
+        let on_conflict = move |is_local: bool| {
             let Some(this) = this.upgrade().filter(|it| it.disk.is_plain()) else {
                 return false;
             };
-            let refused_at = lock(&this.state).wish.refusal.as_ref().map(|it| it.0);
-            if refused_at.is_none_or(|it| it.elapsed() > ASK_AGAIN_AFTER) {
+            let state = lock(&this.state);
+            // The daemon itself uses the view while it takes programs off it.
+            let is_expected = is_local && state.bypass.strong_count() > 0;
+            let is_due = state
+                .wish
+                .refusal
+                .as_ref()
+                .is_none_or(|it| it.0.elapsed() > ASK_AGAIN_AFTER);
+            drop(state);
+            if is_due && !is_expected {
                 this.want_view();
             }
             true

@@ -44,11 +44,23 @@ pub struct Injection<'a> {
 impl<'a> Injection<'a> {
     /// Lets `work` use a paused thread, whose TID in the nest is `tid`. Then the thread runs on, also after an error.
     pub fn run<T>(
-        mut pause: Pause,
+        pause: Pause,
         tid: Pid,
         installer: &'a Installer,
         work: impl FnOnce(&mut Injection<'a>) -> Result<T, CaptureError>,
     ) -> Result<T, CaptureError> {
+        let (pause, done) = Injection::run_paused(pause, tid, installer, work)?;
+        pause.end()?;
+        done
+    }
+
+    /// Like [`Injection::run`], but the caller gets the thread back with the result of `work`, and ends its pause.
+    pub fn run_paused<T>(
+        mut pause: Pause,
+        tid: Pid,
+        installer: &'a Installer,
+        work: impl FnOnce(&mut Injection<'a>) -> Result<T, CaptureError>,
+    ) -> Result<(Pause, Result<T, CaptureError>), CaptureError> {
         let status = ProcDir::process(pause.tid()).status()?;
         let (trap, host) = (Trap::seen(&status), status.tgid);
         pause.ready_for_calls()?;
@@ -69,8 +81,7 @@ impl<'a> Injection<'a> {
         }
         this.foothold.uproot(&this.pause)?;
         restored?;
-        this.pause.end()?;
-        done
+        Ok((this.pause, done))
     }
 
     /// The thread's TID on this machine.

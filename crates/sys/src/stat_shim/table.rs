@@ -5,9 +5,9 @@ use super::tags;
 /// The digit is the version of the layout.
 const SIGNATURE: [u8; 8] = *b"dnlnstt2";
 /// The length of a rule, and of the head before them.
-pub const ROW_BYTES: usize = 64;
+pub const ROW_BYTES: usize = 80;
 /// The length of the table's mapping. It is unusual, so that few other mappings need a look.
-pub const BYTES: u64 = 67 * crate::PAGE;
+pub const BYTES: u64 = 83 * crate::PAGE;
 /// How many rules a table can have.
 pub const MAX_RULES: usize = BYTES as usize / ROW_BYTES - 1;
 
@@ -24,7 +24,7 @@ pub struct Table {
 }
 
 /// How some files are shown. The first rule that fits a file counts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Rule {
     /// It fits files on this device of the kernel.
     pub device: u64,
@@ -38,6 +38,10 @@ pub struct Rule {
     pub change: u64,
     /// The type that statfs(2) gives in place of FUSE, or 0.
     pub magic: u64,
+    /// The only mount whose files it fits, or 0. A volume may share its device with other files.
+    pub mount: u64,
+    /// The address of a [`Renumbering`](super::renumbering::Renumbering) that follows `change`, or 0.
+    pub renumbering: u64,
 }
 
 impl Rule {
@@ -71,12 +75,16 @@ impl Rule {
     }
 }
 
-/// What a shim with these rules makes of the kernel's numbers.
-pub fn shown(rules: &[Rule], (device, inode): Numbers) -> Numbers {
-    let rule = rules
+/// The rule that fits a file, among those for all mounts.
+pub fn rule_for(rules: &[Rule], (device, inode): Numbers) -> Option<&Rule> {
+    rules
         .iter()
-        .find(|it| it.device == device && inode & it.mask == it.inode);
-    rule.map_or((device, inode), |it| match (it.shown, tags::subvolume_in(inode)) {
+        .find(|it| (it.device, it.mount) == (device, 0) && inode & it.mask == it.inode)
+}
+
+/// What a shim with these rules makes of the kernel's numbers, before any renumbering.
+pub fn shown(rules: &[Rule], (device, inode): Numbers) -> Numbers {
+    rule_for(rules, (device, inode)).map_or((device, inode), |it| match (it.shown, tags::subvolume_in(inode)) {
         (0, Some(subvolume)) => (subvolume, inode & !tags::BITS),
         _ => (it.shown, inode ^ it.change),
     })
@@ -93,6 +101,8 @@ pub fn write(Table { rules, had_database }: &Table) -> Vec<u8> {
         length,
         has_types.into(),
         (*had_database).into(),
+        rules.iter().any(|it| it.renumbering != 0).into(),
+        0,
         0,
         0,
         0,
@@ -107,6 +117,8 @@ pub fn write(Table { rules, had_database }: &Table) -> Vec<u8> {
             it.inode,
             it.change,
             it.magic,
+            it.mount,
+            it.renumbering,
         ]
     });
     head.into_iter().chain(rows).flat_map(u64::to_le_bytes).collect()
@@ -116,7 +128,8 @@ pub fn write(Table { rules, had_database }: &Table) -> Vec<u8> {
 pub fn read(fetch: impl Fn(usize) -> Option<Vec<u8>>) -> Option<Table> {
     let head = fetch(ROW_BYTES).filter(|head| head.starts_with(&SIGNATURE) && word(head, 2) <= BYTES)?;
     let rule = |row| {
-        let [device, shown, mask, inode, change, magic] = [0, 2, 4, 5, 6, 7].map(|at| word(row, at));
+        let [device, shown, mask, inode, change, magic, mount, renumbering] =
+            [0, 2, 4, 5, 6, 7, 8, 9].map(|at| word(row, at));
         Rule {
             device,
             mask,
@@ -124,6 +137,8 @@ pub fn read(fetch: impl Fn(usize) -> Option<Vec<u8>>) -> Option<Table> {
             shown,
             change,
             magic,
+            mount,
+            renumbering,
         }
     };
     let bytes = fetch(word(&head, 2) as usize)?;

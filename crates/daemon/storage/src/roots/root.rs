@@ -358,7 +358,7 @@ impl FileRoot for Root {
             .map_or(self.roots.nest.root(), |view| view.mounted.root.as_fd());
         let root = self.sandbox.as_ref().map_or(root, |it| it.root.as_fd());
         let mount = self.roots.volume(volume)?;
-        let seen = match mount.is_plain() && self.view.is_none() && self.sandbox.is_none() {
+        let seen = match mount.is_plain() && self.sandbox.is_none() {
             true => mount.mounted.seen_below(root, &mount.path)?,
             false => mount.mounted.seen_from(self.namespace(), root)?,
         };

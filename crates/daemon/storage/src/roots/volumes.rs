@@ -219,7 +219,7 @@ impl FileRoots {
         for view in self.listed_views() {
             log(
                 "taking a volume out of a view",
-                volume.mounted.hide_in(&link, &view.mounted, &volume.path),
+                Mounted::hide_in(&link, &view.mounted, &volume.path),
             );
             lock(&view.volumes).remove(&id);
         }
@@ -240,6 +240,18 @@ impl FileRoots {
             link.tell(&Order::Volume(id, VolumeOrder::Forget), None),
         );
         self.nest.shelf::<VolumeRecord>().forget(id.0)
+    }
+
+    /// The mount namespaces that are no sandboxes: those of the nest and of the file views.
+    pub(crate) fn outer_namespaces(&self) -> io::Result<Vec<OwnedFd>> {
+        let views = self
+            .listed_views()
+            .into_iter()
+            .map(|it| it.mounted.namespace.try_clone());
+        [self.mounts.as_fd().try_clone_to_owned()]
+            .into_iter()
+            .chain(views)
+            .collect()
     }
 
     /// Mounts in the views what they lack.

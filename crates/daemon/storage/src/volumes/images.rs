@@ -128,7 +128,10 @@ impl Volumes {
             .get(&container.directory())?
             .id;
         self.roots.volume(id).ok().filter(|it| it.is_layer)?;
-        self.announce_bypass(id)
+        let announced = self.announce_bypass(id);
+        announced
+            .inspect_err(|error| tracing::info!(%error, "a container uses the view of its files"))
+            .ok()
     }
 
     pub(super) fn store(&self) -> io::Result<Store> {

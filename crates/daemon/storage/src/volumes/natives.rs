@@ -1,7 +1,8 @@
-//! Finds what the programs of this node have of a volume without its view.
+//! Finds what the programs of this node have of a volume: of its plain directory, or of its view.
 
 use crate::roots::VolumeMount;
 use dunlin_files::local::watched_by;
+use dunlin_process::files::proc_fd;
 use dunlin_process::files::sandbox::{mount_of, mounts_of};
 use dunlin_process::namespaces::has_own_users;
 use dunlin_proto::ids::Pid;
@@ -19,35 +20,67 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+/// One of the two ways to the files of a volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Plain,
+    View,
+}
+
+/// A mount that shows a part of the volume.
+#[derive(Clone)]
+pub(super) struct Shown {
+    /// The name of its namespace.
+    pub namespace: PathBuf,
+    pub point: PathBuf,
+    /// That part, from the top of the volume.
+    pub part: PathBuf,
+    /// Whether it lies on a mount of the same part from the other side.
+    pub covers_twin: bool,
+}
+
 /// A file that a process has.
-pub(super) struct Native {
+pub(super) struct Held {
     /// A link in /proc that leads to it.
     pub link: PathBuf,
     /// Its path in the mount namespace of the process.
     pub path: PathBuf,
     /// The same from the top of the volume.
     pub within: PathBuf,
+    pub inode: u64,
+    pub mount: Shown,
 }
 
 /// All that one process has.
 pub(super) struct User {
     pub pid: Pid,
     pub host: i32,
-    pub descriptors: Vec<(Descriptor, FdInfo, Native)>,
-    pub mappings: Vec<(Mapping, VmFlags, Native)>,
-    pub directory: Option<Native>,
-    /// The mounts by which its sandbox shows the directory, each with its point and the part that it shows.
-    pub mounts: Vec<(PathBuf, PathBuf)>,
-    /// Why it would be worse off if new files came through the view.
+    pub descriptors: Vec<(Descriptor, FdInfo, Held)>,
+    pub mappings: Vec<(Mapping, VmFlags, Held)>,
+    pub directory: Option<Held>,
+    /// The name of its mount namespace.
+    pub namespace: PathBuf,
+    /// The mounts by which its sandbox shows the volume.
+    pub mounts: Vec<Shown>,
+    /// Why it would be worse off if new files came from the other side.
     pub obstacle: Option<&'static str>,
 }
 
 impl User {
+    pub fn files(&self) -> impl Iterator<Item = &Held> {
+        let mapped = self.mappings.iter().map(|it| &it.2);
+        self.descriptors
+            .iter()
+            .map(|it| &it.2)
+            .chain(mapped)
+            .chain(&self.directory)
+    }
+
     /// Whether it has something that works between nodes only if all use the view.
     pub fn needs_view(&self) -> bool {
         let is_exclusive = |info: &FdInfo| info.locks.iter().any(|it| it.write && it.kind == LockKind::Posix);
@@ -58,63 +91,176 @@ impl User {
 /// A search of processes. It reads each mount namespace once.
 pub(super) struct Search<'a> {
     volume: &'a VolumeMount,
-    /// The device of the volume's own files in stat(2).
+    side: Side,
+    /// The device of the files in stat(2).
     device: u64,
-    init: ProcDir,
-    namespaces: BTreeMap<PathBuf, Vec<MountInfo>>,
+    /// The names of the namespaces that are no sandboxes.
+    outer: Vec<PathBuf>,
+    namespaces: BTreeMap<PathBuf, (OwnedFd, Vec<MountInfo>)>,
+    /// These processes and their descendants count as users even without a file, because they may remember one.
+    pub members: Vec<i32>,
 }
 
 impl<'a> Search<'a> {
-    pub fn new(volume: &'a VolumeMount, device: u64, init: i32) -> Search<'a> {
-        let (init, namespaces) = (ProcDir::process(init), BTreeMap::new());
-        Search {
+    pub fn new(volume: &'a VolumeMount, (side, device): (Side, u64), outer: Vec<OwnedFd>) -> io::Result<Search<'a>> {
+        let mut this = Search {
             volume,
+            side,
             device,
-            init,
-            namespaces,
+            outer: Vec::new(),
+            namespaces: BTreeMap::new(),
+            members: Vec::new(),
+        };
+        for namespace in outer {
+            let name = this.read_mounts(&proc_fd(&namespace))?;
+            this.outer.push(name);
         }
+        Ok(this)
     }
 
-    /// Returns the name of the mount namespace of a process.
-    fn read_mounts(&mut self, dir: &ProcDir) -> io::Result<PathBuf> {
-        let name = dir.link("ns/mnt")?;
+    /// Returns the name of the mount namespace that a link leads to.
+    fn read_mounts(&mut self, link: &Path) -> io::Result<PathBuf> {
+        let name = std::fs::read_link(link)?;
         if !self.namespaces.contains_key(&name) {
-            self.namespaces
-                .insert(name.clone(), mounts_of(File::open(dir.path("ns/mnt"))?.as_fd())?);
+            let namespace = OwnedFd::from(File::open(link)?);
+            let all = mounts_of(namespace.as_fd())?;
+            self.namespaces.insert(name.clone(), (namespace, all));
         }
         Ok(name)
     }
 
-    /// The path from the top of the volume, of a path that leads into this mount.
-    fn within(&self, mount: &MountInfo, path: &Path) -> Option<PathBuf> {
-        let (device, base) = &self.volume.below;
-        let on_disk = mount.top.join(
-            path.strip_prefix(&mount.point)
-                .ok()
-                .filter(|_| mount.device == *device)?,
-        );
-        Some(Path::new("/").join(on_disk.strip_prefix(base).ok()?))
+    /// Reads the mounts of a process now.
+    pub fn meet(&mut self, host: i32) -> io::Result<PathBuf> {
+        self.read_mounts(&ProcDir::process(host).path("ns/mnt"))
     }
 
-    fn native(&self, link: PathBuf) -> Option<Native> {
-        let stat = statx(CWD, &link, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).ok()?;
-        let is_on_disk = makedev(stat.stx_dev_major, stat.stx_dev_minor) == self.device;
-        let mut mounts = self.namespaces.values().flatten().filter(|_| is_on_disk);
-        let (mount, path) = (
-            mounts.find(|it| it.id == stat.stx_mnt_id)?,
+    /// A namespace that the search has met.
+    pub fn namespace(&self, name: &Path) -> io::Result<BorrowedFd<'_>> {
+        Ok(self.namespaces.get(name).ok_or(io::ErrorKind::NotFound)?.0.as_fd())
+    }
+
+    pub fn is_sandbox(&self, name: &Path) -> bool {
+        self.outer.iter().all(|it| it != name)
+    }
+
+    /// The path from the top of the volume, of a path that leads into this mount.
+    fn within(&self, side: Side, mount: &MountInfo, path: &Path) -> Option<PathBuf> {
+        let (device, base) = match side {
+            Side::Plain => (self.volume.below.0, &*self.volume.below.1),
+            Side::View => (self.volume.mounted.device, Path::new("/")),
+        };
+        let rest = path
+            .strip_prefix(&mount.point)
+            .ok()
+            .filter(|_| mount.device == device)?;
+        Some(Path::new("/").join(mount.top.join(rest).strip_prefix(base).ok()?))
+    }
+
+    fn shown(&self, namespace: &Path, mount: &MountInfo) -> Shown {
+        let part = self.within(self.side, mount, &mount.point);
+        let other = if self.side == Side::View {
+            Side::Plain
+        } else {
+            Side::View
+        };
+        let (all, by_id) = (&self.namespaces[namespace].1, |id| move |it: &&MountInfo| it.id == id);
+        let below = all
+            .iter()
+            .find(by_id(mount.parent))
+            .filter(|it| it.point == mount.point);
+        // The volume's own directory may be a mount point, and has the first view on top.
+        let is_added = |it: &&MountInfo| {
+            self.is_sandbox(namespace)
+                || all
+                    .iter()
+                    .find(by_id(it.parent))
+                    .is_some_and(|it| it.device == mount.device)
+        };
+        Shown {
+            namespace: namespace.into(),
+            point: mount.point.clone(),
+            covers_twin: below
+                .filter(is_added)
+                .is_some_and(|it| self.within(other, it, &it.point) == part),
+            part: part.unwrap_or_default(),
+        }
+    }
+
+    /// The mounts of this side that paths lead into. Outside of sandboxes, that is at most the one at the volume's path.
+    fn visible(&self, namespace: &Path) -> impl Iterator<Item = &MountInfo> {
+        let (all, is_sandbox) = (&self.namespaces[namespace].1, self.is_sandbox(namespace));
+        all.iter().filter(move |it| {
+            (is_sandbox || it.point == self.volume.path)
+                && self.within(self.side, it, &it.point).is_some()
+                && mount_of(all, &it.point) == Some(it.id)
+        })
+    }
+
+    pub fn mounts_in(&self, namespace: &Path) -> Vec<Shown> {
+        self.visible(namespace).map(|it| self.shown(namespace, it)).collect()
+    }
+
+    /// Those of the nest first, and then those of the file views.
+    pub fn outer_mounts(&self) -> Vec<Shown> {
+        self.outer.iter().flat_map(|it| self.mounts_in(it)).collect()
+    }
+
+    fn held(&self, link: PathBuf) -> Option<Held> {
+        let stat = statx(
+            CWD,
+            &link,
+            AtFlags::STATX_DONT_SYNC,
+            StatxFlags::MNT_ID | StatxFlags::INO,
+        )
+        .ok()?;
+        (makedev(stat.stx_dev_major, stat.stx_dev_minor) == self.device).then_some(())?;
+        let mut mounts = self
+            .namespaces
+            .iter()
+            .flat_map(|(name, it)| it.1.iter().map(move |it| (name, it)));
+        let ((namespace, mount), path) = (
+            mounts.find(|it| it.1.id == stat.stx_mnt_id)?,
             std::fs::read_link(&link).ok()?,
         );
-        let within = self.within(mount, &path)?;
-        Some(Native { link, path, within })
+        Some(Held {
+            within: self.within(self.side, mount, &path)?,
+            inode: stat.stx_ino,
+            mount: self.shown(namespace, mount),
+            link,
+            path,
+        })
+    }
+
+    fn is_member(&self, host: i32) -> bool {
+        const DEEPEST: usize = 256;
+        let parent = |it: &i32| Some(ProcDir::process(*it).status().ok()?.ppid).filter(|it| *it > 1);
+        let mut line = std::iter::successors(Some(host), parent).take(DEEPEST);
+        !self.members.is_empty() && line.any(|it| self.members.contains(&it))
+    }
+
+    /// Only a process on the view is asked this. One that stays on the plain directory [keeps the volume there](super::plain).
+    fn stays_on_view(&self, host: i32) -> Option<&'static str> {
+        let (dir, is_of_view) = (ProcDir::process(host), |file: holders::FileId| file.0 == self.device);
+        let is_lost = |link: PathBuf| holders::identify(&link).is_some_and(is_of_view) && self.held(link).is_none();
+        let all = Vec::from_iter(holders::descriptors(host));
+        if holders::identify(dir.path("exe")).is_some_and(is_of_view) {
+            Some("executes a file there")
+        } else if all.iter().flat_map(watched_by).any(is_of_view) {
+            Some("watches a file there")
+        } else if all.iter().filter(|it| is_of_view(it.file)).any(|it| is_lost(it.link())) || is_lost(dir.path("cwd")) {
+            Some("has a file of a mount that was removed")
+        } else {
+            None
+        }
     }
 
     fn has_name(&self, socket: &Descriptor) -> bool {
         let file = take_descriptor(socket.process, socket.number).and_then(|it| file_of(it.as_fd()));
-        file.is_ok_and(|it| self.native(dunlin_process::files::proc_fd(&it)).is_some())
+        file.is_ok_and(|it| self.held(proc_fd(&it)).is_some())
     }
 
     /// Whether a thread waits in open(2) for the other end of a named pipe there.
-    fn awaits_pipe(&self, host: i32, thread: i32) -> Option<Native> {
+    fn awaits_pipe(&self, host: i32, thread: i32) -> Option<Held> {
         let dir = ProcDir::thread(host, thread);
         dir.text("wchan")
             .ok()
@@ -135,20 +281,23 @@ impl<'a> Search<'a> {
         let start = fs::open(dir.path(&start), how, Mode::empty()).ok()?;
         // No file server of a user is asked.
         let pipe = fs::openat2(start, path, how, Mode::empty(), resolve | ResolveFlags::CACHED).ok()?;
-        self.native(dunlin_process::files::proc_fd(&pipe))
+        self.held(proc_fd(&pipe))
     }
 
     /// `None` if it has nothing, or has ended.
     pub fn look_at(&mut self, pid: Pid, host: i32) -> Option<User> {
-        let (dir, init) = (ProcDir::process(host), self.init.clone());
-        let (nests, own) = (self.read_mounts(&init).ok()?, self.read_mounts(&dir).ok()?);
-        let (all, mut obstacle) = (&self.namespaces[&own], None);
+        let (dir, is_view) = (ProcDir::process(host), self.side == Side::View);
+        let namespace = self.meet(host).ok()?;
+        let (all, mut obstacle) = (
+            &self.namespaces[&namespace].1,
+            is_view.then(|| self.stays_on_view(host)).flatten(),
+        );
         let mut descriptors = Vec::new();
         for it in holders::descriptors(host) {
             if it.kind == FileType::Socket && self.has_name(&it) {
                 obstacle = Some("has a unix socket there");
             } else if it.file.0 == self.device
-                && let Some((file, info)) = self.native(it.link()).zip(it.info())
+                && let Some((file, info)) = self.held(it.link()).zip(it.info())
             {
                 if it.kind == FileType::Fifo {
                     obstacle = Some("has a named pipe open there");
@@ -166,38 +315,41 @@ impl<'a> Search<'a> {
         {
             obstacle = Some("has a named pipe open there");
         }
-        let native = |it: &Mapping| self.native(dir.path(&format!("map_files/{:x}-{:x}", it.start, it.end)));
-        let is_wanted = |it: &Mapping| it.shared && it.has_file() && native(it).is_some();
+        // A private mapping of the plain directory shows the same pages as the server's files.
+        let held = |it: &Mapping| {
+            let is_meant = match is_view {
+                true => makedev(it.device.0, it.device.1) == self.device,
+                false => it.shared && it.has_file(),
+            };
+            is_meant.then(|| self.held(dir.path(&format!("map_files/{:x}-{:x}", it.start, it.end))))?
+        };
         let mut mappings = Vec::new();
-        if maps::parse(&dir.bytes("maps").ok()?).ok()?.iter().any(is_wanted) {
-            let listed = maps::parse_with_flags(&dir.bytes("smaps").ok()?)
-                .ok()?
-                .into_iter()
-                .filter(|it| it.0.shared);
-            mappings.extend(listed.filter_map(|(it, flags)| native(&it).map(|file| (it, flags, file))));
+        if maps::parse(&dir.bytes("maps").ok()?)
+            .ok()?
+            .iter()
+            .any(|it| held(it).is_some())
+        {
+            let listed = maps::parse_with_flags(&dir.bytes("smaps").ok()?).ok()?.into_iter();
+            mappings.extend(listed.filter_map(|(it, flags)| held(&it).map(|file| (it, flags, file))));
         }
-        let shown = all
-            .iter()
-            .filter(|it| own != nests && mount_of(all, &it.point) == Some(it.id));
-        let shown = Vec::from_iter(shown.filter_map(|it| Some((it, self.within(it, &it.point)?))));
-        if shown
-            .iter()
-            .any(|(mount, _)| all.iter().any(|it| it.parent == mount.id))
+        let shown = Vec::from_iter(self.visible(&namespace).filter(|_| self.is_sandbox(&namespace)));
+        if shown.iter().any(|mount| all.iter().any(|it| it.parent == mount.id))
             || !shown.is_empty() && has_own_users(&dir)
         {
             obstacle = Some("has mounted it in a user namespace, or has a mount in it");
-        } else if self.native(dir.path("root")).is_some() {
+        } else if self.held(dir.path("root")).is_some() {
             obstacle = Some("has its root directory there");
         } else if mappings.iter().any(|it| it.1.contains(b"lo")) {
             obstacle = Some("has locked one of its files into memory");
         }
-        let mounts = Vec::from_iter(shown.into_iter().map(|(it, part)| (it.point.clone(), part)));
-        let directory = self.native(dir.path("cwd"));
+        let mounts = Vec::from_iter(shown.into_iter().map(|it| self.shown(&namespace, it)));
+        let directory = self.held(dir.path("cwd"));
         if descriptors.is_empty()
             && mappings.is_empty()
             && directory.is_none()
             && mounts.is_empty()
             && obstacle.is_none()
+            && !self.is_member(host)
         {
             return None;
         }
@@ -214,6 +366,7 @@ impl<'a> Search<'a> {
             descriptors,
             mappings,
             directory,
+            namespace,
             mounts,
             obstacle,
         })
@@ -234,4 +387,10 @@ pub(super) fn is_view_in_use(volume: &VolumeMount, init: i32, mut hosts: impl It
         links.into_iter().flatten().chain(held).any(is_of_view)
     };
     sockets.windows(below.len()).any(|it| it == below) || hosts.any(uses)
+}
+
+/// Whether this daemon watches a file of the view, for a program whose inotify instance is relayed.
+pub(super) fn is_watched_for_relay(volume: &VolumeMount) -> bool {
+    let mut watched = holders::descriptors(std::process::id() as i32).flat_map(|it| watched_by(&it));
+    watched.any(|it| it.0 == volume.mounted.device)
 }

@@ -1,6 +1,6 @@
 //! Makes the descriptions of a view that replace those of stopped processes. The server gets the old ones, with their locks.
 
-use super::natives::{Native, User};
+use super::natives::{Held, User};
 use crate::roots::VolumeMount;
 use dunlin_checkpoint::reseat::{Seat, Seats, rights_of};
 use dunlin_files::control::{GuardedLock, Order};
@@ -14,6 +14,7 @@ use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::Descriptor;
 use dunlin_sys::inspect::same_description;
+use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use dunlin_sys::procfs::{ProcDir, fdinfo};
 use rustix::fs::{self, Mode, OFlags, SeekFrom};
 use std::collections::BTreeMap;
@@ -62,12 +63,7 @@ impl<'a> Usher<'a> {
     /// Changes nothing for the process.
     pub fn lend(&mut self, user: &User) -> io::Result<()> {
         let set = self.volume.mounted.set;
-        let files = user
-            .descriptors
-            .iter()
-            .map(|it| &it.2)
-            .chain(user.mappings.iter().map(|it| &it.2));
-        for Native { link, within, .. } in files.chain(&user.directory) {
+        for Held { link, within, .. } in user.files() {
             let file = fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
             let file = open_same(self.top, within, &file).unwrap_or(file);
             self.nodes
@@ -124,11 +120,7 @@ impl<'a> Usher<'a> {
         let blanks = Vec::from_iter(blanks.into_iter().map(|(handle, opening)| (handle, opening, &rights)));
         view.0.bind_openings(&self.link, &blanks).and(opened)?;
         for (mapping, flags, file) in &user.mappings {
-            let access = if flags.contains(b"mw") {
-                OFlags::RDWR
-            } else {
-                OFlags::RDONLY
-            };
+            let access = access_for(mapping, flags);
             seats
                 .mappings
                 .push((mapping.clone(), flags.clone(), reopen(&self.find(view, file)?, access)?));
@@ -173,12 +165,20 @@ impl<'a> Usher<'a> {
         self.openings[at].2.as_ref().ok_or(io::ErrorKind::NotFound)?.try_clone()
     }
 
-    fn find(&mut self, (view, namespace): (&Mounted, u64), file: &Native) -> io::Result<OwnedFd> {
+    fn find(&mut self, (view, namespace): (&Mounted, u64), file: &Held) -> io::Result<OwnedFd> {
         let (node, path) = (self.nodes[&file.link], file.path.as_os_str().as_bytes());
         match self.found.entry((namespace, file.path.clone(), node)) {
             Entry::Occupied(known) => known.get().try_clone(),
             Entry::Vacant(place) => place.insert(view.find_at(&self.link, node, path)?).try_clone(),
         }
+    }
+}
+
+/// How the file of a mapping must be open.
+pub(super) fn access_for(mapping: &Mapping, flags: &VmFlags) -> OFlags {
+    match mapping.shared && flags.contains(b"mw") {
+        true => OFlags::RDWR,
+        false => OFlags::RDONLY,
     }
 }
 

@@ -5,12 +5,14 @@ use super::Table;
 use dunlin_files::local::Inode;
 use dunlin_files::wire::FileTime;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stat_shim::renumbering::OldTime;
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::HashMap;
 use std::time::Duration;
 
 /// The longest tick of the clock by which Linux stamps files is 10 ms.
 const MAX_WAIT_MS: usize = 20;
+const SECOND: u64 = 1_000_000_000;
 
 #[derive(Default)]
 pub(super) struct ChangeTimes {
@@ -18,6 +20,33 @@ pub(super) struct ChangeTimes {
     copied: HashMap<Inode, (FileTime, FileTime)>,
     /// When the copy was in its place. The links and renames until then are no changes.
     settled: Option<FileTime>,
+}
+
+impl ChangeTimes {
+    pub fn old_time(&self, file: Inode) -> Option<OldTime> {
+        let &(copied, original) = self.copied.get(&file)?;
+        let last = self.settled.map_or(copied, |it| it.max(copied));
+        // A file system that counts whole seconds would hide the first changes.
+        (copied.1 != 0).then(|| OldTime {
+            own: (nanoseconds(copied), nanoseconds(last)),
+            shown: nanoseconds(original),
+        })
+    }
+}
+
+fn nanoseconds((seconds, rest): FileTime) -> u64 {
+    (seconds.max(0) as u64)
+        .saturating_mul(SECOND)
+        .saturating_add(rest.into())
+}
+
+/// Returns when each change gets a later ctime than this time. `stamp` is as for [`Table::settle_change_times`].
+fn outlast<T>(time: FileTime, stamp: impl Fn() -> Option<FileTime>, meanwhile: impl FnOnce() -> T) -> T {
+    let (is_past, result) = ((0..2).any(|_| stamp() > Some(time)), meanwhile());
+    for _ in (0..MAX_WAIT_MS).take_while(|_| !is_past && now(ClockId::RealtimeCoarse) <= time) {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    result
 }
 
 fn now(clock: ClockId) -> FileTime {
@@ -37,20 +66,19 @@ impl Table {
     pub fn settle_change_times<T>(&self, stamp: impl Fn() -> Option<FileTime>, meanwhile: impl FnOnce() -> T) -> T {
         let settled = now(ClockId::Realtime);
         lock(&self.inner).change_times.settled = Some(settled);
-        let (is_past, result) = ((0..2).any(|_| stamp() > Some(settled)), meanwhile());
-        for _ in (0..MAX_WAIT_MS).take_while(|_| !is_past && now(ClockId::RealtimeCoarse) <= settled) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        result
+        outlast(settled, stamp, meanwhile)
+    }
+
+    /// Hides a change that has just given a file the ctime `own`.
+    pub fn hide_change(&self, file: Inode, own: FileTime, shown: FileTime, stamp: impl Fn() -> Option<FileTime>) {
+        self.inherit_change_time(file, own, shown);
+        outlast(own, stamp, || ());
     }
 
     /// The ctime that programs see of a file which has this one on the disk.
     pub fn change_time(&self, file: Inode, own: FileTime) -> FileTime {
-        let inner = lock(&self.inner);
-        match inner.change_times.copied.get(&file).zip(inner.change_times.settled) {
-            // A file system that counts whole seconds would hide the first changes.
-            Some((&(copied, original), settled)) if (copied..=settled).contains(&own) && own.1 != 0 => original,
-            _ => own,
-        }
+        let old = lock(&self.inner).change_times.old_time(file);
+        let shown = old.and_then(|it| it.instead_of(nanoseconds(own)));
+        shown.map_or(own, |it| ((it / SECOND) as i64, (it % SECOND) as u32))
     }
 }

@@ -4,6 +4,7 @@ use super::{Entry, Inner, InodeEntry, Key, OpenFile, Records, RecordsOf, Table};
 use dunlin_files::local::Inode;
 use dunlin_files::wire::ROOT;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stat_shim::renumbering::{Renumbered, Renumbering};
 use rustix::io::{Errno, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -34,7 +35,11 @@ impl Numbering {
         self.inherited
             .get(&file)
             .copied()
-            .unwrap_or(file.1 ^ (self.epoch << 40))
+            .unwrap_or(file.1.wrapping_add(self.offset()))
+    }
+
+    fn offset(&self) -> u64 {
+        self.epoch << 40
     }
 }
 
@@ -79,7 +84,7 @@ impl Table {
     }
 
     pub fn has_openings(&self) -> bool {
-        !lock(&self.inner).openings.is_empty()
+        self.has_openings_beside(None)
     }
 
     /// The openings that may have locks.
@@ -105,14 +110,61 @@ impl Table {
         !lock(&self.inner).numbering.inherited.is_empty()
     }
 
+    /// At most so many files have other numbers or ctimes than on the disk.
+    pub fn count_renumbered(&self) -> usize {
+        let inner = lock(&self.inner);
+        1 + inner.numbering.inherited.len().max(inner.numbers.len())
+    }
+
+    /// Shows the numbers and ctimes of the disk from now on, and returns the former ones. The present nodes *retire*: they serve
+    /// their holders, but no lookup finds them.
+    pub fn renumber(&self) -> Renumbering {
+        let mut inner = lock(&self.inner);
+        let (numbering, times) = (
+            std::mem::take(&mut inner.numbering),
+            std::mem::take(&mut inner.change_times),
+        );
+        let held = Vec::from_iter(inner.numbers.extract_if(|key, number| key.file.1 != *number));
+        let tagged = held.into_iter().map(|(key, number)| (key.file, number));
+        drop(inner);
+        // The directory in which the copy has arrived was the top then.
+        let inherited = numbering.inherited.iter().map(|(file, number)| (*file, *number));
+        let others = tagged.chain(inherited).filter(|it| it.1 != ROOT);
+        let each = [(self.root.key.file, ROOT)]
+            .into_iter()
+            .chain(others)
+            .map(|(file, shown)| Renumbered {
+                own: file.1,
+                shown,
+                time: times.old_time(file),
+            });
+        Renumbering::new(each.collect(), numbering.offset())
+    }
+
+    pub fn is_retired(&self, number: u64, key: Key) -> bool {
+        lock(&self.inner).numbers.get(&key) != Some(&number)
+    }
+
+    /// Whether an opening has another holder than this one.
+    pub fn has_openings_beside(&self, holder: Option<u64>) -> bool {
+        let inner = lock(&self.inner);
+        inner
+            .openings
+            .values()
+            .flat_map(|it| it.holds.keys())
+            .any(|it| Some(*it) != holder)
+    }
+
     pub fn inherit_holder(&self, holder: u64) {
         lock(&self.inner).holders.insert(holder);
     }
 
-    pub fn inherit_node(&self, number: u64, node: InodeEntry, holds: Holds) -> Result<()> {
+    pub fn inherit_node(&self, number: u64, node: InodeEntry, holds: Holds, is_retired: bool) -> Result<()> {
         let mut inner = lock(&self.inner);
         let entry = inner.inherit(node, holds)?;
-        inner.numbers.insert(entry.value.key, number);
+        if !is_retired {
+            inner.numbers.insert(entry.value.key, number);
+        }
         inner.nodes.insert(number, entry);
         Ok(())
     }

@@ -6,6 +6,7 @@ use super::renames::{Renames, just_renamed};
 use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, TmpfsChanges};
 use super::{Viewers, loose, tmpfs};
 use dunlin_proto::containers::guarded_paths;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::namespace::in_mounts;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
@@ -52,7 +53,7 @@ struct Reader<'a> {
     writable: BTreeMap<usize, OwnedFd>,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
     /// Returns the place of the mount in the table. A hidden mount of the files around is left out, and so is what lies `in_hidden`.
     fn add(&mut self, mount: &MountInfo, parent: Option<usize>, in_hidden: bool) -> io::Result<Option<usize>> {
         let volume = self
@@ -64,9 +65,7 @@ impl Reader<'_> {
         let is_device =
             mount.device == self.nests_devices && DEVICES.iter().any(|name| mount.top == Path::new("/").join(name));
         let known = volume.or(is_device.then_some(FileSystem::Devices));
-        let mut plain = self.nest.plain.iter().filter(|it| it.1 == mount.device);
-        let plain =
-            plain.find_map(|(id, _, base)| Some((*id, Path::new("/").join(mount.top.strip_prefix(base).ok()?))));
+        let plain = self.part_of_plain(mount);
         let is_outer =
             known.is_none() && plain.is_none() && self.outer.mounts.iter().any(|it| it.device == mount.device);
         // This also fails for a mount that has not followed a rename yet.
@@ -108,6 +107,26 @@ impl Reader<'_> {
             directory,
         });
         Ok(Some(self.table.mounts.len() - 1))
+    }
+
+    fn part_of_plain(&self, mount: &MountInfo) -> Option<(VolumeId, PathBuf)> {
+        let mut plain = self.nest.plain.iter().filter(|it| it.1 == mount.device);
+        plain.find_map(|(id, _, base)| Some((*id, Path::new("/").join(mount.top.strip_prefix(base).ok()?))))
+    }
+
+    /// The mount that shows the same part of a volume on top of this one. Each change between the view and the plain directory
+    /// can add one, and only the last travels.
+    fn successor(&self, mount: &MountInfo) -> Option<&'a MountInfo> {
+        let part = |mount: &MountInfo| {
+            let view = self.nest.volumes.iter().find(|it| it.1 == mount.device);
+            view.map(|it| (it.0, mount.top.clone()))
+                .or_else(|| self.part_of_plain(mount))
+        };
+        let children = self.all.iter().filter(|it| it.parent == mount.id && it.id != mount.id);
+        let [only] = Vec::from_iter(children)[..] else {
+            return None;
+        };
+        (only.point == mount.point && part(mount).is_some_and(|it| Some(it) == part(only))).then_some(only)
     }
 
     /// See [`Mount::directory`]. inotify(7) reports all renames on the node of a file root.
@@ -204,12 +223,14 @@ impl Reading {
             .filter(|it| all.iter().all(|other| other.id != it.parent || other.id == it.id));
         let (mut left, mut places) = (Vec::from_iter(tops.map(|it| (it, None, false))), BTreeMap::new());
         while let Some((mount, parent, in_hidden)) = left.pop() {
+            let stack = Vec::from_iter(std::iter::successors(Some(mount), |it| reader.successor(it)).take(MAX_MOUNTS));
+            let mount = stack.last().copied().unwrap_or(mount);
             let place = reader.add(mount, parent, in_hidden).map_err(at(&mount.point))?;
             // A mount hides its deeper siblings, so those come first.
             let mut children = Vec::from_iter(all.iter().filter(|it| it.parent == mount.id && it.id != mount.id));
             children.sort_by_key(|it| &it.point);
             left.extend(children.into_iter().map(|it| (it, place.or(parent), place.is_none())));
-            places.insert(mount.id, place);
+            places.extend(stack.iter().map(|it| (it.id, place)));
         }
         let Reader {
             outer,

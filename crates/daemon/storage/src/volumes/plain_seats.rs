@@ -1,0 +1,297 @@
+//! Opens the files in the plain directory that replace those which stopped processes have of the view.
+
+use super::natives::{Held, Search, Shown, User};
+use super::seats::access_for;
+use super::switch::place_of;
+use crate::roots::VolumeMount;
+use dunlin_checkpoint::reseat::{Places, Seat, Seats};
+use dunlin_files::control::{GuardedLock, Order, VolumeOrder};
+use dunlin_files::link::Link;
+use dunlin_files::wire::RangeLock;
+use dunlin_process::descriptors::{FileLock, LockKind};
+use dunlin_process::files::sandbox::open_same;
+use dunlin_process::files::{proc_fd, reopen};
+use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::description_locks::{self, Range};
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::holders::Descriptor;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::fdinfo::{self, FdInfo};
+use rustix::fs::{self, AtFlags, FileType, FlockOperation, OFlags, RawDir, SeekFrom, StatxFlags};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// What the stopped users of one volume have. The server guards their locks while this lasts.
+pub(super) struct Reopener<'a> {
+    id: VolumeId,
+    volume: &'a VolumeMount,
+    top: &'a OwnedFd,
+    link: Link,
+    /// The server's files (O_PATH), by their numbers in the view.
+    nodes: BTreeMap<u64, OwnedFd>,
+    /// The nodes whose mapped pages are written back.
+    synced: BTreeSet<u64>,
+    /// By their openings.
+    descriptions: BTreeMap<u64, Description>,
+    /// The opening and the record locks of each descriptor, by the PID on the machine and its number.
+    descriptors: BTreeMap<(i32, i32), (u64, Vec<RangeLock>)>,
+    /// The top of each new mount, by its namespace and its point.
+    tops: BTreeMap<(PathBuf, PathBuf), OwnedFd>,
+}
+
+struct Description {
+    /// The server's, if it has locks of its own.
+    locked: Option<(OwnedFd, Vec<fdinfo::Lock>)>,
+    new: Option<OwnedFd>,
+}
+
+impl<'a> Reopener<'a> {
+    pub fn new(id: VolumeId, volume: &'a VolumeMount, top: &'a OwnedFd, link: Link) -> Reopener<'a> {
+        let (nodes, synced, descriptions, descriptors, tops) = Default::default();
+        Reopener {
+            id,
+            volume,
+            top,
+            link,
+            nodes,
+            synced,
+            descriptions,
+            descriptors,
+            tops,
+        }
+    }
+
+    /// A file of the plain directory (O_PATH).
+    pub fn node(&self, number: u64) -> io::Result<OwnedFd> {
+        self.link
+            .reclaim(&Order::Volume(self.id, VolumeOrder::ReclaimNode(number)))
+    }
+
+    /// Changes nothing for the process. An error completes the sentence "it uses the view, and".
+    pub fn examine(&mut self, user: &User, search: &Search<'_>) -> io::Result<()> {
+        let is_deleted = |file: &OwnedFd| fs::fstat(file).is_ok_and(|it| it.st_nlink == 0);
+        for file in user.files() {
+            if !self.nodes.contains_key(&file.inode) {
+                self.nodes.insert(file.inode, self.node(file.inode)?);
+            }
+            // The server's file would have the flags and the path of the nest's mount.
+            if search.is_sandbox(&file.mount.namespace) && is_deleted(&self.nodes[&file.inode]) {
+                return Err(io::Error::other(
+                    "has a deleted file there, in a mount namespace of its own",
+                ));
+            }
+        }
+        for (mapping, flags, file) in &user.mappings {
+            if access_for(mapping, flags) == OFlags::RDWR && self.synced.insert(file.inode) {
+                std::fs::File::open(&file.link)?.sync_data()?;
+            }
+        }
+        for (it, info, file) in &user.descriptors {
+            match info.flags & OFlags::PATH.bits() {
+                0 => self.examine_description(user, it, info)?,
+                _ if is_deleted(&self.nodes[&file.inode]) => {
+                    return Err(io::Error::other("names a deleted file there"));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn examine_description(&mut self, user: &User, it: &Descriptor, info: &FdInfo) -> io::Result<()> {
+        let taken = take_descriptor(it.process, it.number)?;
+        let (opening, records) = self.volume.mounted.opening_of(&self.link, taken.as_fd(), user.host)?;
+        if it.kind == FileType::Directory && info.position != 0 && !is_at_end(&taken)? {
+            return Err(io::Error::other("is listing a directory"));
+        }
+        let mut guarded = records.clone();
+        if let Entry::Vacant(place) = self.descriptions.entry(opening) {
+            let old = self
+                .link
+                .reclaim(&Order::Volume(self.id, VolumeOrder::ReclaimOpening(opening)))?;
+            let locks = FdInfo::parse(&ProcDir::own().text(&format!("fdinfo/{}", old.as_raw_fd()))?)?.locks;
+            guarded.extend(
+                locks
+                    .iter()
+                    .map(range_of)
+                    .map(|Range { write, start, length }| RangeLock { write, start, length }),
+            );
+            let (locked, new) = ((!locks.is_empty()).then_some((old, locks)), None);
+            place.insert(Description { locked, new });
+        }
+        for lock in guarded {
+            let (volume, pid, is_leaving) = (Some(self.id), user.pid.0, false);
+            self.link.tell(
+                &Order::Guard(GuardedLock {
+                    opening,
+                    volume,
+                    pid,
+                    lock,
+                    is_leaving,
+                }),
+                None,
+            )?;
+        }
+        self.descriptors.insert((user.host, it.number), (opening, records));
+        Ok(())
+    }
+
+    /// The plain directory must be on top in all mount namespaces.
+    pub fn seats(&mut self, user: &User, search: &Search<'_>) -> io::Result<(Seats, Places)> {
+        let (mut seats, mut places) = (Seats::default(), Places::default());
+        for mount in search.mounts_in(&user.namespace) {
+            places.mounts.insert(mount_id(self.top_of(&mount, search)?)?);
+        }
+        for (it, info, file) in &user.descriptors {
+            let (flags, found) = (
+                OFlags::from_bits_retain(info.flags),
+                self.find(file, search, &mut places)?,
+            );
+            let seat = match self.descriptors.get(&(user.host, it.number)) {
+                None => Seat::Path(std::fs::read_link(proc_fd(&found))?.as_os_str().as_bytes().into()),
+                Some((opening, records)) => {
+                    seats.locks.extend(records.iter().map(|lock| (it.number, record(lock))));
+                    let known = self.descriptions.get_mut(opening).ok_or(io::ErrorKind::NotFound)?;
+                    let new = known.new.take().map_or_else(|| open_like(&found, it.kind, info), Ok)?;
+                    Seat::Open(known.new.insert(new).try_clone()?)
+                }
+            };
+            seats
+                .descriptors
+                .push((it.number, flags.contains(OFlags::CLOEXEC), seat));
+        }
+        for (mapping, flags, file) in &user.mappings {
+            let new = reopen(&self.find(file, search, &mut places)?, access_for(mapping, flags))?;
+            seats.mappings.push((mapping.clone(), flags.clone(), new));
+        }
+        if let Some(directory) = &user.directory {
+            seats.directory = Some(reopen(&self.find(directory, search, &mut places)?, OFlags::DIRECTORY)?);
+        }
+        Ok((seats, places))
+    }
+
+    fn top_of(&mut self, mount: &Shown, search: &Search<'_>) -> io::Result<&OwnedFd> {
+        Ok(match self.tops.entry((mount.namespace.clone(), mount.point.clone())) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(place) => place.insert(place_of(mount, search.namespace(&mount.namespace)?)?),
+        })
+    }
+
+    /// The file on the new mount at the point of its old one (O_PATH). A deleted one is on the server's mount.
+    fn find(&mut self, file: &Held, search: &Search<'_>, places: &mut Places) -> io::Result<OwnedFd> {
+        let (own, base) = (
+            self.nodes[&file.inode].try_clone()?,
+            std::fs::read_link(proc_fd(self.top))?,
+        );
+        let top = self.top_of(&file.mount, search)?;
+        let below = |within: &Path| {
+            let rest = within.strip_prefix(&file.mount.part).ok()?;
+            // A mount may show a single file.
+            let itself = || top.try_clone().ok().filter(|it| identity(it) == identity(&own));
+            if rest.as_os_str().is_empty() {
+                itself()
+            } else {
+                open_same(top, rest, &own)
+            }
+        };
+        // Another node may have renamed it.
+        let renamed = || below(&Path::new("/").join(std::fs::read_link(proc_fd(&own)).ok()?.strip_prefix(base).ok()?));
+        if let Some(found) = below(&file.within).or_else(renamed) {
+            places.mounts.insert(mount_id(&found)?);
+            return Ok(found);
+        }
+        if search.is_sandbox(&file.mount.namespace) {
+            return Err(io::Error::other(format!("no path leads to {}", file.path.display())));
+        }
+        places.deleted.insert(fs::fstat(&own)?.st_ino);
+        Ok(own)
+    }
+
+    /// Gives the new descriptions the locks of the old ones. One of the two has each lock at all times, at least as a shared one.
+    pub fn pass_locks(&self) {
+        let pairs = self
+            .descriptions
+            .values()
+            .filter_map(|it| it.locked.as_ref().zip(it.new.as_ref()));
+        for ((old, locks), new) in pairs {
+            for lock in locks {
+                // A write-only description cannot share a lock of fcntl(2).
+                let _ = set(old, lock, Some(false)).and_then(|()| set(new, lock, Some(false)));
+                if let Err(error) = set(old, lock, None).and_then(|()| set(new, lock, Some(lock.write))) {
+                    tracing::error!(%error, "a process outside the nest has taken the lock of a file in a volume");
+                }
+            }
+        }
+    }
+}
+
+fn identity(file: &OwnedFd) -> Option<(u64, u64)> {
+    fs::fstat(file).ok().map(|it| (it.st_dev, it.st_ino))
+}
+
+fn mount_id(file: &OwnedFd) -> io::Result<u64> {
+    Ok(fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id)
+}
+
+/// A listing that has begun is at its end, because its offset means nothing to the disk.
+fn open_like(found: &OwnedFd, kind: FileType, info: &FdInfo) -> io::Result<OwnedFd> {
+    let new = reopen(found, OFlags::from_bits_retain(info.flags) - OFlags::LARGEFILE)?;
+    if kind != FileType::Directory {
+        fs::seek(&new, SeekFrom::Start(info.position))?;
+    } else if info.position != 0 {
+        let mut room = vec![MaybeUninit::uninit(); 32 << 10];
+        let mut entries = RawDir::new(&new, &mut room);
+        while entries.next().is_some_and(|it| it.is_ok()) {}
+    }
+    Ok(new)
+}
+
+fn is_at_end(directory: &OwnedFd) -> io::Result<bool> {
+    let (offset, mut room) = (fs::tell(directory)?, [MaybeUninit::uninit(); 1024]);
+    let has_more = RawDir::new(directory, &mut room).next().is_some_and(|it| it.is_ok());
+    fs::seek(directory, SeekFrom::Start(offset))?;
+    Ok(!has_more)
+}
+
+fn record(&RangeLock { write, start, length }: &RangeLock) -> FileLock {
+    let (kind, write) = (LockKind::Process, write == Some(true));
+    FileLock {
+        kind,
+        write,
+        start,
+        length,
+    }
+}
+
+fn range_of(lock: &fdinfo::Lock) -> Range {
+    let (write, start, length) = (
+        Some(lock.write),
+        lock.start,
+        lock.last.map_or(0, |last| last - lock.start + 1),
+    );
+    Range { write, start, length }
+}
+
+/// `write` is `None` to release the lock.
+fn set(file: &OwnedFd, lock: &fdinfo::Lock, write: Option<bool>) -> io::Result<()> {
+    if lock.kind != fdinfo::LockKind::Flock {
+        return Ok(description_locks::set(
+            file.as_fd(),
+            Range {
+                write,
+                ..range_of(lock)
+            },
+        )?);
+    }
+    let how = match write {
+        Some(true) => FlockOperation::NonBlockingLockExclusive,
+        Some(false) => FlockOperation::NonBlockingLockShared,
+        None => FlockOperation::Unlock,
+    };
+    Ok(fs::flock(file, how)?)
+}

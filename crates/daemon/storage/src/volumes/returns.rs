@@ -1,0 +1,307 @@
+//! Makes a volume a plain directory once all its users are on its owner, and takes them along. See docs/design/volumes.md.
+
+use super::Volumes;
+use super::ahead::LEADS_SINCE;
+use super::natives::{Search, Shown, Side, User, is_view_in_use, is_watched_for_relay};
+use super::plain_seats::Reopener;
+use super::switch::{Refusal, Switch, place_of};
+use crate::roots::VolumeMount;
+use dunlin_checkpoint::reseat::{Halted, Numbering, Return};
+use dunlin_cluster::services::is_open;
+use dunlin_files::control::{Fulfilled, Order, VolumeOrder};
+use dunlin_files::link::Link;
+use dunlin_files::mount::take_off;
+use dunlin_peers::failure::log;
+use dunlin_peers::timers::{self, Next, Trigger};
+use dunlin_peers::{RequestHandlers, request};
+use dunlin_process::files::{identify, proc_fd};
+use dunlin_proto::containers::CONTAINERS;
+use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::stat_shim::renumbering::Renumbering;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// The pause before the first attempt. It doubles with each one, and with each change to the view.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// How long the other nodes may take to answer, and a start waits for the files of ended programs to close.
+const ASKED_WITHIN: Duration = Duration::from_millis(500);
+/// How much memory the renumberings of all users may take.
+const MOST_BYTES: u64 = 256 << 20;
+
+/// Asks whether a program of a node uses the view of a volume.
+#[derive(Debug, Serialize, Deserialize)]
+struct IsVolumeUsed(VolumeId);
+
+request!(IsVolumeUsed, "volume-used", bool);
+
+/// The volumes of this node that are no plain directories.
+#[derive(Default)]
+pub(super) struct Returns {
+    pub trigger: Trigger,
+    waiting: Mutex<BTreeMap<VolumeId, Waiting>>,
+}
+
+struct Waiting {
+    due: Instant,
+    pause: Duration,
+    /// Why the last attempt has failed.
+    why: Option<String>,
+}
+
+impl Volumes {
+    pub(super) fn serve_returns(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |this, _, IsVolumeUsed(id)| {
+            let is_used = this.is_used(id);
+            if !is_used {
+                this.forget_names(id);
+            }
+            Ok(is_used)
+        });
+    }
+
+    fn is_used(&self, id: VolumeId) -> bool {
+        let (init, hosts) = (self.tasks.nest.init_pid(), self.programs().into_iter().map(|it| it.1));
+        let has_user = |it: Arc<VolumeMount>| is_view_in_use(&it, init, hosts) || is_watched_for_relay(&it);
+        !self.catalog.users_of(id).is_empty() || self.roots.volume(id).is_ok_and(has_user)
+    }
+
+    /// Each name that a kernel remembers keeps its old number taken.
+    fn forget_names(&self, id: VolumeId) {
+        log(
+            "dropping the names of a volume",
+            self.roots.volume(id).and_then(|it| it.mounted.prune()),
+        );
+    }
+
+    /// Tells the service that programs are about to use a volume of this node without the view. It lasts as long as the link.
+    pub(super) fn announce_bypass(&self, id: VolumeId) -> io::Result<Link> {
+        let link = self.link_for_bypass(id)?;
+        link.tell(&Order::Volume(id, VolumeOrder::Bypass), None).map(|()| link)
+    }
+
+    fn link_for_bypass(&self, id: VolumeId) -> io::Result<Link> {
+        match self.owner(id) == Some(self.tasks.peers.own()) && self.roots.service()?.version >= LEADS_SINCE {
+            true => self.roots.link(),
+            false => Err(io::Error::other(
+                "another node has it, or the file service is of an earlier release",
+            )),
+        }
+    }
+
+    /// Returns how long a renumbering is at most.
+    fn check_bypass(&self, id: VolumeId) -> io::Result<u64> {
+        match self
+            .link_for_bypass(id)?
+            .ask(&Order::Volume(id, VolumeOrder::CheckBypass), None)?
+        {
+            (Fulfilled::Number(bytes), _) => Ok(bytes),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    fn is_on_view(&self, id: VolumeId) -> bool {
+        let volume = self.roots.volume(id);
+        self.owner(id) == Some(self.tasks.peers.own())
+            && volume.is_ok_and(|it| !it.is_plain() && !it.path.starts_with(CONTAINERS))
+    }
+
+    /// Spares a program that is about to start the view of an unused volume.
+    pub(super) fn make_plain(&self, id: VolumeId) {
+        if self.is_on_view(id) && !self.is_used(id) {
+            // FUSE reports a close(2) late.
+            let is_closed = || !self.status(id).is_ok_and(|it| it.has_open_files);
+            timers::wait_until(ASKED_WITHIN, ASKED_WITHIN / 100, is_closed);
+            self.attempt_return(id);
+        }
+    }
+
+    /// Makes the attempts that are due.
+    pub(super) fn return_due(&self) -> Next {
+        let mut all = Vec::from_iter(self.roots.mounted_volumes().into_iter().map(|it| it.0));
+        all.retain(|id| self.owner(*id) == Some(self.tasks.peers.own()));
+        lock(&self.returns.waiting).retain(|id, _| all.contains(id));
+        let due = |id: VolumeId| lock(&self.returns.waiting).entry(id).or_insert_with(Waiting::new).due;
+        for &id in all
+            .iter()
+            .filter(|id| self.is_on_view(**id) && due(**id) <= Instant::now())
+        {
+            match is_open(&self.tasks.peers.members.table(), self.tasks.peers.own()) {
+                true => self.attempt_return(id),
+                false => self.put_off_return(id),
+            }
+        }
+        let next = all.into_iter().filter(|id| self.is_on_view(*id)).map(due).min();
+        next.map_or(Next::Idle, |due| {
+            Next::After(due.saturating_duration_since(Instant::now()))
+        })
+    }
+
+    pub(super) fn put_off_return(&self, id: VolumeId) {
+        let mut all = lock(&self.returns.waiting);
+        let it = all.entry(id).or_insert_with(Waiting::new);
+        // The last change is long ago.
+        let last = if it.due.elapsed() > LONGEST_PAUSE {
+            FIRST_PAUSE
+        } else {
+            it.pause
+        };
+        it.pause = LONGEST_PAUSE.min(last * 2);
+        it.due = Instant::now() + it.pause;
+        self.returns.trigger.fire();
+    }
+
+    fn attempt_return(&self, id: VolumeId) {
+        let (_turn, mut has_begun) = (lock(&self.switching), false);
+        if !self.is_on_view(id) {
+            return;
+        }
+        let done = self.switch(id, Side::View, &[], |it| it.go_to_plain(&mut has_begun));
+        let Err(Refusal::Passing(why) | Refusal::Lasting(why)) = done else {
+            return self.forget_names(id);
+        };
+        if has_begun {
+            timers::wait_until(ASKED_WITHIN * 4, ASKED_WITHIN / 50, || self.cover_in_turn(id, &[]));
+        }
+        self.put_off_return(id);
+        if let Some(it) = lock(&self.returns.waiting)
+            .get_mut(&id)
+            .filter(|it| it.why.as_ref() != Some(&why))
+        {
+            tracing::info!(
+                volume = self.find(id).map(|it| it.0).ok(),
+                why,
+                "a volume is no plain directory yet"
+            );
+            it.why = Some(why);
+        }
+    }
+}
+
+impl Waiting {
+    fn new() -> Waiting {
+        Waiting {
+            due: Instant::now() + FIRST_PAUSE,
+            pause: FIRST_PAUSE,
+            why: None,
+        }
+    }
+}
+
+impl Switch<'_> {
+    /// Looks for obstacles while the programs run.
+    fn check_return(&self) -> Result<(), Refusal> {
+        let (Volumes { tasks, .. }, bytes) = (self.of, self.of.check_bypass(self.id)?);
+        let users = self.users(&mut self.search()?, self.of.programs())?;
+        if bytes * users.len() as u64 > MOST_BYTES {
+            return Err(Refusal::Lasting("it has too many files for so many processes".into()));
+        }
+        if is_watched_for_relay(self.volume) {
+            return Err(Refusal::Lasting("a program watches one of its files".into()));
+        }
+        let answers = tasks.peers.ask_others(&IsVolumeUsed(self.id), ASKED_WITHIN);
+        if let Some((node, _)) = answers.iter().find(|it| !matches!(it.1, Ok(false))) {
+            return Err(Refusal::Passing(format!(
+                "{} uses it, or does not tell",
+                tasks.peers.name(*node)
+            )));
+        }
+        match tasks.hidden.arriving().first() {
+            Some(pid) => Err(Refusal::Passing(format!("process {pid} is arriving"))),
+            None => Ok(()),
+        }
+    }
+
+    /// After an error, the caller must go back to the view if the change `has_begun`.
+    fn go_to_plain(&mut self, has_begun: &mut bool) -> Result<(), Refusal> {
+        self.check_return()?;
+        let mut all = self.halt()?;
+        let (halted_at, mut search) = (Instant::now(), self.search()?);
+        let mut reopener = Reopener::new(self.id, self.volume, &self.top, self.of.roots.link()?);
+        for (halted, user) in &all {
+            if halted.is_listing() {
+                return Err(self.unfit(user.pid, "is listing a directory"));
+            } else if !halted.may_renumber() {
+                return Err(self.unfit(user.pid, "its seccomp filter forbids statx(2) or a move"));
+            }
+            search.meet(user.host)?;
+            reopener
+                .examine(user, &search)
+                .map_err(|why| self.unfit(user.pid, why))?;
+        }
+        let bypass = self.of.announce_bypass(self.id)?;
+        *has_begun = true;
+        self.uncover(&search, &all, &reopener)?;
+        let mut others = self.of.programs();
+        others.retain(|(pid, _)| all.iter().all(|it| it.1.pid != *pid));
+        search.members.clear();
+        if let Some(late) = self.users(&mut search, others)?.first() {
+            return Err(self.unfit(late.pid, "has only just begun to"));
+        }
+        let seats: io::Result<Vec<_>> = all.iter().map(|it| reopener.seats(&it.1, &search)).collect();
+        let (seats, mut numbers) = (seats?, Return::new(self.ways()?, renumber(self.id, &bypass)?));
+        reopener.pass_locks();
+        let (processes, mut failure) = (all.len(), Ok(()));
+        let mut each = Vec::from_iter(all.drain(..).zip(seats));
+        // No process runs while another one lacks its record locks.
+        each.sort_by_key(|(_, (seats, _))| seats.locks.is_empty());
+        let mut with_locks = Vec::new();
+        for ((mut halted, user), (seats, places)) in each {
+            let has_locks = !seats.locks.is_empty();
+            if !has_locks {
+                with_locks.clear();
+            }
+            if numbers.keeps_numbers() && user.files().next().is_none() {
+                continue;
+            }
+            let done = halted.reseat(seats, Numbering::Plain(&mut numbers, places), &self.of.tasks.installer);
+            if let Some(why) = done.err().filter(|_| !ProcDir::process(user.host).is_ending()) {
+                failure = Err(self.unfit(user.pid, format!("cannot change: {why}")));
+            }
+            with_locks.extend(has_locks.then_some(halted));
+        }
+        drop((with_locks, reopener));
+        if processes > 0 {
+            tracing::info!(processes, took = ?halted_at.elapsed(), "programs have changed to the plain directory of a volume");
+        }
+        failure
+    }
+
+    /// Puts the plain directory on top, in all mount namespaces.
+    fn uncover(&self, search: &Search<'_>, all: &[(Halted, User)], reopener: &Reopener<'_>) -> io::Result<()> {
+        let mut seen = BTreeSet::new();
+        let sandboxed = all
+            .iter()
+            .filter(|it| seen.insert(&it.1.namespace))
+            .flat_map(|it| &it.1.mounts);
+        for mount @ Shown { covers_twin, .. } in search.outer_mounts().iter().chain(sandboxed) {
+            let namespace = search.namespace(&mount.namespace)?;
+            let place = place_of(mount, namespace)?;
+            let (device, node) = identify(proc_fd(&place)).ok_or(io::ErrorKind::NotFound)?;
+            match (device == self.volume.mounted.device, covers_twin) {
+                (false, _) => return Err(io::Error::other("its mounts have just changed")),
+                (true, true) => take_off(&place, namespace)?,
+                (true, false) => self.volume.mounted.uncover(&reopener.node(node)?, &place, namespace)?,
+            }
+            self.volume.is_plain.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+fn renumber(id: VolumeId, link: &Link) -> io::Result<Renumbering> {
+    let file = File::from(link.reclaim(&Order::Volume(id, VolumeOrder::Renumber))?);
+    let fetch = |length| {
+        let mut bytes = vec![0; length];
+        file.read_exact_at(&mut bytes, 0).ok().map(|()| bytes)
+    };
+    Renumbering::read(fetch).ok_or(io::ErrorKind::InvalidData.into())
+}
