@@ -76,7 +76,7 @@ fn a_reader_sees_each_kind_of_writer_at_once() {
     let [mut near, mut reader, mut third] = ["near", "reader", "third"].map(|name| it.agent(name));
     it.lab.move_process(reader.pid, "n2");
     it.lab.move_process(third.pid, "n3");
-    it.at_home("cd memory; for name in 0 1 2 3 4 5 6; do printf old >$name; done");
+    it.at_home("cd memory; for name in 0 1 2 3 4 5 6 7; do printf old >$name; done");
     let writers = [
         ("near", "fd = os.open(name, os.O_WRONLY); os.write(fd, b'new')", "new"),
         ("near", "os.truncate(name, 1)", "o"),
@@ -93,6 +93,11 @@ fn a_reader_sees_each_kind_of_writer_at_once() {
         ("third", "os.close(os.open(name, os.O_WRONLY | os.O_TRUNC))", ""),
         ("reader", "os.write(os.open(name, os.O_WRONLY), b'own')", "own"),
         ("reader", "os.open(name, os.O_TRUNC)", ""),
+        (
+            "near",
+            "os.close(os.open(name, os.O_WRONLY | os.O_NONBLOCK | os.O_TRUNC))",
+            "",
+        ),
     ];
     let read = "os.pread(cached, 9, 0).decode(), os.lseek(cached, 0, os.SEEK_END)";
     for (name, (writer, write, text)) in writers.into_iter().enumerate() {

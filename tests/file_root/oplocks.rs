@@ -1,4 +1,4 @@
-//! The node of a file does not map it for writing while other nodes do.
+//! The node of a file does not map it past its server while other nodes map it for writing.
 
 use super::{Apart, OWN, does};
 use crate::support::agent::Agent;
@@ -30,17 +30,28 @@ fn waits(agent: &mut Agent) {
 }
 
 #[test]
-fn the_node_of_a_file_and_the_others_wait_for_each_other() {
-    let (it, mut agents) = with_agents("root-oplocks", ["n1", "n2", "n3"]);
-    does(&mut agents[0], &[MAPS]);
-    for (step, (from, to)) in [(0, 1), (1, 0), (0, 2), (2, 0)].into_iter().enumerate() {
-        waits(&mut agents[to]);
-        // A reader and a plain writer are not held up.
-        assert_eq!(it.at_home(": >>pages; wc -c <pages"), "1048576\n");
-        does(&mut agents[from], &["pages[0] += 1", UNMAPS]);
-        assert!(!agents[to].answer().contains("Error"));
-        assert_eq!(agents[to].ask("pages[0]"), (2 * step + 3).to_string());
+fn a_program_at_home_takes_turns_with_those_that_have_mapped_its_file_first() {
+    let (it, [mut home, mut away, mut third]) = with_agents("root-oplocks", ["n1", "n2", "n3"]);
+    does(&mut home, &[MAPS]);
+    waits(&mut away);
+    // A reader and a plain writer are not held up.
+    assert_eq!(it.at_home(": >>pages; wc -c <pages"), "1048576\n");
+    does(&mut home, &["pages[0] += 1", UNMAPS]);
+    assert!(!away.answer().contains("Error"));
+
+    does(&mut home, &[MAPS]);
+    does(&mut third, &[MAPS]);
+    for _ in 0..3 {
+        [&mut home, &mut away, &mut third]
+            .into_iter()
+            .for_each(|it| does(it, &["pages[0] += 1"]));
     }
+    assert_eq!(home.ask("pages[0], os.get_inheritable(file.fileno())"), "(14, False)");
+    let refused = it.lab.dunlin(&["move", &home.pid.to_string(), "n2"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(said.contains("while another node had it mapped"), "{said}");
+    does(&mut home, &[UNMAPS]);
+    it.lab.move_process(home.pid, "n2");
 }
 
 #[test]
@@ -71,8 +82,8 @@ fn a_wait_ends_with_its_process_and_an_oplock_with_its_node() {
         .until("it has ended", |rows| rows.iter().all(|row| row.pid != second.pid));
     does(&mut home, &[UNMAPS]);
     does(&mut first, &[MAPS, "pages.flush()"]);
-    waits(&mut home);
     assert!(it.lab.dunlin(&["lab", "off", "n2"]).status.success());
+    home.send(MAPS);
     assert!(!home.answer().contains("Error"));
     assert_eq!(home.ask("pages[0]"), "3");
 }

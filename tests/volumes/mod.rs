@@ -12,6 +12,7 @@ mod plain;
 mod protections;
 mod refusals;
 mod service;
+mod watches;
 
 use crate::support::agent::{Agent, agent_spec};
 use crate::support::commands::{must, rows, start};

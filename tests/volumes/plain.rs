@@ -8,10 +8,11 @@ use crate::support::disks::Disks;
 use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
 
-/// Teaches an agent `kinds()`: what serves its working directory, its files and new names.
-const KINDS: [&str; 3] = [
+/// Teaches an agent `kinds()`: what serves its working directory, its files and new names. The stat shim hides that from statfs(2).
+const KINDS: [&str; 4] = [
     "import fcntl, sqlite3; libc = ctypes.CDLL(None); room = ctypes.create_string_buffer(200)",
-    "def kind(path): libc.statfs(path.encode(), room); return 'view' if room.raw[:4] == b'FUse' else 'plain'",
+    "def mount(path): fd = os.open(path, os.O_PATH); it = open(f'/proc/self/fdinfo/{fd}').read(); os.close(fd); return it.split()[5]",
+    "kind = lambda path: 'view' if any(it.startswith(mount(path) + ' ') and 'fuse' in it for it in open('/proc/self/mountinfo')) else 'plain'",
     "kinds = lambda: {kind(it) for it in ['.', '/disk/data', f'/proc/self/fd/{log.fileno()}']}",
 ];
 
@@ -191,7 +192,9 @@ fn a_listing_that_has_begun_ends_on_the_view() {
     does(&mut it, &[many, "rest = os.scandir('many'); first = next(rest).name"]);
     move_with_volume(&lab, it.pid, "n2");
     until("the listing is named", || {
-        std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap().contains("is listing a directory")
+        std::fs::read_to_string(lab.layout().daemon_log("n2"))
+            .unwrap()
+            .contains("is listing a directory")
     });
     assert_eq!(
         it.ask("kinds(), len({first, *(it.name for it in rest)})"),
@@ -286,4 +289,36 @@ fn a_program_that_cannot_change_keeps_the_volume_and_is_named() {
         )],
     );
     until_on(&lab, "n2");
+}
+
+#[test]
+fn a_unix_socket_is_found_from_every_node() {
+    let (lab, workshop) = (
+        Lab::up("volume-socket", &Options::default()),
+        Workshop::new("volume-socket"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut server = agent(&lab, "n1", &workshop, &[DATA]);
+    does(
+        &mut server,
+        &[
+            &format!("s = socket.socket(socket.AF_UNIX); s.bind('{DATA}/socket'); s.listen(); import threading"),
+            "def echo(c): c.sendall(c.recv(9).upper()); c.close()",
+            "threading.Thread(target=lambda: [echo(s.accept()[0]) for _ in range(18)]).start()",
+        ],
+    );
+    let call = format!(
+        "/usr/bin/python3 -c 'import socket; c = socket.socket(socket.AF_UNIX); e = c.connect_ex(\"{DATA}/socket\")
+print(e or (c.send(b\"ping\") and c.makefile().read()))'"
+    );
+    for place in ["n1", "n2", "n3"] {
+        if place != "n1" {
+            move_with_volume(&lab, server.pid, place);
+        }
+        for node in ["n1", "n2", "n3", "n1", "n2", "n3"] {
+            assert_eq!(shell(&lab, node, &call), "PING\n", "from {node} to {place}");
+        }
+    }
+    does(&mut server, &["s.close()"]);
+    assert_eq!(shell(&lab, "n1", &call), "111\n");
 }

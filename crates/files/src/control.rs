@@ -131,6 +131,10 @@ pub enum Order {
     TestLock(FileSet, (u64, u64), i32, RangeLock),
     /// The same for the file of this node with this device and inode number.
     TestOwnLock((u64, u64), RangeLock),
+    /// The answer comes with the file (O_PATH) of a [`Wish::Opener`], if that thread still waits.
+    AwaitedFile(i32),
+    /// Ends the call of that thread with EPERM.
+    DenyOpen(i32),
 }
 
 /// How many processes [`Fulfilled::Openers`] has at most.
@@ -200,6 +204,12 @@ pub enum VolumeOrder {
     ReclaimNode(u64),
     /// The answer comes with this opening.
     ReclaimOpening(u64),
+    /// Answers [`Wish::Echoes`], and must be repeated until its [`Fulfilled::Echoes`] is empty.
+    TakeEchoes,
+    /// This node had no watch in the volume so many microseconds ago.
+    Unwatched(Slot, u64),
+    /// Another node has a watch in the volume.
+    Watched,
 }
 
 /// What a service must know of a volume.
@@ -245,6 +255,68 @@ pub enum Expectation {
     Socket(u64),
     /// The first name leads to this node, and the second is free unless it is kept. A rename does not reach the server.
     Rename([EntryName; 2], u64),
+    /// The names are as before this change. No change reaches the server.
+    Echo(Echo),
+}
+
+/// A change of a volume that another node has made.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Echo {
+    /// The name of its file. The top of the volume has none.
+    pub at: Option<EntryName>,
+    /// That file.
+    pub node: u64,
+    /// Its type, as in `st_mode`.
+    pub mode: u32,
+    /// What has happened to it.
+    pub kind: EchoKind,
+}
+
+/// See [`Echo`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EchoKind {
+    /// It has got the name.
+    Made,
+    /// It has lost the name.
+    Removed,
+    /// It has another name now.
+    Renamed {
+        /// That name.
+        to: EntryName,
+        /// The node that had it.
+        replaced: Option<u64>,
+        /// Whether that one has the first name now.
+        exchanges: bool,
+    },
+    /// Its content has changed.
+    Written,
+    /// A writer has closed it.
+    Closed,
+    /// Its attributes have changed.
+    Altered,
+}
+
+impl Echo {
+    /// The names, each with its node before the change.
+    pub fn before(&self) -> impl Iterator<Item = (&EntryName, Option<u64>)> {
+        let other = match &self.kind {
+            EchoKind::Renamed { to, replaced, .. } => Some((to, *replaced)),
+            _ => None,
+        };
+        let own = (self.kind != EchoKind::Made).then_some(self.node);
+        self.at.iter().map(move |at| (at, own)).chain(other)
+    }
+
+    /// The same without the nodes.
+    pub fn names(&self) -> impl Iterator<Item = &EntryName> {
+        self.before().map(|it| it.0)
+    }
+
+    /// Its files and their directories.
+    pub fn nodes(&self) -> Vec<u64> {
+        let named = self.before().flat_map(|(at, node)| [Some(at.parent), node]);
+        named.flatten().chain([self.node]).collect()
+    }
 }
 
 /// The result of an [`Order`].
@@ -274,6 +346,8 @@ pub enum Fulfilled {
     Openers(Vec<(i32, u64)>),
     /// The lock that is in the way, with the PID of its holder in the nest. The order fails if the kernel knows the answer.
     Holder(Option<(RangeLock, i32)>),
+    /// The next changes for each node. Without any, the node is only to be asked whether it has a watch.
+    Echoes(Vec<(Slot, Vec<Echo>)>),
 }
 
 /// Identifies a service process.
@@ -304,6 +378,10 @@ pub enum Wish {
     MountPoints,
     /// The view of this node may lack a mount. With `true`, those that it has may be of lost nodes. It comes with such a pipe.
     Devices(Slot, bool),
+    /// The thread with this TID on the machine waits in open(2), because another node maps that file of the file root.
+    Opener(i32),
+    /// Other nodes may have watches in this volume, and are to hear of its changes. This wish is not repeated.
+    Echoes(VolumeId),
 }
 
 /// A system call on a socket file or a named pipe in the view of a file root. Its thread waits.
@@ -311,7 +389,7 @@ pub enum Wish {
 pub struct SocketCall {
     /// The node of the file root, unless there is a `volume`.
     pub root: Slot,
-    /// The volume of a named pipe that other nodes know too.
+    /// The volume of a socket file or a named pipe that other nodes know too.
     #[serde(default)]
     pub volume: Option<VolumeId>,
     /// The caller's PID on this machine.
@@ -324,6 +402,11 @@ pub struct SocketCall {
     pub rights: Rights,
     /// What it does.
     pub act: SocketAct,
+}
+
+impl SocketCall {
+    /// The `root` of a call in a volume.
+    pub const OF_VOLUME: Slot = Slot(0);
 }
 
 /// See [`SocketCall`].

@@ -4,6 +4,7 @@
 //! A view is the root directory of a mount namespace of its own. Directories of this node, such as /proc, are mounted in it.
 
 mod devices;
+mod echoes;
 mod points;
 mod volumes;
 

@@ -7,6 +7,7 @@ mod authors;
 pub(crate) mod blocker;
 mod covers;
 mod data;
+mod echoes;
 pub(crate) mod followers;
 mod grants;
 pub(crate) mod guards;
@@ -31,6 +32,7 @@ mod turns;
 mod turnstile;
 mod watches;
 
+pub(crate) use echoes::Echoes;
 pub(crate) use holdings::Staged;
 pub use holdings::{HeldFile, SessionState};
 pub(crate) use movable::Movable;
@@ -126,7 +128,7 @@ struct CallContext<'a> {
 impl Server {
     /// `root` is the nest's root directory, and `breaks` has the signal of leases.
     pub fn new(root: OwnedFd, breaks: SignalFd, daemon: Arc<Daemon>, flag: Arc<Flag>) -> Result<Server> {
-        let coherence = Coherence::start(&root, breaks);
+        let coherence = Coherence::start(&root, breaks, daemon.clone());
         let coherence =
             coherence.inspect_err(|error| tracing::warn!(%error, "other nodes cannot cache this node's files"));
         Ok(Server {
@@ -159,6 +161,16 @@ impl Server {
     /// See [`Order::TakeHome`](dunlin_files::control::Order::TakeHome).
     pub fn take_home(&self, node: u64, from: Slot) -> Result<()> {
         self.oplocks.take_home(&self.table, node, self.holder_of(from))
+    }
+
+    /// See [`Order::AwaitedFile`](dunlin_files::control::Order::AwaitedFile).
+    pub fn awaited_by(&self, thread: i32) -> Result<OwnedFd> {
+        self.oplocks.lockouts.awaited_by(thread)
+    }
+
+    /// See [`Order::DenyOpen`](dunlin_files::control::Order::DenyOpen).
+    pub fn deny_open(&self, thread: i32) -> Result<()> {
+        self.oplocks.lockouts.deny(thread)
     }
 
     /// See [`Order::LendOpening`](dunlin_files::control::Order::LendOpening).
@@ -215,6 +227,7 @@ impl Server {
             let request: FileRequest = frame::read_within(&mut channel, MAX_FRAME)?;
             let visit_if = |is_due: bool| self.own_cache().filter(|_| is_due).map(own_cache::OwnCache::visit);
             let (visit, mut is_contested) = (visit_if(!own_cache::is_harmless(&request.call)), false);
+            self.note_cached_walks();
             let pass = self.admit(from, &request.call, PATIENCE)?;
             let lane = session.lanes.get(request.lane as usize);
             let mut last = lock(lane.ok_or(io::ErrorKind::InvalidData)?);
@@ -229,7 +242,7 @@ impl Server {
                 *last = (request.number, frame::encode(&reply)?);
             }
             drop((pass, visit));
-            // The owner learns by the attributes of a FIFO that another node holds it too.
+            // The owner learns by the attributes of a FIFO or a socket file that another node holds it too.
             drop(visit_if(is_contested));
             session.outlet.send(&mut channel, &last.1)?;
         }
@@ -241,6 +254,7 @@ impl Server {
             return session.clone();
         }
         let session = Session::new(greeting.client, self.table.add_holder());
+        self.movable.iter().for_each(|it| it.echoes.greet(from, session.holder));
         let context = self.context(&session, None);
         for path in &greeting.pins {
             // A directory that is gone gives ESTALE.
@@ -258,6 +272,9 @@ impl Server {
     fn end(&self, session: &Session) {
         self.watches().inspect(|it| it.forget(session.holder));
         self.table.remove_holder(session.holder);
+        // A server that has ended has passed its clients on.
+        let serving = self.movable.iter().filter(|it| !it.turnstile.has_ended());
+        serving.for_each(|it| it.echoes.forget(session.holder));
         self.offsets.prune(&self.table);
         self.oplocks.give_back(|party| party.0 == session.holder, true);
         self.oplocks.end_sizes(|party| party.0 == session.holder);
@@ -299,7 +316,13 @@ impl CallContext<'_> {
     fn answer_in_turn(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
         use FileCall::{Allocate, Locate, Lock, Write};
         if let Some(movable) = self.movable {
-            return self.carry_out_tracked(&movable.tracking, call);
+            let asks = !self.is_local && movable.is_bypassed.load(Ordering::Relaxed);
+            if !matches!(call, FileCall::Forget(..) | FileCall::Close(_)) {
+                movable.echoes.note_call(self.holder, asks);
+            }
+            return self.with_echo(&movable.echoes, call, |call| {
+                self.carry_out_tracked(&movable.tracking, call)
+            });
         }
         let Some(watches) = self.coherence.map(|it| &it.watches) else {
             return self.carry_out(call);

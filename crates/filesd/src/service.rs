@@ -284,6 +284,8 @@ impl Service {
                     .ok_or(Errno::SRCH)?;
                 return Ok(Fulfilled::Holder(Some(found)));
             }
+            Order::AwaitedFile(thread) => *returned = Some(self.server.awaited_by(thread)?),
+            Order::DenyOpen(thread) => self.server.deny_open(thread)?,
             Order::Waits(process, within_us) => return waits::of(process, within_us).map(Fulfilled::Number),
             Order::Unguard => visit.guards.clear(),
             Order::TakeHome(node, from) => self.server.take_home(node, from)?,

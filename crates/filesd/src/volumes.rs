@@ -23,7 +23,7 @@ mod writeback;
 pub(crate) use lead::{Aim, Leader};
 
 use crate::daemon::Daemon;
-use crate::server::{Passage, Server};
+use crate::server::{Echoes, Passage, Server};
 use disk::{COPY, Disk, SPARE};
 use dunlin_files::control::{VolumeSetup, VolumeStatus, Wish};
 use dunlin_files::wire::{FileReply, FileRequest, Greeting, MAX_FRAME};
@@ -63,6 +63,7 @@ pub(crate) struct Volume {
     state: Mutex<State>,
     changed: Condvar,
     left: AtomicU64,
+    pub echoes: Arc<Echoes>,
 }
 
 struct State {
@@ -147,7 +148,12 @@ impl Volume {
             epoch,
             role: VolumeRole::Idle,
         };
+        let (echoes, woken) = (Arc::<Echoes>::default(), daemon.clone());
+        echoes
+            .wake
+            .get_or_init(|| Box::new(move || _ = woken.wish(Wish::Echoes(id))));
         Ok(Volume {
+            echoes,
             own: setup.own,
             disk,
             was_plain: setup.is_new,

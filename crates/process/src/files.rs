@@ -367,6 +367,13 @@ impl<'a> NestFiles<'a> {
             path.extend(names::DELETED);
         }
         let id = (makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino);
+        if self.file_root.is_some_and(|root| root.is_own_view(id.0)) {
+            return Err(io::Error::other(crate::obstacle::FileObstacle {
+                path: String::from_utf8_lossy(&path).into(),
+                why: "it was opened on its own node while another node had it mapped",
+                hint: "close it, or put it into a volume",
+            }));
+        }
         let handle = file_system.map(|file_system| self.handle_of(&file, file_system, id));
         let root = self.file_root.filter(|_| self.is_of_root(file.as_fd(), &stat, &path));
         Ok(FileRef {

@@ -144,6 +144,7 @@ impl Relays {
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         named::origin::serve(self, handlers);
+        named::volumes::serve(self, handlers);
         socket_calls::unconnected::serve(self, handlers);
         named::forwarders::serve(self, handlers);
         inotify::origin::serve(self, handlers);

@@ -7,3 +7,4 @@
 pub(crate) mod forwarders;
 pub(crate) mod origin;
 pub(crate) mod senders;
+pub(crate) mod volumes;

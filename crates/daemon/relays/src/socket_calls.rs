@@ -8,10 +8,11 @@ use crate::kinds::datagrams::Datagrams;
 use crate::kinds::{acceptor, fifo};
 use crate::named::origin::{ConnectByName, ListenByName};
 use crate::named::senders::{self, SenderName};
+use crate::named::volumes;
 use crate::opening::{Opening, SocketFile};
 use crate::relay::proxy::Proxy;
 use crate::transfer::check_socket_counts;
-use dunlin_files::control::{SocketAct, SocketVerdict};
+use dunlin_files::control::{FileSet, SocketAct, SocketVerdict};
 use dunlin_files::link::WaitingCall;
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_process::labels;
@@ -54,6 +55,7 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
         (None, _) | (_, SocketAct::Open(..)) | (Some((_, SocketType::DGRAM, _)), SocketAct::Bind { .. }) => {
             Ok(SocketVerdict::Local)
         }
+        (Some((_, SocketType::DGRAM, _)), _) if call.volume.is_some() => Ok(SocketVerdict::Local),
         (Some((socket, kind, Some(Unconnected::Named(name)))), SocketAct::Connect(file)) => {
             connect(relays, waiting, (socket, kind, Some(name)), file)
         }
@@ -122,10 +124,19 @@ fn connect(
     let (call, near) = (&waiting.call, Inode::of(&socket)?);
     let full = when_full(call, &socket)?;
     let sender = name.is_some().then_some(socket);
+    let (origin, set) = match call
+        .volume
+        .map(|it| (volumes::origin_of(relays, it, file), FileSet::Volume(it)))
+    {
+        None => (call.root, FileSet::Root(call.root)),
+        Some((Ok(Some(origin)), set)) => (origin, set),
+        Some((Ok(None), _)) => return Ok(SocketVerdict::Local),
+        Some((Err(_), _)) => return Ok(SocketVerdict::Again),
+    };
     let Ok(_turn) = relays.openings.turn((call.root, file)) else {
         return Ok(SocketVerdict::Again);
     };
-    if acceptor::takes_caller(relays, (call.root, file), call.process) {
+    if call.volume.is_none() && acceptor::takes_caller(relays, (call.root, file), call.process) {
         return Ok(SocketVerdict::Local);
     }
     if is_confined(waiting) {
@@ -138,10 +149,11 @@ fn connect(
     let mut opening = Opening::new(relays, near);
     let (id, rights) = (opening.id, call.rights.clone());
     let connection = match relays.peers.ask(
-        call.root,
+        origin,
         &ConnectByName {
             id,
             file,
+            volume: call.volume,
             kind: kind.as_raw(),
             rights,
             name,
@@ -152,7 +164,7 @@ fn connect(
         Ok(Err(number)) if number == Errno::CONNREFUSED.raw_os_error() => return Ok(SocketVerdict::Local),
         Ok(Err(number)) if number == Errno::AGAIN.raw_os_error() => return Ok(full),
         Ok(Err(number)) => return Ok(SocketVerdict::Failed(number)),
-        Err(error) if relays.peers.is_dead(call.root) => return Err(io::Error::other(error)),
+        Err(error) if relays.peers.is_dead(origin) => return Err(io::Error::other(error)),
         Err(_) => return Ok(SocketVerdict::Again),
     };
     opening.original = Some(connection.original);
@@ -160,9 +172,7 @@ fn connect(
         check_socket_counts()?;
     }
     let (listener, address) = (relays.openings.socket(kind)?, connection.peer_path.unwrap_or_default());
-    relays
-        .roots
-        .bind_socket(listener.as_fd(), (call.root, file), &address)?;
+    relays.roots.bind_socket(listener.as_fd(), (set, file), &address)?;
     set_socket_passcred(&listener, kind != SocketType::STREAM)?;
     sender.map(|it| senders::answer_by(&listener, it)).transpose()?;
     let proxy = match connection.peer {

@@ -6,6 +6,7 @@
 mod devices;
 mod guard;
 mod mount_points;
+mod openers;
 mod root;
 mod sandboxes;
 mod service;
@@ -26,6 +27,7 @@ use dunlin_peers::config::NodeConfig;
 use dunlin_peers::failure::log;
 use dunlin_peers::{Peers, RequestHandlers, request};
 use dunlin_process::files::{KERNEL_TREES, NestFiles, SharedDirectory, nfs_mounts, proc_fd};
+use dunlin_process::tracee::install::Installer;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::NodeKey;
 use dunlin_proto::volumes::VolumeId;
@@ -67,7 +69,7 @@ impl Record for ViewRecord {
     const VERSION: u16 = 1;
 }
 
-/// The files of another node.
+/// The files of another node, or those of this one for its [openers].
 #[derive(Debug)]
 struct View {
     node: Slot,
@@ -88,6 +90,7 @@ pub struct FileRoots {
     nest: Nest,
     proc: Arc<NestProc>,
     peers: Arc<Peers>,
+    installer: Arc<Installer>,
     /// The nest's mount namespace.
     mounts: File,
     /// Whether the nodes share their root directory, so that no files have to follow.
@@ -108,6 +111,7 @@ impl FileRoots {
         let this = Arc::new(FileRoots {
             proc: tasks.proc.clone(),
             peers: tasks.peers.clone(),
+            installer: tasks.installer.clone(),
             mounts: File::open(ProcDir::process(nest.init_pid()).path("ns/mnt"))?,
             shares_all: shared_paths(&config, &nest).iter().any(|path| path == Path::new("/")),
             service: service::Service::new(exe),

@@ -14,6 +14,7 @@ mod plain_seats;
 mod returns;
 mod seats;
 mod switch;
+mod watches;
 
 pub use ahead::CopiesAhead;
 pub use images::FETCHED_WITHIN;
@@ -41,7 +42,7 @@ use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often a node looks at its volumes without being told to, and at their owners while all is done.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -80,6 +81,8 @@ pub struct Volumes {
     /// Held while a volume changes between its plain directory and its view.
     switching: Mutex<()>,
     returns: returns::Returns,
+    /// When a watch was last found in the view of a volume.
+    watched: Mutex<BTreeMap<VolumeId, Instant>>,
     is_hurried: AtomicBool,
 }
 
@@ -101,6 +104,7 @@ impl Volumes {
             expecting: Mutex::default(),
             switching: Mutex::default(),
             returns: Default::default(),
+            watched: Mutex::default(),
             is_hurried: AtomicBool::new(false),
         })
     }
@@ -119,6 +123,7 @@ impl Volumes {
         self.serve_handovers(handlers);
         self.serve_images(handlers);
         self.serve_returns(handlers);
+        self.serve_watches(handlers);
     }
 
     /// Mounts the volumes, and starts the timers. Calls wait for the one that follows the votes, so it does nothing else.
@@ -141,6 +146,13 @@ impl Volumes {
         views.start(self, |this| this.cover_wanted())?;
         let returns = Timer::new("plain volumes").woken_by(&self.returns.trigger);
         returns.start(self, |this| this.return_due())?;
+        // The last daemon may have got the wish for them.
+        self.roots
+            .mounted_volumes()
+            .iter()
+            .for_each(|it| self.roots.note_changed_volume(it.0));
+        let changes = Timer::new("changes of volumes").woken_by(self.roots.news_of_changes());
+        changes.start(self, |this| this.send_changes())?;
         Timer::new("volumes").polls(LOOK_EVERY, when_any()).start(self, |this| {
             this.mount_all();
             if !this.tasks.peers.members.table().register.volumes.is_empty() {

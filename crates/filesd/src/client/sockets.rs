@@ -11,7 +11,6 @@ use super::{View, replies};
 use dunlin_files::control::{self, FileSet, SocketAct, SocketCall, SocketVerdict};
 use dunlin_files::local::awaited_call;
 use dunlin_files::wire::{EntryName, FIRST_SCAFFOLD, NodeAttributes};
-use dunlin_proto::ids::Slot;
 use dunlin_sys::nr::{self, open_flags};
 use dunlin_sys::stall::unless_stalled;
 use dunlin_sys::vmcopy::{self, Span};
@@ -55,6 +54,7 @@ impl View {
             _ if is_volume && !found.is_contested => None,
             FileType::Socket => self.socket_call(caller, |number, arguments| match (number, arguments) {
                 (nr::CONNECT, _) => Some(SocketAct::Connect(node)),
+                _ if is_volume => None,
                 (nr::SENDMSG, [_, _, flags, ..]) | (nr::SENDTO | nr::SENDMMSG, [_, _, _, flags, ..]) => {
                     Some(SocketAct::Send(node, number, flags as u32))
                 }
@@ -75,7 +75,7 @@ impl View {
             match self.consult(caller, &call) {
                 Ok(SocketVerdict::Local | SocketVerdict::Relayed) => return Ok(()),
                 Ok(SocketVerdict::Failed(number)) => return Err(Errno::from_raw_os_error(number)),
-                // A pipe in a volume needs no daemon.
+                // Within one node, a pipe or a socket in a volume needs no daemon.
                 Err(_) if is_volume => return Ok(()),
                 Ok(SocketVerdict::Again) | Err(_) => std::thread::sleep(PAUSE),
             }
@@ -103,7 +103,7 @@ impl View {
     fn socket_call(&self, caller: Caller, act: impl FnOnce(i64, [u64; 6]) -> Option<SocketAct>) -> Option<SocketCall> {
         let (root, volume) = match self.set {
             FileSet::Root(root) => (root, None),
-            FileSet::Volume(volume) => (Slot(0), Some(volume)),
+            FileSet::Volume(volume) => (SocketCall::OF_VOLUME, Some(volume)),
         };
         let thread = caller.thread as i32;
         let (number, arguments) = awaited_call(thread)?;

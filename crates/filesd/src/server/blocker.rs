@@ -34,6 +34,7 @@ struct Shared {
     access: Access,
     daemon: Arc<Daemon>,
     bell: OwnedFd,
+    on_wait: Box<dyn Fn(FileId, i32) + Send + Sync>,
     state: Mutex<State>,
 }
 
@@ -52,6 +53,15 @@ struct State {
 impl OpenBlocker {
     /// Only the calls that ask for this access will wait.
     pub fn start(access: Access, daemon: Arc<Daemon>) -> io::Result<OpenBlocker> {
+        OpenBlocker::start_with(access, daemon, |_, _| {})
+    }
+
+    /// `on_wait` hears of each thread that begins to wait, with its file. It must not block.
+    pub fn start_with(
+        access: Access,
+        daemon: Arc<Daemon>,
+        on_wait: impl Fn(FileId, i32) + Send + Sync + 'static,
+    ) -> io::Result<OpenBlocker> {
         let (group, bell) = (
             Arc::new(AccessWatch::new()?),
             eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
@@ -60,6 +70,7 @@ impl OpenBlocker {
             access,
             daemon,
             bell,
+            on_wait: Box::new(on_wait),
             state: Mutex::default(),
         });
         let blocker = OpenBlocker {
@@ -97,6 +108,27 @@ impl OpenBlocker {
             .iter()
             .filter(|it| it.0 == file)
             .count() as u32
+    }
+
+    /// The file for which a thread waits.
+    pub fn awaited_by(&self, thread: i32) -> Option<FileId> {
+        lock(&self.shared.state)
+            .waiting
+            .iter()
+            .find(|it| it.1.tid == thread)
+            .map(|it| it.0)
+    }
+
+    /// Ends the wait of a thread with EPERM. Returns whether it has waited.
+    pub fn deny(&self, thread: i32) -> bool {
+        let found = lock(&self.shared.state)
+            .waiting
+            .extract_if(.., |it| it.1.tid == thread)
+            .next();
+        let denied = found
+            .zip(self.group().ok())
+            .map(|((_, event), group)| group.answer(&event, false));
+        denied.is_some()
     }
 
     /// Whether a thread has just been let through, so that /proc may not show its descriptor yet.
@@ -192,7 +224,12 @@ impl Shared {
         };
         let mut state = lock(&self.state);
         match state.has_directories || state.files.contains(&file) {
-            true => state.waiting.push((file, event)),
+            true => {
+                let thread = event.tid;
+                state.waiting.push((file, event));
+                drop(state);
+                (self.on_wait)(file, thread);
+            }
             false => state.admit(group, file, &event),
         }
     }
@@ -200,6 +237,7 @@ impl Shared {
 
 impl State {
     fn admit(&mut self, group: &AccessWatch, file: FileId, event: &FileAccess) {
+        self.admitted.retain(|it| it.2.elapsed() < OPENS_WITHIN);
         self.admitted.push((file, event.tid, Instant::now()));
         group.answer(event, true);
     }

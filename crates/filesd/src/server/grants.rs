@@ -6,11 +6,12 @@ use super::nodes::path_of;
 use super::table::{InodeEntry, stat_of};
 use super::watches::Watches;
 use super::{CallContext, link_of};
+use crate::daemon::Daemon;
 use dunlin_files::local::{self, FileSystem, since_1970};
 use dunlin_files::wire::{EntryName, FileAnswer, Grant, MAX_PREFETCHED, NodeAttributes, Stamp};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::sigwait::SignalFd;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, StatxFlags};
 use rustix::io::{Errno, Result};
 use std::io;
@@ -47,11 +48,12 @@ struct Watched {
 
 impl Coherence {
     /// `breaks` has the signal of leases.
-    pub(super) fn start(root: &OwnedFd, breaks: SignalFd) -> io::Result<Arc<Coherence>> {
+    pub(super) fn start(root: &OwnedFd, breaks: SignalFd, daemon: Arc<Daemon>) -> io::Result<Arc<Coherence>> {
         let mounts = fs::openat(root, "proc/1/mountinfo", OFlags::CLOEXEC, Mode::empty())?;
+        let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let this = Arc::new(Coherence {
             watches: Watches::new()?,
-            leases: Leases::default(),
+            leases: Leases::new(daemon, bell.try_clone()?),
             mounts: AtomicU64::new(0),
             began: since_1970(fs::statx(root, "proc", AtFlags::empty(), StatxFlags::CTIME)?.stx_ctime),
         });
@@ -74,7 +76,11 @@ impl Coherence {
         })?;
         dunlin_sys::threads::spawn("leases", move || {
             loop {
-                let _ = poll(&mut [PollFd::new(&breaks, PollFlags::IN)], None);
+                let _ = poll(
+                    &mut [PollFd::new(&breaks, PollFlags::IN), PollFd::new(&bell, PollFlags::IN)],
+                    None,
+                );
+                let _ = rustix::io::read(&bell, &mut [0; 8]);
                 breaks.drain();
                 recalling.leases.recall(&recalling.watches);
             }
@@ -159,11 +165,11 @@ impl CallContext<'_> {
         let (coherence, opening) = (self.coherence?, self.table.held_opening(self.holder, opening).ok()?);
         let (node, stamp) = (self.table.node(self.holder, opening.node).ok()?, self.stamp()?);
         let (watched, mut content) = (self.watch(opening.node, &node)?, None);
+        let is_installed = watched.is_public && path_of(&node.file).is_ok_and(|path| is_of_packages(&path));
         if node.kind == FileType::RegularFile {
             let version = *content.insert(coherence.version(&watched, stamp)?);
-            *lock(&opening.lease) = Some((coherence.leases.take(opening.node, &node)?, version));
+            *lock(&opening.lease) = Some((coherence.leases.take(opening.node, &node, is_installed)?, version));
         }
-        let is_installed = watched.is_public && path_of(&node.file).is_ok_and(|path| is_of_packages(&path));
         // A writer may have come and gone before the lease. Its event then counts.
         (self.stamp()? == stamp).then_some(Grant {
             attributes: true,

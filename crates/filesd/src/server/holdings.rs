@@ -241,6 +241,7 @@ impl Server {
         match holding {
             SessionState::Session { node, client, holder } => {
                 self.table.inherit_holder(holder);
+                self.movable.iter().for_each(|it| it.echoes.greet(node, holder));
                 lock(&self.sessions).insert(node, Session::new(client, holder));
             }
             SessionState::Lane {

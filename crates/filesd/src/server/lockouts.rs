@@ -1,13 +1,16 @@
 //! Keeps this node's processes from a file that clients map for writing. Nobody can recall the pages of their mappings.
 //!
 //! A client joins the file's *lockout* before its first oplock for writing. That is refused while a process here can map the file
-//! for writing. While the lockout lasts, an open(2) here with O_RDWR waits.
+//! for writing. While the lockout lasts, an open(2) here with O_RDWR waits. For a program, the daemon ends
+//! that wait with a descriptor of a view, through which it takes turns too.
 
 use super::blocker::{OpenBlocker, identify, locate};
 use super::link_of;
 use super::table::Table;
 use super::turns::ClientInode;
 use crate::daemon::Daemon;
+use dunlin_files::control::Wish;
+use dunlin_files::errno;
 use dunlin_sys::holders::{self, Access, Answer, FileId, Inquiry, Others};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{self, ProcDir};
@@ -18,13 +21,16 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 /// It needs the lock of an address space, whose holder may wait for a page.
 const READ_MAPS: Task = Task::per_call("mappings", Duration::from_secs(2));
+/// How long a thread waits before the daemon hears of it, and between two reminders. A lockout outlasts its reason for a moment.
+const WISH_AFTER: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 pub(super) struct Lockouts {
+    this: Weak<Lockouts>,
     daemon: Arc<Daemon>,
     blocker: OnceLock<io::Result<OpenBlocker>>,
     lockouts: Mutex<HashMap<FileId, Lockout>>,
@@ -38,13 +44,15 @@ struct Lockout {
     /// How many processes have come home with the file mapped.
     arrivals: u64,
     directory: Option<PathBuf>,
+    is_of_volume: bool,
     /// With O_PATH.
     file: OwnedFd,
 }
 
 impl Lockouts {
     pub fn new(daemon: Arc<Daemon>) -> Arc<Lockouts> {
-        Arc::new(Lockouts {
+        Arc::new_cyclic(|this| Lockouts {
+            this: this.clone(),
             daemon,
             blocker: OnceLock::new(),
             lockouts: Mutex::default(),
@@ -64,7 +72,7 @@ impl Lockouts {
         }
         let is_in_the_way = can_map(self.suspect.load(Ordering::Relaxed), identity);
         let arrivals = (!is_in_the_way)
-            .then(|| self.begin(identity, party, opened))
+            .then(|| self.begin(table, identity, party, opened))
             .transpose()?;
         if is_in_the_way || self.may_have_mapper(table, identity, opened) {
             self.leave(|it| it == party);
@@ -118,8 +126,41 @@ impl Lockouts {
         });
     }
 
+    /// The file for which a thread waits (O_PATH). EAGAIN unless it is sure that no process here has it mapped without a view.
+    pub fn awaited_by(&self, thread: i32) -> Result<OwnedFd> {
+        let file = self.blocker().and_then(|it| it.awaited_by(thread)).ok_or(Errno::SRCH)?;
+        let is_firm = |it: &&Lockout| !it.is_of_volume && it.parties.values().any(|has_searched| *has_searched);
+        let lockouts = lock(&self.lockouts);
+        lockouts
+            .get(&file)
+            .filter(is_firm)
+            .ok_or(Errno::AGAIN)?
+            .file
+            .try_clone()
+            .map_err(errno)
+    }
+
+    pub fn deny(&self, thread: i32) -> Result<()> {
+        self.blocker()
+            .is_some_and(|it| it.deny(thread))
+            .then_some(())
+            .ok_or(Errno::SRCH)
+    }
+
+    fn wish_later(this: Weak<Lockouts>, thread: i32, pause: Duration) {
+        crate::reactor::after(pause, "opener", move || {
+            let Some(lockouts) = this.upgrade() else { return };
+            match lockouts.awaited_by(thread) {
+                Err(Errno::SRCH) => return,
+                Err(_) => {}
+                Ok(_) => _ = lockouts.daemon.wish(Wish::Opener(thread)),
+            }
+            Lockouts::wish_later(this, thread, WISH_AFTER.1.min(pause * 2));
+        });
+    }
+
     /// Returns the lockout's count of arrivals.
-    fn begin(&self, identity: FileId, party: ClientInode, opened: &OwnedFd) -> Result<u64> {
+    fn begin(&self, table: &Table, identity: FileId, party: ClientInode, opened: &OwnedFd) -> Result<u64> {
         let (file, blocker, mut lockouts) = (locate(opened)?, self.blocker(), lock(&self.lockouts));
         if blocker.is_some_and(|it| it.has_admitted(identity)) {
             return Err(Errno::BUSY);
@@ -134,6 +175,7 @@ impl Lockouts {
                 parties: BTreeMap::new(),
                 arrivals: 0,
                 directory: directory_of(&file),
+                is_of_volume: !table.is_of_file_root(),
                 file,
             }
         });
@@ -165,7 +207,9 @@ impl Lockouts {
     }
 
     fn blocker(&self) -> Option<&OpenBlocker> {
-        let start = || OpenBlocker::start(Access::ReadWrite, self.daemon.clone());
+        let this = self.this.clone();
+        let on_wait = move |_, thread| Lockouts::wish_later(this.clone(), thread, WISH_AFTER.0);
+        let start = || OpenBlocker::start_with(Access::ReadWrite, self.daemon.clone(), on_wait);
         self.blocker.get_or_init(start).as_ref().ok()
     }
 }

@@ -1,5 +1,6 @@
 //! What the server of a volume has beside that of a file root. Its own node is a client too, and no other one caches.
 
+use super::echoes::Echoes;
 use super::listings::Listings;
 use super::offsets::Offsets;
 use super::own_cache::OwnCache;
@@ -16,6 +17,7 @@ use dunlin_sys::mutex::lock;
 use rustix::io::{Errno, Result};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -24,16 +26,28 @@ pub(crate) struct Movable {
     pub turnstile: Turnstile,
     pub tracking: Tracking,
     pub(super) listings: Listings,
+    pub(super) echoes: Arc<Echoes>,
+    /// Whether the programs of this node use the plain directory.
+    pub is_bypassed: Arc<AtomicBool>,
     /// It is called for each call that programs without the view would not take part in, with whether that is of this node.
     /// It returns whether there may be such programs.
     pub on_conflict: OnceLock<Box<dyn Fn(bool) -> bool + Send + Sync>>,
 }
 
+impl Movable {
+    pub fn new(echoes: Arc<Echoes>, is_bypassed: Arc<AtomicBool>) -> Movable {
+        Movable {
+            echoes,
+            is_bypassed,
+            ..Movable::default()
+        }
+    }
+}
+
 impl Server {
     /// A server for a volume in this one's file root. It holds all calls at first. Programs may write past it if the
     /// directory `was_plain` while they ran.
-    pub fn for_volume(&self, directory: OwnedFd, was_plain: bool) -> io::Result<Arc<Server>> {
-        let movable = Movable::default();
+    pub fn for_volume(&self, directory: OwnedFd, was_plain: bool, movable: Movable) -> io::Result<Arc<Server>> {
         movable.turnstile.cache.allow(!was_plain);
         Ok(Arc::new(Server {
             table: Table::new(directory)?,
@@ -49,6 +63,17 @@ impl Server {
 
     pub fn own_cache(&self) -> Option<&OwnCache> {
         self.movable.as_ref().map(|it| &it.turnstile.cache)
+    }
+
+    /// While the owner has cached, its programs could add a watch without a call.
+    pub(super) fn note_cached_walks(&self) {
+        let cached = self
+            .movable
+            .as_ref()
+            .and_then(|it| Some((it, it.turnstile.cache.take_has_cached()?)));
+        if let Some((movable, own)) = cached {
+            movable.echoes.note_call(own, false);
+        }
     }
 
     pub fn set_passage(&self, passage: Passage) {
@@ -108,8 +133,8 @@ impl CallContext<'_> {
         }
     }
 
-    /// Whether the programs of several kernels may use this named pipe.
-    pub(super) fn is_pipe_contested(&self, node: u64) -> bool {
+    /// Whether the programs of several kernels may use this named pipe or socket file.
+    pub(super) fn is_contested(&self, node: u64) -> bool {
         self.movable.is_some() && (self.ask_for_view() || self.table.has_several_holders(node))
     }
 

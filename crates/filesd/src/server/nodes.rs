@@ -23,7 +23,7 @@ impl CallContext<'_> {
         let file = &held.file;
         Ok(NodeAttributes {
             node,
-            is_contested: held.kind == FileType::Fifo && self.is_pipe_contested(node),
+            is_contested: matches!(held.kind, FileType::Fifo | FileType::Socket) && self.is_contested(node),
             ..self.describe(file, &stat_of(file)?)
         })
     }

@@ -32,6 +32,8 @@ struct State {
     period: Option<Stamp>,
     /// A random number for the time since the last visit. Pages outlast a period while it stays.
     era: Option<u64>,
+    /// The holder that has got a grant since it was last taken.
+    granted: Option<u64>,
 }
 
 impl State {
@@ -101,6 +103,13 @@ impl OwnCache {
         Visit(self)
     }
 
+    /// The owner's holder, if it has cached anything since the last call and does not any more.
+    pub(super) fn take_has_cached(&self) -> Option<u64> {
+        let mut state = lock(&self.state);
+        let is_over = state.period.is_none();
+        state.granted.take_if(|_| is_over)
+    }
+
     fn period_and_era(&self) -> Option<(Stamp, u64)> {
         let state = lock(&self.state);
         state.period.zip(state.era)
@@ -134,6 +143,8 @@ impl CallContext<'_> {
         let Some((stamp, era)) = self.movable.and_then(|it| it.turnstile.cache.period_and_era()) else {
             return self.answer(call, None);
         };
+        self.movable
+            .inspect(|it| lock(&it.turnstile.cache.state).granted = Some(self.holder));
         let (name, renewed, is_reader) = match call {
             FileCall::Lookup(_) => (true, None, false),
             FileCall::Renew(opening) => (false, Some(opening), false),
@@ -152,7 +163,7 @@ impl CallContext<'_> {
                 // A write clears these bits, and the kernel would keep them.
                 let is_set_id = FileType::from_raw_mode(found.mode).is_file()
                     && Mode::from_raw_mode(found.mode).intersects(Mode::SUID | Mode::SGID);
-                let grant = Some(grant(renewed, !is_set_id));
+                let grant = Some(grant(renewed, !is_set_id && !found.is_contested));
                 Ok(FileAnswer::Node(NodeAttributes { grant, ..found }))
             }
             Ok(FileAnswer::Opened(opening, _)) if is_reader => {

@@ -10,6 +10,7 @@ mod tops;
 
 pub use inheritance::Holds;
 
+use super::blocker::OpenBlocker;
 use super::rhythm::Rhythm;
 use dunlin_files::local::Inode;
 use dunlin_files::wire::{FIRST_SCAFFOLD, ROOT};
@@ -96,6 +97,8 @@ impl OpenFile {
 pub(crate) struct Lease {
     pub file: OwnedFd,
     pub node: u64,
+    /// It holds up the writers of the file before they meet the lease.
+    pub blocker: Mutex<Option<Arc<OpenBlocker>>>,
 }
 
 /// The holder, the node and the process of record locks.
@@ -260,6 +263,13 @@ impl Table {
     pub(super) fn has_several_holders(&self, number: u64) -> bool {
         let inner = lock(&self.inner);
         inner.nodes.get(&number).is_some_and(|it| it.holds.len() > 1)
+    }
+
+    pub(super) fn is_held_by(&self, holder: u64, number: u64) -> bool {
+        lock(&self.inner)
+            .nodes
+            .get(&number)
+            .is_some_and(|it| it.holds.contains_key(&holder))
     }
 
     pub(super) fn hold_node(&self, holder: u64, number: u64) -> Result<()> {

@@ -73,6 +73,9 @@ impl Service {
                 *returned = Some(volume?.server(Duration::ZERO)?.table.any_node(node)?.file.try_clone()?);
             }
             VolumeOrder::ReclaimOpening(opening) => *returned = Some(volume?.server(Duration::ZERO)?.reclaim(opening)?),
+            VolumeOrder::TakeEchoes => return Ok(Fulfilled::Echoes(volume?.take_echoes())),
+            VolumeOrder::Unwatched(node, ago_us) => volume?.echoes.note_unwatched(node, Duration::from_micros(ago_us)),
+            VolumeOrder::Watched => _ = volume?.note_conflict(false),
             VolumeOrder::Covered(obstacle) => volume?.covered(obstacle)?,
             VolumeOrder::Forget => {
                 self.server.covers.remove(id);

@@ -18,8 +18,8 @@ use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::{DupFlags, Errno};
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 /// The first word of the file `state`. The volume's number, the kind of the copy and the epoch follow.
 const VERSION: &str = "1";
@@ -46,7 +46,7 @@ pub(super) struct Disk {
     private: Mutex<OwnedFd>,
     is_folded: AtomicBool,
     /// Whether programs may use the plain directory. A full disk can keep the volume folded for longer.
-    is_plain: AtomicBool,
+    pub is_plain: Arc<AtomicBool>,
     pub ballast: Ballast,
     is_placed: AtomicBool,
     /// Whether it is an overlay on the image of a container.
@@ -131,7 +131,7 @@ impl Disk {
             }),
             directory,
             is_folded: AtomicBool::new(folded.is_some()),
-            is_plain: AtomicBool::new(folded.is_some()),
+            is_plain: Arc::new(AtomicBool::new(folded.is_some())),
             ballast: Ballast::default(),
             is_placed: AtomicBool::new(false),
             is_layer,

@@ -3,9 +3,10 @@
 
 use super::Volume;
 use super::tree::Inventory;
-use crate::server::{Passage, Server};
-use dunlin_files::control::Wish;
+use crate::server::{Movable, Passage, Server};
+use dunlin_files::control::{Echo, Wish};
 use dunlin_files::local::{Inode, stat_at};
+use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeRole;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::stat_shim::renumbering;
@@ -117,6 +118,33 @@ impl Volume {
         Ok(())
     }
 
+    /// See [`VolumeOrder::TakeEchoes`](dunlin_files::control::VolumeOrder::TakeEchoes).
+    pub fn take_echoes(&self) -> Vec<(Slot, Vec<Echo>)> {
+        let server = lock(&self.state).server.clone();
+        self.echoes
+            .take(server.as_ref().map(|it| &it.table), self.disk.is_plain())
+    }
+
+    /// Asks for the view, unless the daemon has just refused it. Returns whether programs may use the plain directory.
+    pub fn note_conflict(&self, is_local: bool) -> bool {
+        if !self.disk.is_plain() {
+            return false;
+        }
+        let state = lock(&self.state);
+        // The daemon itself uses the view while it takes programs off it.
+        let is_expected = is_local && state.bypass.strong_count() > 0;
+        let is_due = state
+            .wish
+            .refusal
+            .as_ref()
+            .is_none_or(|it| it.0.elapsed() > ASK_AGAIN_AFTER);
+        drop(state);
+        if is_due && !is_expected {
+            self.want_view();
+        }
+        true
+    }
+
     pub(super) fn want_view(&self) {
         if !std::mem::replace(&mut lock(&self.state).wish.is_open, true) {
             self.daemon.wish(Wish::Volumes);
@@ -153,28 +181,12 @@ impl Volume {
 
     /// Programs may write past it if the directory `was_plain` while they ran.
     pub(super) fn server_with(self: &Arc<Self>, was_plain: bool) -> io::Result<Arc<Server>> {
+        let movable = Movable::new(self.echoes.clone(), self.disk.is_plain.clone());
         let (server, this) = (
-            self.root.for_volume(self.directory()?, was_plain)?,
+            self.root.for_volume(self.directory()?, was_plain, movable)?,
             Arc::downgrade(self),
         );
-        let on_conflict = move |is_local: bool| {
-            let Some(this) = this.upgrade().filter(|it| it.disk.is_plain()) else {
-                return false;
-            };
-            let state = lock(&this.state);
-            // The daemon itself uses the view while it takes programs off it.
-            let is_expected = is_local && state.bypass.strong_count() > 0;
-            let is_due = state
-                .wish
-                .refusal
-                .as_ref()
-                .is_none_or(|it| it.0.elapsed() > ASK_AGAIN_AFTER);
-            drop(state);
-            if is_due && !is_expected {
-                this.want_view();
-            }
-            true
-        };
+        let on_conflict = move |is_local| this.upgrade().is_some_and(|it| it.note_conflict(is_local));
         server
             .movable
             .as_ref()

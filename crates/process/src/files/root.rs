@@ -57,6 +57,8 @@ pub trait FileRoot: std::fmt::Debug {
     fn shows(&self, device: u64) -> bool;
     /// Whether any view of this node has this device number.
     fn is_view(&self, device: u64) -> bool;
+    /// Whether that is the view of this node's own files.
+    fn is_own_view(&self, device: u64) -> bool;
     /// The number of a file (O_PATH) with this mount, device and inode.
     fn lend(&self, file: OwnedFd, identity: [u64; 3]) -> io::Result<u64>;
     /// The number of an open file description of the file with this number. In a view, also the record locks that the

@@ -17,6 +17,7 @@ use crate::relay::proxy::{FlushError, Proxy};
 use crate::relay::record::ProxyRecord;
 use crate::transfer::check_socket_counts;
 use crate::{CHECK_EVERY, RETRY_AFTER, Relays};
+use dunlin_files::control::FileSet;
 use dunlin_peers::timers;
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_process::relaying::{Inode, Original};
@@ -153,7 +154,9 @@ pub(crate) fn make(
         rustix::io::write(&far, name)?;
         far
     } else {
-        relays.roots.bind_socket(near, file, address)?;
+        relays
+            .roots
+            .bind_socket(near, (FileSet::Root(file.0), file.1), address)?;
         file_of(near)?
     };
     let request = OpenRelay {

@@ -11,6 +11,7 @@ use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::{Original, Role};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::critical::Section;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::give_to;
@@ -31,6 +32,9 @@ use std::sync::Arc;
 pub(crate) struct ConnectByName {
     pub id: u64,
     pub file: u64,
+    /// Its volume, unless it is of the file root.
+    #[serde(default)]
+    pub volume: Option<VolumeId>,
     /// The type of the socket.
     pub kind: u32,
     pub rights: Rights,
@@ -109,7 +113,10 @@ pub(crate) fn number_of(error: &io::Error) -> i32 {
 }
 
 fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<NamedConnection> {
-    let file = relays.roots.own_file(request.file)?;
+    let file = match request.volume {
+        Some(volume) => super::volumes::server_file(relays, volume, request.file)?.ok_or(Errno::CONNREFUSED)?,
+        None => relays.roots.own_file(request.file)?,
+    };
     connect_to(
         relays,
         (request.id, from),

@@ -8,7 +8,7 @@ use crate::named::senders::{self, SenderName};
 use crate::opening::Opening;
 use crate::relay::proxy::Proxy;
 use crate::relay::record::StandsFor;
-use dunlin_files::control::{SocketAct, SocketVerdict};
+use dunlin_files::control::{FileSet, SocketAct, SocketVerdict};
 use dunlin_files::link::WaitingCall;
 use dunlin_peers::{Request, RequestHandlers};
 use dunlin_process::files::proc_fd;
@@ -145,16 +145,20 @@ pub(super) fn prepare(
         Ok,
     )?;
     if connects {
-        relays
-            .roots
-            .bind_socket(proxy.far.as_fd(), (call.root, file), &peer.unwrap_or_default())?;
+        relays.roots.bind_socket(
+            proxy.far.as_fd(),
+            (FileSet::Root(call.root), file),
+            &peer.unwrap_or_default(),
+        )?;
         set_socket_passcred(&proxy.far, true)?;
         waiting.answer(SocketVerdict::Relayed);
         await_sender(call, &proxy.far, near);
         return Ok(SocketVerdict::Relayed);
     }
     let stand_in = proxy.add_stand_in(&relays.nest, StandsFor::File(file), |it| {
-        relays.roots.bind_socket(it, (call.root, file), b"addressee")
+        relays
+            .roots
+            .bind_socket(it, (FileSet::Root(call.root), file), b"addressee")
     })?;
     waiting.answer(SocketVerdict::Relayed);
     await_sender(call, &stand_in.socket, near);

@@ -200,6 +200,12 @@ impl FileRoot for Root {
         self.roots.view_with(device).is_some()
     }
 
+    fn is_own_view(&self, device: u64) -> bool {
+        self.roots
+            .view_with(device)
+            .is_some_and(|it| self.is_own(Some(it.node)))
+    }
+
     fn lend(&self, file: OwnedFd, identity @ [.., inode]: [u64; 3]) -> io::Result<u64> {
         let mut lent = lock(&self.loans.files);
         if let Some((number, _)) = lent.get(&identity) {

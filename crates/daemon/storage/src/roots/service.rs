@@ -15,9 +15,11 @@ use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -59,6 +61,8 @@ pub(super) struct Service {
     /// Held while the service is told who lives, so that it does not get an older list last.
     telling: Mutex<()>,
     volume_news: Trigger,
+    /// The volumes with a [`Wish::Echoes`], and what fires for each.
+    changed_volumes: (Mutex<BTreeSet<VolumeId>>, Trigger),
 }
 
 impl Service {
@@ -70,6 +74,7 @@ impl Service {
             under_way: Mutex::default(),
             telling: Mutex::default(),
             volume_news: Trigger::default(),
+            changed_volumes: Default::default(),
         }
     }
 }
@@ -187,8 +192,8 @@ impl FileRoots {
         }
         let _telling = lock(&self.service.telling);
         let living = match self.peers.members.table().is_living(self.peers.own()) {
-            true => self.peers.others(),
-            false => Vec::new(),
+            true => [self.peers.others(), vec![self.peers.own()]].concat(),
+            false => vec![self.peers.own()],
         };
         let told = Link::connect(&self.config.state_dir).and_then(|link| link.tell(&Order::Living(living), None));
         log("telling the file service which nodes live", told);
@@ -204,7 +209,24 @@ impl FileRoots {
         self.service.volume_news.fire();
     }
 
+    /// Fires when the service has collected changes of a volume for other nodes.
+    pub fn news_of_changes(&self) -> &Trigger {
+        &self.service.changed_volumes.1
+    }
+
+    pub(crate) fn note_changed_volume(&self, id: VolumeId) {
+        lock(&self.service.changed_volumes.0).insert(id);
+    }
+
+    pub(crate) fn take_changed_volumes(&self) -> BTreeSet<VolumeId> {
+        std::mem::take(&mut lock(&self.service.changed_volumes.0))
+    }
+
     fn begin(self: Arc<Self>, wish: Wish) {
+        if let Wish::Echoes(id) = wish {
+            self.note_changed_volume(id);
+            return self.news_of_changes().fire();
+        }
         let mut under_way = lock(&self.service.under_way);
         if under_way.iter().filter(|other| **other == wish).count() >= AT_ONCE {
             return;
@@ -214,11 +236,12 @@ impl FileRoots {
             let done = match wish {
                 Wish::Connection(node, set) => this.connect(node, Traffic::Calls(set)),
                 Wish::Socket => Err(io::Error::other("the relays do not run yet")),
-                Wish::Recalls | Wish::MountPoints | Wish::Devices(..) => Ok(()),
+                Wish::Recalls | Wish::MountPoints | Wish::Devices(..) | Wish::Echoes(_) => Ok(()),
                 Wish::Volumes => {
                     this.announce_volumes();
                     Ok(())
                 }
+                Wish::Opener(thread) => this.open_for(thread),
                 Wish::Prune(set) => this.with_mounted(set, Mounted::prune),
                 Wish::Follow(set, ref at, node) => this.with_mounted(set, |it| it.follow(&this.link()?, at, node)),
             };

@@ -1,8 +1,9 @@
 //! What the relays need for the socket files and named pipes of file roots.
 
 use super::FileRoots;
-use dunlin_files::control::{FileSet, Order};
+use dunlin_files::control::{FileSet, Order, VolumeOrder};
 use dunlin_files::link::WaitingCall;
+use dunlin_files::mount::Mounted;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
 use std::io;
@@ -15,16 +16,18 @@ impl FileRoots {
         self.socket_calls.get_or_init(|| Box::new(take));
     }
 
-    /// Binds a socket to the file with this number in the view of a node. One such call at a time may name a file.
+    /// Binds a socket to the file with this number in a view. One such call at a time may name a file.
     pub fn bind_socket(
         self: &Arc<Self>,
         socket: BorrowedFd<'_>,
-        (node, number): (Slot, u64),
+        (set, number): (FileSet, u64),
         address: &[u8],
     ) -> io::Result<()> {
-        self.view_of(node)?
-            .mounted
-            .bind_socket(&self.link()?, socket, number, address)
+        let bind = |view: &Mounted| view.bind_socket(&self.link()?, socket, number, address);
+        match set {
+            FileSet::Root(node) => bind(&self.view_of(node)?.mounted),
+            FileSet::Volume(id) => bind(&self.volume(id)?.mounted),
+        }
     }
 
     /// Opens the file with this number in the view of a node (O_PATH).
@@ -39,6 +42,15 @@ impl FileRoots {
             .mounted
             .seen_from(self.mounts.as_fd(), self.nest.root())?;
         volume.find(&self.link()?, number, b"/")
+    }
+
+    /// The files by which a socket of this node can be bound to a node of a volume (O_PATH): that of the view, and that of the disk.
+    pub fn socket_files(self: &Arc<Self>, id: VolumeId, number: u64) -> impl Iterator<Item = OwnedFd> {
+        let own = self
+            .link()
+            .and_then(|it| it.reclaim(&Order::Volume(id, VolumeOrder::ReclaimNode(number))));
+        let viewed = std::iter::once_with(move || self.file_in_volume(id, number));
+        [own].into_iter().chain(viewed).flatten()
     }
 
     /// Whether the programs of this node use a volume without its view.

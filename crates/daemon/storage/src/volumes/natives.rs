@@ -391,6 +391,12 @@ pub(super) fn is_view_in_use(volume: &VolumeMount, init: i32, mut hosts: impl It
 
 /// Whether this daemon watches a file of the view, for a program whose inotify instance is relayed.
 pub(super) fn is_watched_for_relay(volume: &VolumeMount) -> bool {
-    let mut watched = holders::descriptors(std::process::id() as i32).flat_map(|it| watched_by(&it));
-    watched.any(|it| it.0 == volume.mounted.device)
+    has_watch(std::process::id() as i32, volume.mounted.device)
+}
+
+/// Whether the process with this PID on the machine watches a file on this device.
+pub(super) fn has_watch(host: i32, device: u64) -> bool {
+    holders::descriptors(host)
+        .flat_map(|it| watched_by(&it))
+        .any(|it| it.0 == device)
 }

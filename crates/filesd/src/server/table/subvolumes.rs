@@ -23,6 +23,11 @@ impl Table {
         self
     }
 
+    /// Only that table has subvolumes.
+    pub fn is_of_file_root(&self) -> bool {
+        self.subvolumes.is_some()
+    }
+
     /// `None` for a file that is in no such subvolume.
     pub(super) fn number_in_subvolume(&self, key: Key) -> Option<u64> {
         let (known, Inode(device, inode)) = (self.subvolumes.as_ref()?, key.file);

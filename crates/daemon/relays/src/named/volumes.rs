@@ -1,0 +1,51 @@
+//! Finds the node that has the server of a socket file in a volume. That node is the origin of each connection from another.
+
+use crate::Relays;
+use dunlin_files::control::SocketCall;
+use dunlin_peers::failure::failure;
+use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
+use dunlin_process::files::proc_fd;
+use dunlin_proto::control::FailureKind;
+use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::VolumeId;
+use rustix::io::Errno;
+use rustix::net::{SocketAddrUnix, SocketType, connect};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+/// Asks whether a node has a server of streams or packets at the file with this number.
+#[derive(Debug, Serialize, Deserialize)]
+struct HasServer(VolumeId, u64);
+
+request!(HasServer, "relay-has-server", bool);
+
+pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
+    handlers.add(relays, |relays, _, HasServer(volume, file)| {
+        let found =
+            server_file(relays, volume, file).map_err(|error| failure(FailureKind::Other, error.to_string(), None));
+        Ok(found?.is_some())
+    });
+}
+
+/// The file that leads to such a server on this node (O_PATH).
+pub(crate) fn server_file(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<OwnedFd>> {
+    // The daemon itself listens there for a moment, for a caller of another node's server.
+    let _turn = relays.openings.turn((SocketCall::OF_VOLUME, file))?;
+    let probe = relays.openings.socket(SocketType::DGRAM)?;
+    // The server notices nothing of a caller of the wrong type.
+    let has_server = |file: &OwnedFd| {
+        SocketAddrUnix::new(proc_fd(file)).and_then(|it| connect(&probe, &it)) == Err(Errno::PROTOTYPE)
+    };
+    Ok(relays.roots.socket_files(volume, file).find(has_server))
+}
+
+/// The other node that has the server. `None` if this node's kernel has the answer for a caller.
+pub(crate) fn origin_of(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<Slot>> {
+    if server_file(relays, volume, file)?.is_some() {
+        return Ok(None);
+    }
+    let answers = relays.peers.ask_others(&HasServer(volume, file), LOOK_WITHIN);
+    Ok(answers.into_iter().find(|it| matches!(it.1, Ok(true))).map(|it| it.0))
+}
