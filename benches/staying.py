@@ -48,6 +48,16 @@ def await_volume(lab: Lab, node: str) -> None:
         time.sleep(0.1)
 
 
+def await_plain(lab: Lab) -> float:
+    """The milliseconds until a new program on n1 finds the plain directory."""
+    began = time.monotonic()
+    while lab.call("run", "--cwd", "/", "--", "stat", "-fc", "%T", VOLUME).startswith("fuse"):
+        if time.monotonic() > began + 120:
+            raise Broken("the volume does not become a plain directory")
+        time.sleep(0.1)
+    return (time.monotonic() - began) * 1000
+
+
 def volume(lab: Lab, quick: bool) -> Iterator[Row]:
     """Work on files in a volume, and in a plain directory of the same disk. The third move brings the volume back to n1."""
     def rows(when: str) -> Iterator[Row]:
@@ -63,6 +73,7 @@ def volume(lab: Lab, quick: bool) -> Iterator[Row]:
         for node in ("n2", "n3", "n1"):
             apart.move(owner, node)
             await_volume(apart, node)
+        yield row("volume", "from its arrival to the plain directory", "ms", [await_plain(apart)])
         yield from rows("moved")
 
 

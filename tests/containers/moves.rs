@@ -221,3 +221,32 @@ fn only_an_unmoved_container_can_rename_a_directory_above_its_mount_point() {
         "mkdir /free; mv /free /other; rmdir /other; mv /above /other 2>&1 || test -e /proc/1/root/above/data/file";
     has(it.exec(renames), "busy");
 }
+
+#[test]
+fn a_shm_with_a_size_is_a_tmpfs_that_moves_with_its_used_and_unused_files() {
+    let it = Dock::new("box-shm", "python");
+    let mut program = Confined::start(&it.lab, &["--image", &it.image, "--shm-size", "96M", "--"]);
+    program.does("import mmap; os.chdir('/dev/shm'); os.mkdir('below'); write('below/unused', 'u' * (3 << 20))");
+    program
+        .does("write('mapped', 'm' * (40 << 20)); file = open('mapped', 'r+b'); pages = mmap.mmap(file.fileno(), 0)");
+    for (step, node) in ["n2", "n3", "n1"].into_iter().enumerate() {
+        must(&it.lab, &["move", "box", node]);
+        program.does(&format!("pages[{step}] = ord('x'); write('below/unused', 'x')"));
+        let state =
+            "read('mapped').count('x'), read('mapped').count('m'), len(read('below/unused')), sorted(os.listdir())";
+        let (stores, unused) = (step + 1, (3 << 20) + step + 1);
+        assert_eq!(
+            program.ask(state),
+            format!("({stores}, {}, {unused}, ['below', 'mapped'])", (40 << 20) - stores)
+        );
+        assert_eq!(program.ask("os.statvfs('.').f_blocks >> 8"), "96");
+    }
+    assert_eq!(program.ask("os.posix_fallocate(file.fileno(), 0, 97 << 20)"), "ENOSPC");
+    program.does("pages.close(); file.close()");
+    has(
+        said(&it.lab.dunlin(&["move", "box", "n2"]), 4),
+        "more than 32 MiB in files that no process uses",
+    );
+    program.does("os.unlink('mapped')");
+    must(&it.lab, &["move", "box", "n2"]);
+}

@@ -85,7 +85,7 @@ mod soak {
             .node("n1")
             .run(&["install", "-d", "-o", "999", "/srv/base"])
             .wait();
-        it.start(&["--volume", "/srv/base:/data"]);
+        it.start(&["--volume", "/srv/base:/data", "--shm-size", "64M"]);
         let [outside, _] = addresses(&it.lab);
         must(
             &it.lab,

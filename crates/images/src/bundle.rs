@@ -51,6 +51,9 @@ pub struct Bundle {
     read_only: BTreeSet<String>,
     #[serde(default)]
     tmpfs: Vec<Tmpfs>,
+    /// The size of its /dev/shm, if that is a tmpfs.
+    #[serde(default)]
+    shm_bytes: Option<u64>,
     /// That of `--stop-signal`.
     #[serde(default)]
     pub chosen_signal: Option<i32>,
@@ -126,6 +129,7 @@ impl Bundle {
             image_names: image.names.clone(),
             read_only: options.read_only.clone(),
             tmpfs: options.tmpfs.clone(),
+            shm_bytes: options.shm_bytes,
             chosen_signal: options.stop_signal,
             restart: spec.restart,
             tty: spec.tty,
@@ -138,7 +142,10 @@ impl Bundle {
         bundle.change(nest, spec, &entry_point)?;
         bundle.make_own_volumes(&root);
         names::copy(&File::open(nest)?, &root)?;
-        let has_plain_mounts = bundle.read_only.is_empty() && bundle.tmpfs.is_empty() && options.root == RootUse::Kept;
+        let has_plain_mounts = bundle.read_only.is_empty()
+            && bundle.tmpfs.is_empty()
+            && bundle.shm_bytes.is_none()
+            && options.root == RootUse::Kept;
         let suits_all = has_plain_mounts && bundle.chosen_signal.is_none() && bundle.published.is_none();
         let version = if suits_all { FIRST_VERSION } else { VERSION };
         stored::write(&path.join(DESCRIPTION), version, &bundle)?;
@@ -290,7 +297,15 @@ impl Bundle {
                 "nosuid,noexec,ptmxmode=0666,mode=0620,gid=5",
             ),
             mount("/dev/mqueue", "mqueue", "mqueue", "nosuid,noexec,nodev"),
-            mount("/dev/shm", "bind", &format!("{path}/{SHM}"), "bind,nosuid,noexec,nodev"),
+            match self.shm_bytes {
+                Some(bytes) => mount(
+                    "/dev/shm",
+                    "tmpfs",
+                    "shm",
+                    &format!("nosuid,noexec,nodev,mode=1777,size={bytes}"),
+                ),
+                None => mount("/dev/shm", "bind", &format!("{path}/{SHM}"), "bind,nosuid,noexec,nodev"),
+            },
             mount("/proc/cpuinfo", "bind", "/proc/cpuinfo", "bind,nosuid,noexec,nodev,ro"),
         ];
         if groups.iter().any(|it| it.0 != GROUPS) {

@@ -20,6 +20,9 @@ pub struct OptionArgs {
     /// Give the container a directory that is empty at each start. It is on the disk, so that it can move (repeatable)
     #[arg(long, value_name = "PATH[:OPTIONS]", requires = "image", value_parser = mounts::tmpfs)]
     tmpfs: Vec<Tmpfs>,
+    /// Make the container's /dev/shm a tmpfs of this size, such as 256M [default: a directory among its files]
+    #[arg(long, value_name = "SIZE", requires = "image", value_parser = crate::limits::memory_bytes, allow_hyphen_values = true)]
+    shm_size: Option<u64>,
     /// End it by this signal in `dunlin stop`, `dunlin restart` and a shutdown [default: the image's, or TERM]
     #[arg(long, value_name = "SIGNAL", value_parser = stop_signal)]
     stop_signal: Option<i32>,
@@ -103,6 +106,7 @@ impl OptionArgs {
             entry_point: self.entrypoint,
             read_only: Default::default(),
             tmpfs: self.tmpfs,
+            shm_bytes: self.shm_size,
             skips_health_check: self.no_healthcheck,
             root: match (self.read_only, self.ephemeral) {
                 (true, _) => RootUse::ReadOnly,

@@ -22,13 +22,14 @@ pub use viewers::Viewers;
 pub use whereabouts::is_confined;
 pub(crate) use whereabouts::is_writable;
 
-use crate::files::FileRef;
+use crate::files::{FileId, FileRef};
 use crate::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::rights::Rights;
 use read::Reading;
 use rustix::mount::MountFlags;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -112,8 +113,9 @@ impl Sandbox {
     }
 
     /// The argument of [`Sandbox::update`], on the source. `None` if only a new table can tell of the changes.
-    pub fn tmpfs_changes(&self) -> Option<TmpfsChanges> {
-        self.reading()?.tmpfs_changes()
+    /// The `used` files of /dev/shm travel with their processes. It fails if the others are too large.
+    pub fn tmpfs_changes(&self, used: &BTreeSet<FileId>) -> io::Result<Option<TmpfsChanges>> {
+        self.reading().map_or(Ok(None), |it| it.tmpfs_changes(used))
     }
 
     /// The device number of a file on the source, if it lies in a tmpfs that travels and can be written.

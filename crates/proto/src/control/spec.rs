@@ -111,6 +111,9 @@ pub struct RunOptions {
     /// Gives its container a private network, which has these ports open.
     #[serde(default)]
     pub published: Option<Vec<PublishedPort>>,
+    /// Makes the /dev/shm of its container a tmpfs of so many bytes.
+    #[serde(default)]
+    pub shm_bytes: Option<u64>,
 }
 
 /// What a container may do with the files of its image.
@@ -149,6 +152,7 @@ impl RunOptions {
             (self.root == RootUse::ReadOnly, "--read-only"),
             (self.root == RootUse::Ephemeral, "--ephemeral"),
             (self.published.is_some(), "--network private"),
+            (self.shm_bytes.is_some(), "--shm-size"),
         ];
         all.into_iter().filter(|it| it.0).map(|it| it.1.into()).collect()
     }

@@ -1,11 +1,15 @@
 //! Reads what a frozen sandbox has written to its tmpfs since the plan.
 
+use dunlin_process::descriptors::nameless::Origin;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::sandbox::TmpfsChanges;
 use dunlin_process::image::ProcessImage;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::surroundings::Surroundings;
+use dunlin_proto::ids::Pid;
 use rustix::fs::FileType;
+use std::collections::BTreeSet;
+use std::io;
 
 /// `images` are those of all frozen processes. `can_update` tells that the destination takes such changes.
 pub fn tmpfs_changes<'i>(
@@ -16,8 +20,15 @@ pub fn tmpfs_changes<'i>(
     let Some(sandbox) = around.files.sandbox() else {
         return Ok(TmpfsChanges::default());
     };
-    let mut is_watched = false;
+    let (mut is_watched, mut used, mut pid) = (false, BTreeSet::new(), Pid(0));
     for image in images {
+        let named = image
+            .files
+            .nameless
+            .iter()
+            .filter(|it| matches!(it.origin, Origin::Shm(_)));
+        used.extend(named.map(|it| it.id));
+        pid = image.lineage.pid;
         // A watch would report the update.
         is_watched |= image
             .files
@@ -37,8 +48,13 @@ pub fn tmpfs_changes<'i>(
             }
         }
     }
+    let refused = |why: io::Error| {
+        let hint = "remove them, or keep them in a volume";
+        CaptureError::Obstacles(vec![obstacle(pid, "file", "/dev/shm", why.to_string(), hint)])
+    };
     let changes = sandbox
-        .tmpfs_changes()
+        .tmpfs_changes(&used)
+        .map_err(refused)?
         .filter(|it| it.is_empty() || can_update && !is_watched);
     changes.ok_or(CaptureError::Changed("the files of a tmpfs have changed"))
 }

@@ -4,7 +4,9 @@ use super::outer::{Outer, mounts_of};
 use super::paths::{AS_PATH, at, copy_of, mount_of, open_below, open_point, place_of, visible, whole};
 use super::renames::{Renames, just_renamed};
 use super::table::{DEVICES, FileSystem, KERNEL_KINDS, Mount, MountTable, NestMounts, TmpfsChanges};
-use super::{Viewers, loose, tmpfs};
+use super::tmpfs::{self, Extent};
+use super::{Viewers, loose};
+use crate::files::FileId;
 use dunlin_proto::containers::guarded_paths;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::namespace::in_mounts;
@@ -32,8 +34,8 @@ pub(super) struct Reading {
     renames: Renames,
     /// The device number of each file system of the table.
     devices: Vec<u64>,
-    /// A mount of each tmpfs that can be written, by its place in the table.
-    writable: BTreeMap<usize, OwnedFd>,
+    /// A mount of each tmpfs that can be written, by its place in the table, and whether that has only its outline.
+    writable: BTreeMap<usize, (OwnedFd, bool)>,
     /// The place of each mount in the table, by its number. A hidden one may have none.
     pub places: BTreeMap<u64, Option<usize>>,
     /// The numbers of the mounts of the nest and of the file root.
@@ -50,7 +52,7 @@ struct Reader<'a> {
     nests_devices: u64,
     table: MountTable,
     devices: Vec<u64>,
-    writable: BTreeMap<usize, OwnedFd>,
+    writable: BTreeMap<usize, (OwnedFd, bool)>,
 }
 
 impl<'a> Reader<'a> {
@@ -171,13 +173,24 @@ impl<'a> Reader<'a> {
             None if KERNEL_KINDS.contains(&&*kind) => FileSystem::Kernel { kind, options },
             None if kind == "tmpfs" => {
                 let widest = same
+                    .clone()
                     .filter(|it| it.top == base)
                     .find_map(|it| visible(self.root, it).ok()?)
                     .ok_or_else(partial)?;
                 let alone = in_mounts(self.namespace, || copy_of(widest)).map_err(|_| partial())?;
-                let files = tmpfs::read(&alone)?;
+                let (is_writable, whole) = (options.starts_with("rw"), tmpfs::read(&alone, Extent::All));
+                let is_shm = same
+                    .map(|it| (&*it.point, &*it.top))
+                    .eq([(Path::new("/dev/shm"), base)]);
+                let is_outline =
+                    is_writable && is_shm && whole.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::FileTooLarge);
+                let files = if is_outline {
+                    tmpfs::read(&alone, Extent::Outline)
+                } else {
+                    whole
+                }?;
                 self.writable
-                    .extend(options.starts_with("rw").then_some((self.devices.len(), alone)));
+                    .extend(is_writable.then_some((self.devices.len(), (alone, is_outline))));
                 FileSystem::Tmpfs { options, files }
             }
             None => {
@@ -298,16 +311,28 @@ impl Reading {
         Ok(self)
     }
 
-    /// `None` if only a new table can tell of them.
-    pub fn tmpfs_changes(&self) -> Option<TmpfsChanges> {
+    /// See [`Sandbox::tmpfs_changes`](super::Sandbox::tmpfs_changes).
+    pub fn tmpfs_changes(&self, used: &BTreeSet<FileId>) -> io::Result<Option<TmpfsChanges>> {
         let mut changes = Vec::new();
-        for (system, top) in &self.writable {
-            let (old, new) = (self.table.tmpfs(*system)?, tmpfs::read(top).ok()?);
-            if old != &new[..] {
-                changes.push(tmpfs::can_update(old, &new).then_some((*system, new))?);
+        for (system, (top, is_outline)) in &self.writable {
+            let new = match tmpfs::read(
+                top,
+                if *is_outline {
+                    Extent::Without(used)
+                } else {
+                    Extent::All
+                },
+            ) {
+                Err(error) if *is_outline && error.kind() == io::ErrorKind::FileTooLarge => return Err(error),
+                new => new.ok(),
+            };
+            match self.table.tmpfs(*system).zip(new) {
+                Some((old, new)) if old == &new[..] => {}
+                Some((old, new)) if tmpfs::can_update(old, &new) => changes.push((*system, new)),
+                _ => return Ok(None),
             }
         }
-        Some(TmpfsChanges(changes))
+        Ok(Some(TmpfsChanges(changes)))
     }
 
     /// The device number of the tmpfs that a path leads into, if that travels and can be written.

@@ -1,10 +1,10 @@
-//! Copies a small tmpfs, such as the /dev of a container.
+//! Copies a small tmpfs, such as the /dev of a container. A /dev/shm may be larger, because its used files travel apart.
 
 use super::paths::{AS_PATH, at, open_below};
 use super::table::TmpfsFile;
-use crate::files::{is_everywhere, relative};
+use crate::files::{FileId, is_everywhere, relative};
 use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -14,17 +14,54 @@ use std::os::fd::OwnedFd;
 const MAX_BYTES: usize = 256 << 10;
 /// What a file counts beside its path and its content.
 const FILE_BYTES: usize = 256;
+/// What the freeze sends of a larger /dev/shm.
+const MAX_UNUSED_BYTES: usize = 32 << 20;
 
-/// All files, with each directory before its entries.
-pub(super) fn read(top: &OwnedFd) -> io::Result<Vec<TmpfsFile>> {
-    let (mut all, mut left, mut room) = (Vec::new(), vec![b"/".to_vec()], MAX_BYTES);
+/// Which files of a tmpfs are read.
+#[derive(Clone, Copy)]
+pub(super) enum Extent<'a> {
+    All,
+    /// For the plan of a larger /dev/shm: no regular files.
+    Outline,
+    /// For its freeze: all but the files that travel with the processes which use them.
+    Without(&'a BTreeSet<FileId>),
+}
+
+impl Extent<'_> {
+    fn most_bytes(self) -> usize {
+        if let Extent::Without(_) = self {
+            MAX_UNUSED_BYTES
+        } else {
+            MAX_BYTES
+        }
+    }
+
+    fn leaves_out(self, file: &fs::Stat) -> bool {
+        match self {
+            Extent::All => false,
+            Extent::Outline => true,
+            Extent::Without(used) => used.contains(&FileId(file.st_dev, file.st_ino)),
+        }
+    }
+}
+
+/// The files, with each directory before its entries. The error for too many has the kind `FileTooLarge`.
+pub(super) fn read(top: &OwnedFd, extent: Extent<'_>) -> io::Result<Vec<TmpfsFile>> {
+    let (mut all, mut left, mut room) = (Vec::new(), vec![b"/".to_vec()], extent.most_bytes());
     while let Some(path) = left.pop() {
-        let file = match read_one(top, &path, &mut left) {
-            // The freeze notices it.
+        let file = match read_one(top, &path, extent, &mut left) {
+            // The freeze notices a file that is gone.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             file => file.map_err(at(relative(&path)))?,
         };
-        let too_much = || io::Error::other(format!("its tmpfs has more than {} KiB", MAX_BYTES >> 10));
+        let why = || match extent {
+            Extent::Without(_) => format!(
+                "it has more than {} MiB in files that no process uses",
+                MAX_UNUSED_BYTES >> 20
+            ),
+            Extent::All | Extent::Outline => format!("its tmpfs has more than {} KiB", MAX_BYTES >> 10),
+        };
+        let too_much = || io::Error::new(io::ErrorKind::FileTooLarge, why());
         room = room
             .checked_sub(FILE_BYTES + path.len() + file.content.len())
             .filter(|room| *room >= left.len() * FILE_BYTES)
@@ -34,7 +71,7 @@ pub(super) fn read(top: &OwnedFd) -> io::Result<Vec<TmpfsFile>> {
     Ok(all)
 }
 
-fn read_one(top: &OwnedFd, path: &[u8], left: &mut Vec<Vec<u8>>) -> io::Result<TmpfsFile> {
+fn read_one(top: &OwnedFd, path: &[u8], extent: Extent<'_>, left: &mut Vec<Vec<u8>>) -> io::Result<TmpfsFile> {
     let found = open_below(top, relative(path), AS_PATH | OFlags::NOFOLLOW)?;
     let (stat, mut content) = (fs::fstat(&found)?, Vec::new());
     let open = || {
@@ -50,7 +87,7 @@ fn read_one(top: &OwnedFd, path: &[u8], left: &mut Vec<Vec<u8>>) -> io::Result<T
     };
     match FileType::from_raw_mode(stat.st_mode) {
         FileType::Directory => {
-            for entry in Dir::new(open()?)?.take(MAX_BYTES / FILE_BYTES + 2) {
+            for entry in Dir::new(open()?)?.take(extent.most_bytes() / FILE_BYTES + 2) {
                 match entry?.file_name().to_bytes() {
                     b"." | b".." => {}
                     name => left.push([path.strip_suffix(b"/").unwrap_or(path), name].join(&b'/')),
@@ -58,7 +95,12 @@ fn read_one(top: &OwnedFd, path: &[u8], left: &mut Vec<Vec<u8>>) -> io::Result<T
             }
         }
         _ if stat.st_nlink > 1 => return Err(io::Error::other("it has several names")),
-        FileType::RegularFile => drop(File::from(open()?).take(MAX_BYTES as u64).read_to_end(&mut content)?),
+        FileType::RegularFile if extent.leaves_out(&stat) => return Err(io::ErrorKind::NotFound.into()),
+        FileType::RegularFile => drop(
+            File::from(open()?)
+                .take(extent.most_bytes() as u64)
+                .read_to_end(&mut content)?,
+        ),
         FileType::Symlink => content = fs::readlinkat(&found, "", Vec::new())?.into_bytes(),
         FileType::CharacterDevice if is_harmless(stat.st_rdev) => {}
         _ => {
