@@ -10,7 +10,7 @@ use dunlin_process::confinement::filters;
 use dunlin_process::error::CaptureError;
 use dunlin_process::locks::{Holder, Locks};
 use dunlin_process::tracee::injection::Injection;
-use dunlin_process::tracee::install::Installer;
+use dunlin_process::tracee::install::{Installer, Wanted};
 use dunlin_process::tracee::pause::Pause;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::pagemap::{self, Query};
@@ -164,9 +164,17 @@ fn replace(
     for (mapping, flags, file) in mappings {
         remap(thread, &mapping, &flags, file)?;
     }
-    for (number, closes_on_exec, seat) in descriptors {
+    let mut open = Vec::new();
+    for (number, close_on_exec, seat) in descriptors {
         let new = match seat {
-            Seat::Open(description) => thread.install(description)?,
+            Seat::Open(fd) => {
+                open.push(Wanted {
+                    fd,
+                    number,
+                    close_on_exec,
+                });
+                continue;
+            }
             Seat::Path(path) => {
                 let (first, foothold) = thread.parts();
                 let mut script = Script::new(&foothold.arena);
@@ -175,8 +183,11 @@ fn replace(
                 script.run(first)?.of(call) as u64
             }
         };
-        let flags = if closes_on_exec { OFlags::CLOEXEC.bits() } else { 0 };
+        let flags = if close_on_exec { OFlags::CLOEXEC.bits() } else { 0 };
         thread.closing(new, || thread.call(nr::DUP3, &[new, number as u64, flags.into()]))?;
+    }
+    if !open.is_empty() {
+        thread.replace(open)?;
     }
     if let Some(directory) = directory {
         let number = thread.install(directory)?;

@@ -2,7 +2,7 @@
 //!
 //! The other threads run on, unless they are [parked](Injection::parking). The program notices nothing but the effect of the calls.
 
-use super::install::{InstallError, Installer};
+use super::install::{InstallError, Installer, Wanted};
 use super::parked;
 use super::pause::Pause;
 use super::trap::Trap;
@@ -164,9 +164,22 @@ impl<'a> Injection<'a> {
         let installed = self
             .installer
             .install_anywhere(&self.pause, at, self.tid, fd, Options::default());
+        self.after_install(installed).map(|number| number as u64)
+    }
+
+    /// Gives the program descriptors in place of those with the same numbers, in one call.
+    pub fn replace(&self, all: Vec<Wanted>) -> Result<(), CaptureError> {
+        let at = self.foothold.syscall_at;
+        self.after_install(
+            self.installer
+                .install(&self.pause, at, self.tid, all, Options::default()),
+        )
+    }
+
+    fn after_install<T>(&self, installed: Result<T, InstallError>) -> Result<T, CaptureError> {
         self.pause.suspend_filters()?;
         match installed {
-            Ok(number) => Ok(number as u64),
+            Ok(result) => Ok(result),
             Err(InstallError::Trace(error)) => Err(error.into()),
             Err(InstallError::Refused(error)) => Err(refused(error)),
         }
