@@ -115,3 +115,31 @@ fn a_container_leaves_its_overlay_in_the_middle_of_a_listing() {
     let all = "sorted(map(int, seen + [it.name for it in rest])) == list(range(999))";
     assert_eq!(python.ask(all), "True");
 }
+
+#[test]
+fn a_container_with_a_locked_database_gets_its_volume_as_a_plain_directory_after_each_move() {
+    let it = Dock::new("box-plain", "python");
+    let mut program = Confined::start(&it.lab, &["--image", &it.image, "--volume", "/srv/kept:/data", "--"]);
+    program.does("import sqlite3; connect = lambda: sqlite3.connect('/data/db', timeout=0, isolation_level=None)");
+    program.does("db = connect(); db.executescript('pragma journal_mode=wal; create table t(n); begin immediate')");
+    program.does("kind = lambda: [it.split()[2] for it in open('/proc/mounts') if ' /data ' in it][-1]");
+    let numbers = program.ask("os.stat('/data/db')[1:3]");
+    let rival = "import sqlite3; sqlite3.connect('/srv/kept/db', timeout=0).execute('begin immediate')";
+    for node in ["n2", "n3", "n1"] {
+        must(&it.lab, &["move", "box", node]);
+        until("its volume is a plain directory", || {
+            !program.ask("kind()").contains("fuse")
+        });
+        program.does("db.execute('insert into t values (1)')");
+        assert_eq!(program.ask("os.stat('/data/db')[1:3]"), numbers, "{node}");
+        has(
+            it.lab.node(node).run(&["/usr/bin/python3", "-c", rival]).wait().stderr,
+            "database is locked",
+        );
+    }
+    program.does("db.execute('commit')");
+    assert_eq!(
+        program.ask("connect().execute('select sum(n) from t').fetchone()"),
+        "(3,)"
+    );
+}

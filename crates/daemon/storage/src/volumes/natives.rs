@@ -25,6 +25,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+const LOST: &str = "has a file of a mount that was removed";
+
 /// One of the two ways to the files of a volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
@@ -239,16 +241,15 @@ impl<'a> Search<'a> {
     }
 
     /// Only a process on the view is asked this. One that stays on the plain directory [keeps the volume there](super::plain).
-    fn stays_on_view(&self, host: i32) -> Option<&'static str> {
+    fn stays_on_view(&self, host: i32, all: &[Descriptor]) -> Option<&'static str> {
         let (dir, is_of_view) = (ProcDir::process(host), |file: holders::FileId| file.0 == self.device);
         let is_lost = |link: PathBuf| holders::identify(&link).is_some_and(is_of_view) && self.held(link).is_none();
-        let all = Vec::from_iter(holders::descriptors(host));
         if holders::identify(dir.path("exe")).is_some_and(is_of_view) {
             Some("executes a file there")
         } else if all.iter().flat_map(watched_by).any(is_of_view) {
             Some("watches a file there")
-        } else if all.iter().filter(|it| is_of_view(it.file)).any(|it| is_lost(it.link())) || is_lost(dir.path("cwd")) {
-            Some("has a file of a mount that was removed")
+        } else if is_lost(dir.path("cwd")) {
+            Some(LOST)
         } else {
             None
         }
@@ -286,14 +287,20 @@ impl<'a> Search<'a> {
 
     /// `None` if it has nothing, or has ended.
     pub fn look_at(&mut self, pid: Pid, host: i32) -> Option<User> {
+        self.meet(host).ok()?;
+        self.look_in_met(pid, host)
+    }
+
+    /// The same for a process that the search [has met](Search::meet).
+    pub fn look_in_met(&self, pid: Pid, host: i32) -> Option<User> {
         let (dir, is_view) = (ProcDir::process(host), self.side == Side::View);
-        let namespace = self.meet(host).ok()?;
+        let (namespace, open) = (dir.link("ns/mnt").ok()?, Vec::from_iter(holders::descriptors(host)));
         let (all, mut obstacle) = (
-            &self.namespaces[&namespace].1,
-            is_view.then(|| self.stays_on_view(host)).flatten(),
+            &self.namespaces.get(&namespace)?.1,
+            is_view.then(|| self.stays_on_view(host, &open)).flatten(),
         );
         let mut descriptors = Vec::new();
-        for it in holders::descriptors(host) {
+        for it in open {
             if it.kind == FileType::Socket && self.has_name(&it) {
                 obstacle = Some("has a unix socket there");
             } else if it.file.0 == self.device
@@ -305,6 +312,11 @@ impl<'a> Search<'a> {
                     obstacle = Some("has a lease of a file there");
                 }
                 descriptors.push((it, info, file));
+            } else if is_view
+                && it.file.0 == self.device
+                && holders::identify(it.link()).is_some_and(|it| it.0 == self.device)
+            {
+                obstacle = Some(LOST);
             }
         }
         if dir

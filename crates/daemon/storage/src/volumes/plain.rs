@@ -112,7 +112,7 @@ impl Volumes {
 
 impl Switch<'_> {
     fn go_to_view(&mut self) -> Result<(), Refusal> {
-        let all = self.halt()?;
+        let mut all = self.halt()?;
         let (processes, halted_at, search) = (all.len(), Instant::now(), self.search()?);
         let mut usher = Usher::new(self.id, self.volume, &self.top, self.of.roots.link()?);
         for (_, user) in &all {
@@ -131,15 +131,16 @@ impl Switch<'_> {
             user.mounts.iter().try_for_each(|it| cover(it, namespace.as_fd()))?;
         }
         let ways = self.ways()?;
-        for (mut halted, user) in all {
-            let seats = usher.seats(&user).map_err(CaptureError::from);
+        // A process that ran on would slow the change of the others.
+        for (halted, user) in &mut all {
+            let seats = usher.seats(user).map_err(CaptureError::from);
             let done = seats.and_then(|it| halted.reseat(it, Numbering::View(ways), &self.of.tasks.installer));
             // The volume then stays on this node, and names the process.
             if let Err(why) = done {
                 tracing::warn!(pid = %user.pid, %why, "a process goes on without the view of a volume");
             }
         }
-        drop(usher);
+        drop((all, usher));
         if processes > 0 {
             tracing::info!(processes, took = ?halted_at.elapsed(), "programs have changed to the view of a volume");
         }

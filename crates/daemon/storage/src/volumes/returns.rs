@@ -250,15 +250,8 @@ impl Switch<'_> {
         let (seats, mut numbers) = (seats?, Return::new(self.ways()?, renumber(self.id, &bypass)?));
         reopener.pass_locks();
         let (processes, mut failure) = (all.len(), Ok(()));
-        let mut each = Vec::from_iter(all.drain(..).zip(seats));
-        // No process runs while another one lacks its record locks.
-        each.sort_by_key(|(_, (seats, _))| seats.locks.is_empty());
-        let mut with_locks = Vec::new();
-        for ((mut halted, user), (seats, places)) in each {
-            let has_locks = !seats.locks.is_empty();
-            if !has_locks {
-                with_locks.clear();
-            }
+        // None runs before all have their locks again.
+        for ((halted, user), (seats, places)) in all.iter_mut().zip(seats) {
             if numbers.keeps_numbers() && user.files().next().is_none() {
                 continue;
             }
@@ -266,9 +259,8 @@ impl Switch<'_> {
             if let Some(why) = done.err().filter(|_| !ProcDir::process(user.host).is_ending()) {
                 failure = Err(self.unfit(user.pid, format!("cannot change: {why}")));
             }
-            with_locks.extend(has_locks.then_some(halted));
         }
-        drop((with_locks, reopener));
+        drop((all, reopener));
         if processes > 0 {
             tracing::info!(processes, took = ?halted_at.elapsed(), "programs have changed to the plain directory of a volume");
         }
