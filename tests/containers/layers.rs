@@ -117,29 +117,24 @@ fn a_container_leaves_its_overlay_in_the_middle_of_a_listing() {
 }
 
 #[test]
-fn a_container_with_a_locked_database_gets_its_volume_as_a_plain_directory_after_each_move() {
+fn a_container_with_a_lock_and_a_mapping_gets_its_volume_as_a_plain_directory_after_each_move() {
     let it = Dock::new("box-plain", "python");
     let mut program = Confined::start(&it.lab, &["--image", &it.image, "--volume", "/srv/kept:/data", "--"]);
-    program.does("import sqlite3; connect = lambda: sqlite3.connect('/data/db', timeout=0, isolation_level=None)");
-    program.does("db = connect(); db.executescript('pragma journal_mode=wal; create table t(n); begin immediate')");
+    program.does("import fcntl, mmap; write('/data/db', '0'); db = open('/data/db', 'r+b')");
+    program.does("pages = mmap.mmap(db.fileno(), 0); fcntl.lockf(db, fcntl.LOCK_EX)");
     program.does("kind = lambda: [it.split()[2] for it in open('/proc/mounts') if ' /data ' in it][-1]");
     let numbers = program.ask("os.stat('/data/db')[1:3]");
-    let rival = "import sqlite3; sqlite3.connect('/srv/kept/db', timeout=0).execute('begin immediate')";
-    for node in ["n2", "n3", "n1"] {
+    let rival = "import fcntl; db = open('/srv/kept/db', 'r+'); print(db.read()); fcntl.lockf(db, 6)";
+    for (step, node) in ["n2", "n3", "n1"].into_iter().enumerate() {
         must(&it.lab, &["move", "box", node]);
+        program.does("pages[0] += 1");
         until("its volume is a plain directory", || {
             !program.ask("kind()").contains("fuse")
         });
-        program.does("db.execute('insert into t values (1)')");
+        program.does("pages[0] += 1");
         assert_eq!(program.ask("os.stat('/data/db')[1:3]"), numbers, "{node}");
-        has(
-            it.lab.node(node).run(&["/usr/bin/python3", "-c", rival]).wait().stderr,
-            "database is locked",
-        );
+        let ended = it.lab.node(node).run(&["/usr/bin/python3", "-c", rival]).wait();
+        assert_eq!(ended.stdout, format!("{}\n", 2 * step + 2));
+        has(ended.stderr, "BlockingIOError");
     }
-    program.does("db.execute('commit')");
-    assert_eq!(
-        program.ask("connect().execute('select sum(n) from t').fetchone()"),
-        "(3,)"
-    );
 }

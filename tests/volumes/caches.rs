@@ -21,6 +21,8 @@ fn the_owner_caches_until_a_change() {
         Workshop::new("volume-cache"),
     );
     let _disks = Disks::new(&lab, [32; 3]);
+    // That keeps the volume on the view.
+    shell(&lab, "n1", &format!("mkdir -p {DATA}/lost+found/file"));
     let mut owner = agent(&lab, "n1", &workshop, &[DATA]);
     let (mut other, _run) = Agent::start_on(&lab, "n3", &workshop, "other");
     shell(

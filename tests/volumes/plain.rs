@@ -171,9 +171,11 @@ fn a_sandbox_returns_to_the_plain_directory_and_gathers_no_mounts() {
     for node in ["n2", "n3", "n2"] {
         move_with_volume(&lab, it.pid, node);
         until_plain(&mut it);
+        // This lookup in the view finds another number than before.
+        assert_eq!(shell(&lab, "n1", &format!("ls {DATA}/part")), "file\n");
         assert_eq!(
             (it.ask("state()"), it.ask("mounts()")),
-            (state.clone(), "2".into()),
+            (state.clone(), "1".into()),
             "{node}"
         );
         assert_eq!(

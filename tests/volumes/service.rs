@@ -8,7 +8,7 @@ use dunlin_sys::procfs::ProcDir;
 use rustix::thread::CapabilitySet;
 
 /// The threads of a file service without volumes, sorted.
-const OWN_THREADS: [&str; 5] = ["dunlin-files", "leases", "orders", "reactor", "watches"];
+const OWN_THREADS: [&str; 6] = ["dunlin-files", "leases", "open blocker", "orders", "reactor", "watches"];
 
 /// A file of each thread in /proc, sorted.
 fn of_threads(process: i32, file: &str) -> Vec<String> {

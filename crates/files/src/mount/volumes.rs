@@ -13,6 +13,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 const CACHED: AtFlags = AtFlags::EMPTY_PATH.union(AtFlags::STATX_DONT_SYNC);
+const BENEATH: MoveMountFlags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH
+    .union(MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH)
+    .union(MoveMountFlags::MOVE_MOUNT_BENEATH);
 
 impl Mounted {
     /// A view of a volume that the service has opened. It is in no directory before [`Mounted::cover`].
@@ -46,14 +49,20 @@ impl Mounted {
 
     /// The same for a plain directory that is mounted already, and stays on top.
     pub fn slide_beneath(&self, directory: &OwnedFd) -> io::Result<()> {
-        let how = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-        let slide = || mount::move_mount(&self.root, "", directory, "", how | MoveMountFlags::MOVE_MOUNT_BENEATH);
+        let slide = || mount::move_mount(&self.root, "", directory, "", BENEATH);
         in_mounts(self.namespace.as_fd(), || Ok(slide()?))
     }
 
     /// Mounts a part of the plain directory on top of a mount that shows the same in this view, and with its flags.
     pub fn uncover(&self, part: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
         stack(self.copy_of(part)?, (place, namespace))
+    }
+
+    /// The same in place of that mount. A mount on a directory of the view would go with that directory's old number.
+    pub fn replace(&self, part: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
+        let beneath = |tree: &OwnedFd| Ok(mount::move_mount(tree, "", place, "", BENEATH)?);
+        attach_like(self.copy_of(part)?, (place, namespace), beneath)?;
+        take_off(place, namespace)
     }
 
     /// Mounts a part of this volume on top of a mount that shows the same without the view, and with its flags.
@@ -128,13 +137,21 @@ pub fn unmount(top: &OwnedFd, nest: BorrowedFd<'_>) -> io::Result<()> {
     detach(top, nest, UnmountFlags::FORCE)
 }
 
-/// Attaches a mount, and gives it the flags of the one below. No device can be opened there.
 fn stack(tree: OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>)) -> io::Result<()> {
+    attach_like(tree, (place, namespace), |tree| attach_mount(tree, place))
+}
+
+/// Has `attach` attach a mount, and gives it the flags of that of `place`. No device can be opened there.
+fn attach_like(
+    tree: OwnedFd,
+    (place, namespace): (&OwnedFd, BorrowedFd<'_>),
+    attach: impl FnOnce(&OwnedFd) -> io::Result<()> + Send,
+) -> io::Result<()> {
     let kept = StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC;
     // mount(2) has the same bits.
     let flags = MountFlags::from_bits_truncate((fs::fstatvfs(place)?.f_flag & kept).bits() as u32);
     by_name(&tree, namespace, |name| {
-        attach_mount(&tree, place)?;
+        attach(&tree)?;
         Ok(mount::mount_remount(
             name,
             flags | MountFlags::NODEV | MountFlags::BIND,

@@ -185,7 +185,9 @@ fn not_made(making: &Making<'_, '_>, error: &io::Error) -> Refusal {
 impl Inotify {
     /// What a user should know before a process moves with it.
     pub fn note(&self) -> Option<&'static str> {
-        (!self.watches.is_empty())
+        self.watches
+            .iter()
+            .any(|it| it.file.volume.is_none())
             .then_some("its inotify watches will report only the changes that are made on its new node")
     }
 

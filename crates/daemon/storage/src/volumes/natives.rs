@@ -12,11 +12,11 @@ use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{FdInfo, LockKind};
 use dunlin_sys::procfs::maps::{self, Mapping, VmFlags};
-use dunlin_sys::procfs::mounts::MountInfo;
+use dunlin_sys::procfs::mounts::{self, MountInfo};
 use dunlin_sys::socket::unix_name::file_of;
 use dunlin_sys::stat_shim::SWITCHED_OFF;
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags, makedev, statx};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -385,7 +385,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Whether one of these processes has a directory, a watch or a socket of the view. The server knows of its open files.
+/// Whether one of these processes has a directory, a watch, a socket or a part of the view as a mount. The server knows of its open files.
 pub(super) fn is_view_in_use(volume: &VolumeMount, init: i32, mut hosts: impl Iterator<Item = i32>) -> bool {
     let (sockets, below) = (
         ProcDir::process(init).bytes("net/unix").unwrap_or_default(),
@@ -393,10 +393,18 @@ pub(super) fn is_view_in_use(volume: &VolumeMount, init: i32, mut hosts: impl It
     );
     let below = [b" ", below.as_os_str().as_bytes()].concat();
     let is_of_view = |file: holders::FileId| file.0 == volume.mounted.device;
+    let mut namespaces = BTreeSet::new();
     let uses = |host| {
-        let links = ["cwd", "root"].map(|it| holders::identify(ProcDir::process(host).path(it)));
+        let dir = ProcDir::process(host);
+        let listed = namespaces
+            .insert(dir.link("ns/mnt").ok())
+            .then(|| dir.bytes("mountinfo").ok())
+            .flatten();
+        let is_part = |it: MountInfo| it.device == volume.mounted.device && it.top != Path::new("/");
+        let links = ["cwd", "root"].map(|it| holders::identify(dir.path(it)));
         let held = holders::descriptors(host).flat_map(|it| watched_by(&it).into_iter().chain([it.file]));
         links.into_iter().flatten().chain(held).any(is_of_view)
+            || mounts::parse(&listed.unwrap_or_default()).any(is_part)
     };
     sockets.windows(below.len()).any(|it| it == below) || hosts.any(uses)
 }

@@ -281,6 +281,9 @@ impl Switch<'_> {
             match (device == self.volume.mounted.device, covers_twin) {
                 (false, _) => return Err(io::Error::other("its mounts have just changed")),
                 (true, true) => take_off(&place, namespace)?,
+                (true, false) if search.is_sandbox(&mount.namespace) => {
+                    self.volume.mounted.replace(&reopener.node(node)?, &place, namespace)?;
+                }
                 (true, false) => self.volume.mounted.uncover(&reopener.node(node)?, &place, namespace)?,
             }
             self.volume.is_plain.store(true, Ordering::Relaxed);

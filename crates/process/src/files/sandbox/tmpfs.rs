@@ -235,9 +235,9 @@ mod tests {
         std::fs::create_dir(&directory).unwrap();
         let file = File::create(directory.join("file")).unwrap();
         let top = OwnedFd::from(File::open(&directory).unwrap());
-        let before = read(&top).map(|all| all.len());
+        let before = read(&top, Extent::All).map(|all| all.len());
         fs::fsetxattr(&file, "user.colour", b"grey", fs::XattrFlags::empty()).unwrap();
-        let after = read(&top).map(|all| all.len());
+        let after = read(&top, Extent::All).map(|all| all.len());
         std::fs::remove_dir_all(&directory).unwrap();
         assert_eq!(before.unwrap(), 2);
         assert!(after.unwrap_err().to_string().contains("extended attributes"));
