@@ -68,10 +68,10 @@ impl Mounted {
         }
         let touch = |accessed| {
             let file = open()?;
-            Ok(self
-                .is_node(&file, echo.node)
-                .then(|| set_times(&file, [accessed, Some(NewTime::Now)]))
-                .unwrap_or(Ok(()))?)
+            match self.is_node(&file, echo.node) {
+                true => Ok(set_times(&file, [accessed, Some(NewTime::Now)])?),
+                false => Ok(()),
+            }
         };
         expecting(&|| match (&echo.kind, kind) {
             (EchoKind::Made, FileType::Directory) => Ok(fs::mkdirat(directory, name, Mode::empty())?),

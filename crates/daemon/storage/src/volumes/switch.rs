@@ -121,7 +121,7 @@ impl<'a> Switch<'a> {
 
     pub fn users(&self, search: &mut Search<'_>, among: Vec<(Pid, i32)>) -> Result<Vec<User>, Refusal> {
         among.iter().for_each(|it| drop(search.meet(it.1)));
-        let each = dunlin_process::parallel::map(among.into_iter(), |(pid, host)| search.look_in_met(pid, host));
+        let each = dunlin_process::parallel::map(among, |(pid, host)| search.look_in_met(pid, host));
         let all = Vec::from_iter(each.into_iter().flatten());
         let is_busy = |it: &&User| {
             let is_ours = self.reserved.contains(&it.pid) || self.own.contains(&(it.pid, it.host));
