@@ -324,3 +324,27 @@ print(e or (c.send(b\"ping\") and c.makefile().read()))'"
     does(&mut server, &["s.close()"]);
     assert_eq!(shell(&lab, "n1", &call), "111\n");
 }
+
+#[test]
+fn a_program_that_fails_to_change_back_keeps_its_locks() {
+    let (lab, workshop) = (Lab::up("plain-fail", &Options::default()), Workshop::new("plain-fail"));
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = holder(&lab, &workshop);
+    does(
+        &mut it,
+        &["rest = os.open('.', os.O_RDONLY); libc.getdents64(rest, room, 24)"],
+    );
+    move_with_volume(&lab, it.pid, "n2");
+    // It has no room for the descriptor by which it would map its files again.
+    does(
+        &mut it,
+        &["import resource; limits = resource.getrlimit(7); os.close(rest); resource.setrlimit(7, (3, limits[1]))"],
+    );
+    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
+    until("the change has failed", || log().contains("cannot change"));
+    assert_locked(&lab, "n2");
+    does(&mut it, &["resource.setrlimit(7, limits)"]);
+    until_plain(&mut it);
+    assert_locked(&lab, "n2");
+    assert_goes_on(&mut it);
+}

@@ -23,6 +23,8 @@ use std::path::Path;
 
 /// The inode number of the top of a view.
 const TOP: u64 = 1;
+/// How many renumberings a return remembers.
+const MOST_MADE: usize = 2;
 const MAP_ANONYMOUS: u32 = 0x20;
 
 fn program(all: &[Mapping], heap_end: u64, rights: Rights) -> Program<'_> {
@@ -162,6 +164,10 @@ impl Shim {
         let earlier = Renumbering::read(|length| fetch(host, whole.renumbering, length));
         let room = earlier.as_ref().map(|it| (whole.renumbering, room_for(it.bytes())));
         of_view.iter_mut().for_each(|it| it.renumbering = 0);
+        // A user can give each process another large one.
+        if all.made.len() > MOST_MADE {
+            all.made.clear();
+        }
         let entry = all.made.entry((of_view, earlier.unwrap_or_default()));
         let bytes = entry.or_insert_with_key(|(of_view, earlier)| {
             let between = |inode| shown(of_view, (ways.view, inode)).1;

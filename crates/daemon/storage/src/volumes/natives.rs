@@ -335,12 +335,8 @@ impl<'a> Search<'a> {
             };
             is_meant.then(|| self.held(dir.path(&format!("map_files/{:x}-{:x}", it.start, it.end))))?
         };
-        let mut mappings = Vec::new();
-        if maps::parse(&dir.bytes("maps").ok()?)
-            .ok()?
-            .iter()
-            .any(|it| held(it).is_some())
-        {
+        let (mut mappings, space) = (Vec::new(), maps::parse(&dir.bytes("maps").ok()?).ok()?);
+        if space.iter().any(|it| held(it).is_some()) {
             let listed = maps::parse_with_flags(&dir.bytes("smaps").ok()?).ok()?.into_iter();
             mappings.extend(listed.filter_map(|(it, flags)| held(&it).map(|file| (it, flags, file))));
         }
@@ -371,6 +367,8 @@ impl<'a> Search<'a> {
             .any(|it| it == SWITCHED_OFF.as_bytes())
         {
             obstacle = Some("was started with --no-stat-shim");
+        } else if space.last().is_some_and(|it| it.end <= 1 << 32) {
+            obstacle = Some("is a 32-bit program");
         }
         Some(User {
             pid,

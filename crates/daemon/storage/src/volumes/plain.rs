@@ -85,12 +85,15 @@ impl Volumes {
 
     pub(super) fn cover_in_turn(&self, id: VolumeId, own: &[(Pid, i32)]) -> bool {
         let Ok(volume) = self.roots.volume(id) else { return true };
+        let was_plain = volume.is_plain();
         // A container leaves its layer only by a move.
         let done = match volume.is_layer {
             true => Ok(()),
             false => self.switch(id, Side::Plain, own, |it| it.go_to_view()),
         };
-        self.put_off_return(id);
+        if was_plain && !volume.is_plain() {
+            self.put_off_return(id, true);
+        }
         let obstacle = match done {
             Ok(()) => None,
             Err(Refusal::Lasting(why)) => Some(why),

@@ -15,6 +15,7 @@ use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::Descriptor;
+use dunlin_sys::inspect::same_description;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{self, FdInfo};
 use rustix::fs::{self, AtFlags, FileType, FlockOperation, OFlags, RawDir, SeekFrom, StatxFlags};
@@ -212,20 +213,43 @@ impl<'a> Reopener<'a> {
         Ok(own)
     }
 
-    /// Gives the new descriptions the locks of the old ones. One of the two has each lock at all times, at least as a shared one.
+    /// Each opening with locks of its own, with its old description and its new one.
+    fn locked(&self) -> impl Iterator<Item = (u64, [&OwnedFd; 2], &[fdinfo::Lock])> {
+        self.descriptions.iter().filter_map(|(opening, it)| {
+            let (old, locks) = it.locked.as_ref()?;
+            Some((*opening, [old, it.new.as_ref()?], &locks[..]))
+        })
+    }
+
+    /// Gives the new descriptions the locks of the old ones.
     pub fn pass_locks(&self) {
-        let pairs = self
-            .descriptions
-            .values()
-            .filter_map(|it| it.locked.as_ref().zip(it.new.as_ref()));
-        for ((old, locks), new) in pairs {
-            for lock in locks {
-                // A write-only description cannot share a lock of fcntl(2).
-                let _ = set(old, lock, Some(false)).and_then(|()| set(new, lock, Some(false)));
-                if let Err(error) = set(old, lock, None).and_then(|()| set(new, lock, Some(lock.write))) {
-                    tracing::error!(%error, "a process outside the nest has taken the lock of a file in a volume");
-                }
+        self.locked().for_each(|(_, [old, new], locks)| pass(locks, old, new));
+    }
+
+    /// Undoes that for the new descriptions that no process has got.
+    pub fn return_unused_locks(&self) {
+        let own = std::process::id() as i32;
+        for (opening, [old, new], locks) in self.locked() {
+            let has_new =
+                |&(host, number): &(i32, i32)| same_description((host, own), (number, new.as_raw_fd())) == Ok(true);
+            if !self
+                .descriptors
+                .iter()
+                .any(|(descriptor, it)| it.0 == opening && has_new(descriptor))
+            {
+                pass(locks, new, old);
             }
+        }
+    }
+}
+
+/// One of the two has each lock at all times, at least as a shared one.
+fn pass(locks: &[fdinfo::Lock], from: &OwnedFd, to: &OwnedFd) {
+    for lock in locks {
+        // A write-only description cannot share a lock of fcntl(2).
+        let _ = set(from, lock, Some(false)).and_then(|()| set(to, lock, Some(false)));
+        if let Err(error) = set(from, lock, None).and_then(|()| set(to, lock, Some(lock.write))) {
+            tracing::error!(%error, "a process outside the nest has taken the lock of a file in a volume");
         }
     }
 }

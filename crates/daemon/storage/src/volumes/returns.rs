@@ -29,9 +29,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// The pause before the first attempt. It doubles with each one, and with each change to the view.
+/// The pause before the first attempt. It doubles with each one.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The limit of that, and of the pause that doubles with each stop of the programs.
+const LONGEST_PAUSES: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(3600)];
 /// How long the other nodes may take to answer, and a start waits for the files of ended programs to close.
 const ASKED_WITHIN: Duration = Duration::from_millis(500);
 /// How much memory the renumberings of all users may take.
@@ -52,9 +53,18 @@ pub(super) struct Returns {
 
 struct Waiting {
     due: Instant,
-    pause: Duration,
+    pauses: [Duration; 2],
     /// Why the last attempt has failed.
     why: Option<String>,
+}
+
+/// How far an attempt has come.
+#[derive(PartialEq)]
+enum Stage {
+    Looking,
+    Stopping,
+    /// After an error, the volume must go back to the view.
+    Changing,
 }
 
 impl Volumes {
@@ -136,7 +146,7 @@ impl Volumes {
         {
             match is_open(&self.tasks.peers.members.table(), self.tasks.peers.own()) {
                 true => self.attempt_return(id),
-                false => self.put_off_return(id),
+                false => self.put_off_return(id, false),
             }
         }
         let next = all.into_iter().filter(|id| self.is_on_view(*id)).map(due).min();
@@ -145,33 +155,35 @@ impl Volumes {
         })
     }
 
-    pub(super) fn put_off_return(&self, id: VolumeId) {
+    /// The last attempt, or a change to the view, `has_stopped` the programs or has only looked at them.
+    pub(super) fn put_off_return(&self, id: VolumeId, has_stopped: bool) {
         let mut all = lock(&self.returns.waiting);
         let it = all.entry(id).or_insert_with(Waiting::new);
-        // The last change is long ago.
-        let last = if it.due.elapsed() > LONGEST_PAUSE {
-            FIRST_PAUSE
-        } else {
-            it.pause
-        };
-        it.pause = LONGEST_PAUSE.min(last * 2);
-        it.due = Instant::now() + it.pause;
+        if it.due.elapsed() > LONGEST_PAUSES[1] {
+            *it = Waiting::new();
+        }
+        let (pause, longest) = (
+            &mut it.pauses[usize::from(has_stopped)],
+            LONGEST_PAUSES[usize::from(has_stopped)],
+        );
+        *pause = longest.min(*pause * 2);
+        it.due = it.due.max(Instant::now() + *pause);
         self.returns.trigger.fire();
     }
 
     fn attempt_return(&self, id: VolumeId) {
-        let (_turn, mut has_begun) = (lock(&self.switching), false);
+        let (_turn, mut stage) = (lock(&self.switching), Stage::Looking);
         if !self.is_on_view(id) {
             return;
         }
-        let done = self.switch(id, Side::View, &[], |it| it.go_to_plain(&mut has_begun));
+        let done = self.switch(id, Side::View, &[], |it| it.go_to_plain(&mut stage));
         let Err(Refusal::Passing(why) | Refusal::Lasting(why)) = done else {
             return self.forget_names(id);
         };
-        if has_begun {
+        if stage == Stage::Changing {
             timers::wait_until(ASKED_WITHIN * 4, ASKED_WITHIN / 50, || self.cover_in_turn(id, &[]));
         }
-        self.put_off_return(id);
+        self.put_off_return(id, stage != Stage::Looking);
         if let Some(it) = lock(&self.returns.waiting)
             .get_mut(&id)
             .filter(|it| it.why.as_ref() != Some(&why))
@@ -190,7 +202,7 @@ impl Waiting {
     fn new() -> Waiting {
         Waiting {
             due: Instant::now() + FIRST_PAUSE,
-            pause: FIRST_PAUSE,
+            pauses: [FIRST_PAUSE; 2],
             why: None,
         }
     }
@@ -220,9 +232,9 @@ impl Switch<'_> {
         }
     }
 
-    /// After an error, the caller must go back to the view if the change `has_begun`.
-    fn go_to_plain(&mut self, has_begun: &mut bool) -> Result<(), Refusal> {
+    fn go_to_plain(&mut self, stage: &mut Stage) -> Result<(), Refusal> {
         self.check_return()?;
+        *stage = Stage::Stopping;
         let mut all = self.halt()?;
         let (halted_at, mut search) = (Instant::now(), self.search()?);
         let mut reopener = Reopener::new(self.id, self.volume, &self.top, self.of.roots.link()?);
@@ -238,7 +250,7 @@ impl Switch<'_> {
                 .map_err(|why| self.unfit(user.pid, why))?;
         }
         let bypass = self.of.announce_bypass(self.id)?;
-        *has_begun = true;
+        *stage = Stage::Changing;
         self.uncover(&search, &all, &reopener)?;
         let mut others = self.of.programs();
         others.retain(|(pid, _)| all.iter().all(|it| it.1.pid != *pid));
@@ -259,6 +271,9 @@ impl Switch<'_> {
             if let Some(why) = done.err().filter(|_| !ProcDir::process(user.host).is_ending()) {
                 failure = Err(self.unfit(user.pid, format!("cannot change: {why}")));
             }
+        }
+        if failure.is_err() {
+            reopener.return_unused_locks();
         }
         drop((all, reopener));
         if processes > 0 {
