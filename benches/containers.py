@@ -106,6 +106,15 @@ def start(lab: Lab, quick: bool) -> Iterator[Row]:
                 own.append(milliseconds(apart.call, "run", "--rm", "--image", image, "--", "sh", "-ec", script))
                 peer.append(milliseconds(podman, "run", "--rm", image, "sh", "-ec", script))
             yield row("start", figure, "ms", own, against="podman, ms", reference=median(peer), at_most=most, goal=f"≤ {most}")
+        apart.call("run", "-d", "--name", "box", "--image", image, "--", "sleep", "86400")
+        podman("run", "-d", "--name", "box", image, "sleep", "86400")
+        for node in ("n2", "n3", "n1"):
+            apart.call("move", "box", node)
+            while node not in [it["node"] for it in json.loads(apart.call("volumes", "--json"))]:
+                time.sleep(0.1)
+        turns = [[milliseconds(it, "exec", "box", "sh", "-ec", script) for it in (apart.call, podman)] for _ in range(3 if quick else 7)]
+        own, peer = (list(times) for times in zip(*turns))
+        yield row("start", "100 programs after three moves", "ms", own, against="podman, ms", reference=median(peer), at_most=most, goal=f"≤ {most}")
 
 
 def failover(lab: Lab, quick: bool) -> Iterator[Row]:

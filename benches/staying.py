@@ -58,6 +58,15 @@ def await_plain(lab: Lab) -> float:
     return (time.monotonic() - began) * 1000
 
 
+def in_traveller(lab: Lab, pid: int, job: str) -> str:
+    """The milliseconds of a job in the process that has moved with the volume."""
+    done = len(lab.call("logs", str(pid)).split())
+    lab.call("run", "--cwd", VOLUME, "--", "sh", "-ec", f"printf {job} >job; kill -USR1 {pid}")
+    while len(times := lab.call("logs", str(pid)).split()) == done:
+        time.sleep(0.5)
+    return str(times[-1])
+
+
 def volume(lab: Lab, quick: bool) -> Iterator[Row]:
     """Work on files in a volume, and in a plain directory of the same disk. The third move brings the volume back to n1."""
     def rows(when: str) -> Iterator[Row]:
@@ -67,7 +76,7 @@ def volume(lab: Lab, quick: bool) -> Iterator[Row]:
 
     with Lab(lab.dunlin, 3, ["--own-files"]) as apart:
         apart.call("run", "--cwd", "/", "--", "mkdir", VOLUME, PLAIN)
-        owner = Workload(None, int(apart.call("run", "-d", "--cwd", "/", "--volume", VOLUME, "--", "sleep", "86400")))
+        owner = Workload(None, int(apart.call("run", "-d", "--cwd", "/", "--volume", VOLUME, "--", PYTHON, "-c", WORKLOAD.read_text(), "on_signal", VOLUME)))
         await_volume(apart, "n1")
         yield from rows("unmoved")
         for node in ("n2", "n3", "n1"):
@@ -75,6 +84,20 @@ def volume(lab: Lab, quick: bool) -> Iterator[Row]:
             await_volume(apart, node)
         yield row("volume", "from its arrival to the plain directory", "ms", [await_plain(apart)])
         yield from rows("moved")
+        for job, figure in FILE_JOBS.items():
+            own, plain = take_turns(quick, partial(in_traveller, apart, owner.pid, job), partial(in_nest, apart, job, PLAIN))
+            yield compared("volume", f"{figure}, by the moved process", own, "in a plain directory", plain, 1.1)
+
+
+def leased(lab: Lab, quick: bool) -> Iterator[Row]:
+    """A program at home opens a file that another node caches. The file must be a second old for that, and not on overlayfs."""
+    with Lab(lab.dunlin, 2, ["--own-files"]) as apart:
+        apart.call("run", "--cwd", "/", "--", "sh", "-ec", "mount -t tmpfs none /srv; echo text >/srv/read; sleep 1.5")
+        [before] = take_turns(quick, partial(in_nest, apart, "reads", "/srv"))
+        apart.call("run", "-d", "--on", "n2", "--cwd", "/srv", "--", "sh", "-c", "exec sleep 86400 <read")
+        time.sleep(1)
+        [during] = take_turns(quick, partial(in_nest, apart, "reads", "/srv"))
+    yield row("leased", "20,000 opens while another node reads the file", "ms", during, against="ms before", reference=median(before))
 
 
 def queues(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -111,4 +134,4 @@ def records(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("staying", __doc__, [volume, queues, pipelines, records])
+    main("staying", __doc__, [volume, leased, queues, pipelines, records])

@@ -1,7 +1,11 @@
-"""staying.py JOB [DIRECTORY]: does everyday work of a program that never moves, and prints its milliseconds."""
+"""staying.py JOB [DIRECTORY]: does everyday work of a program that never moves, and prints its milliseconds.
+
+The job `on_signal` does the one that the file `job` names, at each SIGUSR1.
+"""
 import contextlib
 import multiprocessing
 import os
+import signal
 import socket
 import sqlite3
 import subprocess
@@ -98,13 +102,30 @@ def opens() -> Iterator[Work]:
     yield work
 
 
+def reads() -> Iterator[Work]:
+    def work() -> None:
+        for _ in range(20_000):
+            os.close(os.open("read", os.O_RDONLY))
+
+    yield work
+
+
+def on_signal(directory: str) -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    while signal.sigwait([signal.SIGUSR1]):
+        with open(f"{directory}/job") as job:
+            main(job.read(), directory)
+
+
 def main(name: str, directory: str = "/") -> None:
     os.chdir(directory)
-    jobs = {job.__name__: job for job in (commits, small_files, cached_reads, git_status, queues, pipelines, calls, opens)}
+    if name == "on_signal":
+        return on_signal(directory)
+    jobs = {job.__name__: job for job in (commits, small_files, cached_reads, git_status, queues, pipelines, calls, opens, reads)}
     with contextlib.contextmanager(jobs[name])() as work:
         began = time.perf_counter()
         work()
-        print((time.perf_counter() - began) * 1e3)
+        print((time.perf_counter() - began) * 1e3, flush=True)
 
 
 if __name__ == "__main__":

@@ -335,16 +335,26 @@ fn a_program_that_fails_to_change_back_keeps_its_locks() {
         &["rest = os.open('.', os.O_RDONLY); libc.getdents64(rest, room, 24)"],
     );
     move_with_volume(&lab, it.pid, "n2");
-    // It has no room for the descriptor by which it would map its files again.
+    // No descriptor can take the place of one above the limit.
     does(
         &mut it,
-        &["import resource; limits = resource.getrlimit(7); os.close(rest); resource.setrlimit(7, (3, limits[1]))"],
+        &[
+            "low = open('high', 'w'); fcntl.flock(os.dup2(low.fileno(), 100), fcntl.LOCK_EX); low.close()",
+            "import resource; limits = resource.getrlimit(7); resource.setrlimit(7, (90, limits[1])); os.close(rest)",
+        ],
     );
     let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
+    let assert_all_locked = || {
+        assert_locked(&lab, "n2");
+        assert_eq!(
+            shell(&lab, "n2", &format!("flock -n {DATA}/high true || echo locked")),
+            "locked\n"
+        );
+    };
     until("the change has failed", || log().contains("cannot change"));
-    assert_locked(&lab, "n2");
+    assert_all_locked();
     does(&mut it, &["resource.setrlimit(7, limits)"]);
     until_plain(&mut it);
-    assert_locked(&lab, "n2");
+    assert_all_locked();
     assert_goes_on(&mut it);
 }
