@@ -138,3 +138,30 @@ fn a_container_with_a_lock_and_a_mapping_gets_its_volume_as_a_plain_directory_af
         has(ended.stderr, "BlockingIOError");
     }
 }
+
+#[test]
+fn a_moved_container_returns_to_its_overlay_and_is_the_same() {
+    for (name, options) in [("box-back", &[][..]), ("box-back-ro", &["--read-only"][..])] {
+        let it = Dock::new(name, "python");
+        let words = [&["--image", &it.image, "--volume", "/srv/kept:/data"], options, &["--"]].concat();
+        let mut program = Confined::start(&it.lab, &words);
+        program.does(
+            "import fcntl, mmap; os.chdir('/tmp'); write('/dev/shm/pages', '0'); shm = open('/dev/shm/pages', 'r+b')",
+        );
+        program.does("pages = mmap.mmap(shm.fileno(), 0); log = open('log', 'ab', 0); fcntl.flock(log, fcntl.LOCK_EX)");
+        program.does("kinds = lambda: {it.split()[2] for it in open('/proc/mounts') if it.split()[1] in ('/', '/tmp', '/dev/shm')}");
+        program.does("numbers = lambda: [os.stat(it)[1:3] for it in ('/', '/usr', '/usr/bin/python3', '.', 'log', log.fileno(), '/data')]");
+        let state = "numbers(), os.getcwd(), os.readlink('/proc/1/exe'), os.access('/', os.W_OK), read('/proc/1/comm')";
+        let before = program.ask(state);
+        for node in ["n2", "n3", "n1", "n2"] {
+            must(&it.lab, &["move", "box", node]);
+            program.does("pages[0] += 1; log.write(b'a')");
+            until("it is on its overlay", || program.ask("kinds()") == "{'overlay'}");
+            program.does("pages[0] += 1; log.write(b'b')");
+            assert_eq!(program.ask(state), before, "{name} on {node}");
+            assert_eq!(program.ask("fcntl.flock(open('log'), 6)"), "EAGAIN");
+        }
+        let read = "print(open('/tmp/log').read(), open('/dev/shm/pages').read())";
+        assert_eq!(must(&it.lab, &["exec", "box", "python3", "-c", read]), "abababab 8\n");
+    }
+}

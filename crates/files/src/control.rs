@@ -193,6 +193,10 @@ pub enum VolumeOrder {
     AwaitHandover,
     /// Programs are about to use the directory without the view. No copy begins while the connection lasts.
     Bypass,
+    /// The same for a container that is about to start on its layer.
+    BypassAtStart,
+    /// The view forgets its [pins](Order::Pin).
+    Unpin,
     /// Answers [`VolumeStatus::wants_view`]: the view covers the directory again, or else why it cannot.
     Covered(Option<String>),
     /// Fails if `Bypass` would. The answer is the length that a renumbering has at most.

@@ -8,7 +8,7 @@ mod echoes;
 mod points;
 mod volumes;
 
-pub use volumes::{take_off, unmount};
+pub use volumes::{replace, replace_root, stack, take_off, unmount};
 
 use crate::DELETED;
 use crate::control::{Expectation, FileSet, Fulfilled, HAS_RECORDS, IDENTIFY, IS_UNCACHED, Order, SHARES_OFFSET};

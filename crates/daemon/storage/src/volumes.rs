@@ -10,6 +10,7 @@ mod images;
 mod natives;
 mod paths;
 mod plain;
+mod plain_mounts;
 mod plain_seats;
 mod returns;
 mod seats;

@@ -7,6 +7,7 @@ use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::namespace::{attach_mount, in_mounts};
 use rustix::fs::{self, AtFlags, Mode, OFlags, StatVfsMountFlags, StatxAttributes, StatxFlags};
 use rustix::mount::{self, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
+use rustix::process::{fchdir, pivot_root};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -53,25 +54,14 @@ impl Mounted {
         in_mounts(self.namespace.as_fd(), || Ok(slide()?))
     }
 
-    /// Mounts a part of the plain directory on top of a mount that shows the same in this view, and with its flags.
-    pub fn uncover(&self, part: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
-        stack(self.copy_of(part)?, (place, namespace))
-    }
-
-    /// The same in place of that mount. A mount on a directory of the view would go with that directory's old number.
-    pub fn replace(&self, part: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
-        let beneath = |tree: &OwnedFd| Ok(mount::move_mount(tree, "", place, "", BENEATH)?);
-        attach_like(self.copy_of(part)?, (place, namespace), beneath)?;
-        take_off(place, namespace)
-    }
-
     /// Mounts a part of this volume on top of a mount that shows the same without the view, and with its flags.
     /// The files that programs have of that mount keep their paths.
     pub fn cover_again(&self, part: &Path, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
-        stack(self.copy_of(&look_up(&self.root, part)?)?, (place, namespace))
+        stack(&self.copy_of(&look_up(&self.root, part)?)?, (place, namespace))
     }
 
-    fn copy_of(&self, file: &OwnedFd) -> io::Result<OwnedFd> {
+    /// A new mount of a file of the nest, which is in no directory yet.
+    pub fn copy_of(&self, file: &OwnedFd) -> io::Result<OwnedFd> {
         let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         in_mounts(self.namespace.as_fd(), || Ok(mount::open_tree(file, "", how)?))
     }
@@ -137,21 +127,45 @@ pub fn unmount(top: &OwnedFd, nest: BorrowedFd<'_>) -> io::Result<()> {
     detach(top, nest, UnmountFlags::FORCE)
 }
 
-fn stack(tree: OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>)) -> io::Result<()> {
+/// Attaches a mount on top of the one whose top `place` is, and with its flags.
+pub fn stack(tree: &OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>)) -> io::Result<()> {
     attach_like(tree, (place, namespace), |tree| attach_mount(tree, place))
+}
+
+/// The same in place of that one. A mount on a directory of the view would go with that directory's old number.
+pub fn replace(tree: &OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>)) -> io::Result<()> {
+    attach_like(tree, (place, namespace), |tree| {
+        Ok(mount::move_mount(tree, "", place, "", BENEATH)?)
+    })?;
+    take_off(place, namespace)
+}
+
+/// The same for the root of a namespace. Its processes get the new one, and the mounts at these points move over.
+pub fn replace_root(tree: &OwnedFd, (root, namespace): (&OwnedFd, BorrowedFd<'_>), points: &[&Path]) -> io::Result<()> {
+    let pair = |point: &&Path| Ok((look_up(root, point)?, look_up(tree, point)?));
+    let pairs: Vec<_> = points.iter().map(pair).collect::<io::Result<_>>()?;
+    attach_like(tree, (root, namespace), |tree| {
+        let own = fs::open(".", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        attach_mount(tree, root)?;
+        pairs.iter().try_for_each(|(mount, place)| attach_mount(mount, place))?;
+        fchdir(tree)?;
+        pivot_root(".", ".")?;
+        mount::unmount(".", UnmountFlags::DETACH)?;
+        Ok(fchdir(own)?)
+    })
 }
 
 /// Has `attach` attach a mount, and gives it the flags of that of `place`. No device can be opened there.
 fn attach_like(
-    tree: OwnedFd,
+    tree: &OwnedFd,
     (place, namespace): (&OwnedFd, BorrowedFd<'_>),
     attach: impl FnOnce(&OwnedFd) -> io::Result<()> + Send,
 ) -> io::Result<()> {
     let kept = StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC;
     // mount(2) has the same bits.
     let flags = MountFlags::from_bits_truncate((fs::fstatvfs(place)?.f_flag & kept).bits() as u32);
-    by_name(&tree, namespace, |name| {
-        attach(&tree)?;
+    by_name(tree, namespace, |name| {
+        attach(tree)?;
         Ok(mount::mount_remount(
             name,
             flags | MountFlags::NODEV | MountFlags::BIND,
@@ -175,7 +189,7 @@ fn by_name(
     // The nest's /proc does not show the daemon.
     let own = fs::open("/proc/self/fd", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     in_mounts(namespace, || {
-        rustix::process::fchdir(&own)?;
+        fchdir(&own)?;
         act(file.as_raw_fd().to_string())
     })
 }

@@ -66,7 +66,9 @@ impl Service {
                 leader.take().ok_or(Errno::INVAL)?.0.decide(aim);
             }
             VolumeOrder::AwaitHandover => volume?.await_handover(MOMENT),
-            VolumeOrder::Bypass => *bypass = Some(volume?.bypass()?),
+            VolumeOrder::Bypass => *bypass = Some(volume?.bypass(false)?),
+            VolumeOrder::BypassAtStart => *bypass = Some(volume?.bypass(true)?),
+            VolumeOrder::Unpin => self.view(FileSet::Volume(id))?.unpin_all(),
             VolumeOrder::CheckBypass => return volume?.check_bypass().map(Fulfilled::Number),
             VolumeOrder::Renumber => *returned = Some(volume?.renumber()?),
             VolumeOrder::ReclaimNode(node) => {

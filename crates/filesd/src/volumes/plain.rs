@@ -35,8 +35,8 @@ pub(super) struct ViewWish {
 
 impl Volume {
     /// Whether a client has files open that programs without the view would not share with it.
-    fn is_in_use(&self, server: &Server) -> bool {
-        match self.disk.is_layer {
+    fn is_in_use(&self, server: &Server, is_at_start: bool) -> bool {
+        match is_at_start {
             true => server.table.has_inherited() && server.table.has_openings(),
             false => server.table.has_openings_beside(server.holder_of(self.own)),
         }
@@ -45,33 +45,34 @@ impl Volume {
     /// See [`VolumeOrder::CheckBypass`](dunlin_files::control::VolumeOrder::CheckBypass).
     pub fn check_bypass(&self) -> io::Result<u64> {
         let server = self.server(Duration::ZERO)?;
-        if !lock(&self.state).can_send() || self.is_in_use(&server) {
+        if !lock(&self.state).can_send() || self.is_in_use(&server, false) {
             return Err(io::Error::other("another node uses it"));
+        } else if !self.disk.is_layer {
+            self.disk.check_fold()?;
         }
-        self.disk.check_fold()?;
         Ok((server.table.count_renumbered() * renumbering::ROW_BYTES) as u64)
     }
 
     /// See [`VolumeOrder::Bypass`](dunlin_files::control::VolumeOrder::Bypass).
     ///
-    /// A container will see the numbers of the disk, and must keep them when it moves. So a server with other ones is replaced,
+    /// A container that `is_at_start` will see the numbers of the disk, and must keep them when it moves. So a server with other ones is replaced,
     /// which also renews the pinned names.
-    pub fn bypass(self: &Arc<Self>) -> io::Result<Arc<()>> {
+    pub fn bypass(self: &Arc<Self>, is_at_start: bool) -> io::Result<Arc<()>> {
         let (server, deadline) = (self.server(Duration::ZERO)?, Instant::now() + CLOSED_WITHIN);
         let _visit = server.own_cache().map(|it| it.visit());
-        while self.is_in_use(&server) && Instant::now() < deadline {
+        while self.is_in_use(&server, is_at_start) && Instant::now() < deadline {
             std::thread::sleep(CLOSED_WITHIN / 500);
         }
         let mut state = lock(&self.state);
         let is_present = state.server.as_ref().is_some_and(|it| Arc::ptr_eq(it, &server));
-        if !is_present || !state.can_send() || self.is_in_use(&server) {
+        if !is_present || !state.can_send() || self.is_in_use(&server, is_at_start) {
             return Err(Errno::BUSY.into());
         }
         self.disk.keep_room()?;
         if !self.disk.is_layer {
             self.keeping_time(Some(&server), || self.disk.fold(state.standing.epoch))?;
             server.own_cache().inspect(|it| it.allow(false));
-        } else if server.table.has_inherited() {
+        } else if is_at_start && server.table.has_inherited() {
             let next = self.new_server()?;
             state.end_server();
             next.set_passage(Passage::Open);

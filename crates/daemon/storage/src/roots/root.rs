@@ -1,7 +1,7 @@
 //! The file root of the processes of one move, at its source or at its destination.
 
 use super::{FileRoots, View};
-use dunlin_files::control::{FileSet, Fulfilled, Order};
+use dunlin_files::control::{FileSet, Fulfilled, Order, VolumeOrder};
 use dunlin_files::link::Link;
 use dunlin_files::mount::{Mounted, handle_of};
 use dunlin_process::files::sandbox::Sandbox;
@@ -140,6 +140,21 @@ impl Root {
             .map_or(FileSet::Root(self.roots.peers.own()), |it| it.set)
     }
 
+    /// A container that has returned to its overlay executes files of the view, which have had other numbers then.
+    fn present_number(&self, node: u64) -> io::Result<u64> {
+        let layer = || {
+            self.roots
+                .volume_in_layer(device_of(self.sandbox.as_ref()?.root.as_fd())?)
+        };
+        let Some(id) = layer().filter(|id| self.own_set() == FileSet::Volume(*id)) else {
+            return Ok(node);
+        };
+        let file = self
+            .link()?
+            .reclaim(&Order::Volume(id, VolumeOrder::ReclaimNode(node)))?;
+        self.link()?.lend(&Order::LendNode(self.own_set()), file.as_fd())
+    }
+
     fn in_view(&self) -> io::Result<(&Mounted, &Link)> {
         Ok((self.mounted().ok_or(io::ErrorKind::InvalidInput)?, self.link()?))
     }
@@ -212,7 +227,7 @@ impl FileRoot for Root {
             return Ok(*number);
         }
         let (number, kept) = match self.mounted().filter(|_| !self.is_native(file.as_fd())) {
-            Some(_) => (inode, Some(file)),
+            Some(_) => (self.present_number(inode)?, Some(file)),
             None => (self.link()?.lend(&Order::LendNode(self.own_set()), file.as_fd())?, None),
         };
         lent.insert(identity, (number, kept));

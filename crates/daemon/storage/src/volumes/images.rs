@@ -2,6 +2,7 @@
 //! container's volume there, so only what the container has changed is sent.
 
 use super::{Volumes, failed};
+use dunlin_files::control::VolumeOrder;
 use dunlin_files::control::VolumeStatus;
 use dunlin_files::link::Link;
 use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
@@ -128,7 +129,7 @@ impl Volumes {
             .get(&container.directory())?
             .id;
         self.roots.volume(id).ok().filter(|it| it.is_layer)?;
-        let announced = self.announce_bypass(id);
+        let announced = self.announce_bypass(id, VolumeOrder::BypassAtStart);
         announced
             .inspect_err(|error| tracing::info!(%error, "a container uses the view of its files"))
             .ok()

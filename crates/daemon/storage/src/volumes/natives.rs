@@ -202,9 +202,13 @@ impl<'a> Search<'a> {
         self.visible(namespace).map(|it| self.shown(namespace, it)).collect()
     }
 
-    /// Those of the nest first, and then those of the file views.
+    /// Those of the nest first, and then those of the file views. Only a container itself bypasses the view of its files.
     pub fn outer_mounts(&self) -> Vec<Shown> {
-        self.outer.iter().flat_map(|it| self.mounts_in(it)).collect()
+        self.outer
+            .iter()
+            .filter(|_| !self.volume.is_layer)
+            .flat_map(|it| self.mounts_in(it))
+            .collect()
     }
 
     fn held(&self, link: PathBuf) -> Option<Held> {
@@ -244,7 +248,7 @@ impl<'a> Search<'a> {
     fn stays_on_view(&self, host: i32, all: &[Descriptor]) -> Option<&'static str> {
         let (dir, is_of_view) = (ProcDir::process(host), |file: holders::FileId| file.0 == self.device);
         let is_lost = |link: PathBuf| holders::identify(&link).is_some_and(is_of_view) && self.held(link).is_none();
-        if holders::identify(dir.path("exe")).is_some_and(is_of_view) {
+        if !self.volume.is_layer && holders::identify(dir.path("exe")).is_some_and(is_of_view) {
             Some("executes a file there")
         } else if all.iter().flat_map(watched_by).any(is_of_view) {
             Some("watches a file there")
@@ -327,10 +331,11 @@ impl<'a> Search<'a> {
         {
             obstacle = Some("has a named pipe open there");
         }
-        // A private mapping of the plain directory shows the same pages as the server's files.
+        // A private mapping of the plain directory shows the same pages as the server's files. Those of a container are its code.
+        let is_container = is_view && self.volume.is_layer;
         let held = |it: &Mapping| {
             let is_meant = match is_view {
-                true => makedev(it.device.0, it.device.1) == self.device,
+                true => makedev(it.device.0, it.device.1) == self.device && (it.shared || !is_container),
                 false => it.shared && it.has_file(),
             };
             is_meant.then(|| self.held(dir.path(&format!("map_files/{:x}-{:x}", it.start, it.end))))?
@@ -340,15 +345,28 @@ impl<'a> Search<'a> {
             let listed = maps::parse_with_flags(&dir.bytes("smaps").ok()?).ok()?.into_iter();
             mappings.extend(listed.filter_map(|(it, flags)| held(&it).map(|file| (it, flags, file))));
         }
-        let shown = Vec::from_iter(self.visible(&namespace).filter(|_| self.is_sandbox(&namespace)));
-        if shown.iter().any(|mount| all.iter().any(|it| it.parent == mount.id))
+        let root = self.held(dir.path("root"));
+        let is_inside = is_container
+            && root
+                .as_ref()
+                .is_some_and(|it| it.path == it.mount.point && it.path.parent().is_none());
+        // Any copy of the nest's namespace has the view of a container's files.
+        let counts = self.is_sandbox(&namespace) && is_inside == is_container;
+        let shown = Vec::from_iter(self.visible(&namespace).filter(|_| counts));
+        let has_mounts = |mount: &&MountInfo| all.iter().any(|it| it.parent == mount.id);
+        if shown
+            .iter()
+            .filter(|it| !is_inside || it.point.parent().is_some())
+            .any(has_mounts)
             || !shown.is_empty() && has_own_users(&dir)
         {
             obstacle = Some("has mounted it in a user namespace, or has a mount in it");
-        } else if self.held(dir.path("root")).is_some() {
+        } else if root.is_some() && !is_inside {
             obstacle = Some("has its root directory there");
         } else if mappings.iter().any(|it| it.1.contains(b"lo")) {
             obstacle = Some("has locked one of its files into memory");
+        } else if mappings.iter().any(|it| it.1.contains(b"sl")) {
+            obstacle = Some("has sealed the mapping of one of its files");
         }
         let mounts = Vec::from_iter(shown.into_iter().map(|it| self.shown(&namespace, it)));
         let directory = self.held(dir.path("cwd"));
@@ -369,6 +387,8 @@ impl<'a> Search<'a> {
             obstacle = Some("was started with --no-stat-shim");
         } else if space.last().is_some_and(|it| it.end <= 1 << 32) {
             obstacle = Some("is a 32-bit program");
+        } else if is_container && !is_inside {
+            obstacle = Some("is outside the container");
         }
         Some(User {
             pid,

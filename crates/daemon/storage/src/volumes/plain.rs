@@ -44,6 +44,7 @@ impl Volumes {
 
     /// A process with files of the view is about to come.
     pub(super) fn cover_for_arrival(&self, id: VolumeId) {
+        self.returns.trigger.fire();
         if self.roots.volume(id).is_ok_and(|it| it.is_plain()) {
             timers::retry(PATIENCE, RETRY_AFTER, || self.cover(id, &[]), |is_done| !is_done);
         }

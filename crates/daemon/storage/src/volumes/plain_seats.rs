@@ -142,7 +142,15 @@ impl<'a> Reopener<'a> {
         Ok(())
     }
 
-    /// The plain directory must be on top in all mount namespaces.
+    /// Makes the mount that is to take the place of one of the view, whose top is this node. It is in no directory yet.
+    pub fn prepare_mount(&mut self, mount: &Shown, node: u64) -> io::Result<OwnedFd> {
+        let tree = self.volume.mounted.copy_of(&self.node(node)?)?;
+        self.tops
+            .insert((mount.namespace.clone(), mount.point.clone()), tree.try_clone()?);
+        Ok(tree)
+    }
+
+    /// Each mount of the view must be [prepared](Reopener::prepare_mount) for, or else the plain directory be on top there.
     pub fn seats(&mut self, user: &User, search: &Search<'_>) -> io::Result<(Seats, Places)> {
         let (mut seats, mut places) = (Seats::default(), Places::default());
         for mount in search.mounts_in(&user.namespace) {
@@ -154,7 +162,7 @@ impl<'a> Reopener<'a> {
                 self.find(file, search, &mut places)?,
             );
             let seat = match self.descriptors.get(&(user.host, it.number)) {
-                None => Seat::Path(std::fs::read_link(proc_fd(&found))?.as_os_str().as_bytes().into()),
+                None => Seat::Path(file.path.as_os_str().as_bytes().into()),
                 Some((opening, records)) => {
                     seats.locks.extend(records.iter().map(|lock| (it.number, record(lock))));
                     let known = self.descriptions.get_mut(opening).ok_or(io::ErrorKind::NotFound)?;

@@ -2,30 +2,27 @@
 
 use super::Volumes;
 use super::ahead::LEADS_SINCE;
-use super::natives::{Search, Shown, Side, User, is_view_in_use, is_watched_for_relay};
+use super::natives::{Side, is_view_in_use, is_watched_for_relay};
 use super::plain_seats::Reopener;
-use super::switch::{Refusal, Switch, place_of};
+use super::switch::{Refusal, Switch};
 use crate::roots::VolumeMount;
-use dunlin_checkpoint::reseat::{Halted, Numbering, Return};
+use dunlin_checkpoint::reseat::{Numbering, Return};
 use dunlin_cluster::services::is_open;
 use dunlin_files::control::{Fulfilled, Order, VolumeOrder};
 use dunlin_files::link::Link;
-use dunlin_files::mount::take_off;
 use dunlin_peers::failure::log;
 use dunlin_peers::timers::{self, Next, Trigger};
 use dunlin_peers::{RequestHandlers, request};
-use dunlin_process::files::{identify, proc_fd};
 use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::stat_shim::renumbering::Renumbering;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -71,7 +68,8 @@ impl Volumes {
     pub(super) fn serve_returns(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |this, _, IsVolumeUsed(id)| {
             let is_used = this.is_used(id);
-            if !is_used {
+            // An arriving container needs its pins.
+            if !is_used && this.tasks.hidden.arriving().is_empty() {
                 this.forget_names(id);
             }
             Ok(is_used)
@@ -86,6 +84,12 @@ impl Volumes {
 
     /// Each name that a kernel remembers keeps its old number taken.
     fn forget_names(&self, id: VolumeId) {
+        if self.roots.volume(id).is_ok_and(|it| it.is_layer) {
+            log(
+                "dropping the pins of a container",
+                self.roots.tend(id, VolumeOrder::Unpin).map(drop),
+            );
+        }
         log(
             "dropping the names of a volume",
             self.roots.volume(id).and_then(|it| it.mounted.prune()),
@@ -93,9 +97,9 @@ impl Volumes {
     }
 
     /// Tells the service that programs are about to use a volume of this node without the view. It lasts as long as the link.
-    pub(super) fn announce_bypass(&self, id: VolumeId) -> io::Result<Link> {
+    pub(super) fn announce_bypass(&self, id: VolumeId, order: VolumeOrder) -> io::Result<Link> {
         let link = self.link_for_bypass(id)?;
-        link.tell(&Order::Volume(id, VolumeOrder::Bypass), None).map(|()| link)
+        link.tell(&Order::Volume(id, order), None).map(|()| link)
     }
 
     fn link_for_bypass(&self, id: VolumeId) -> io::Result<Link> {
@@ -118,15 +122,23 @@ impl Volumes {
         }
     }
 
+    /// A container without a layer has a copy of its image from release 0.2.0, and stays on the view.
     fn is_on_view(&self, id: VolumeId) -> bool {
-        let volume = self.roots.volume(id);
-        self.owner(id) == Some(self.tasks.peers.own())
-            && volume.is_ok_and(|it| !it.is_plain() && !it.path.starts_with(CONTAINERS))
+        let is_native = |pid| matches!(self.tasks.nest.host_pid(pid), Ok(Some(it)) if self.roots.has_native_root(it));
+        let has_view = |it: Arc<VolumeMount>| match it.is_layer {
+            true => !self.catalog.users_of(id).into_iter().any(is_native),
+            false => !it.is_plain() && !it.path.starts_with(CONTAINERS),
+        };
+        self.owner(id) == Some(self.tasks.peers.own()) && self.roots.volume(id).is_ok_and(has_view)
+    }
+
+    fn is_ended_container(&self, id: VolumeId) -> bool {
+        self.roots.volume(id).is_ok_and(|it| it.is_layer) && self.catalog.users_of(id).is_empty()
     }
 
     /// Spares a program that is about to start the view of an unused volume.
     pub(super) fn make_plain(&self, id: VolumeId) {
-        if self.is_on_view(id) && !self.is_used(id) {
+        if self.is_on_view(id) && !self.is_ended_container(id) && !self.is_used(id) {
             // FUSE reports a close(2) late.
             let is_closed = || !self.status(id).is_ok_and(|it| it.has_open_files);
             timers::wait_until(ASKED_WITHIN, ASKED_WITHIN / 100, is_closed);
@@ -144,7 +156,7 @@ impl Volumes {
             .iter()
             .filter(|id| self.is_on_view(**id) && due(**id) <= Instant::now())
         {
-            match is_open(&self.tasks.peers.members.table(), self.tasks.peers.own()) {
+            match is_open(&self.tasks.peers.members.table(), self.tasks.peers.own()) && !self.is_ended_container(id) {
                 true => self.attempt_return(id),
                 false => self.put_off_return(id, false),
             }
@@ -249,22 +261,20 @@ impl Switch<'_> {
                 .examine(user, &search)
                 .map_err(|why| self.unfit(user.pid, why))?;
         }
-        let bypass = self.of.announce_bypass(self.id)?;
-        *stage = Stage::Changing;
-        self.uncover(&search, &all, &reopener)?;
-        let mut others = self.of.programs();
-        others.retain(|(pid, _)| all.iter().all(|it| it.1.pid != *pid));
-        search.members.clear();
-        if let Some(late) = self.users(&mut search, others)?.first() {
-            return Err(self.unfit(late.pid, "has only just begun to"));
-        }
-        let seats: io::Result<Vec<_>> = all.iter().map(|it| reopener.seats(&it.1, &search)).collect();
-        let (seats, mut numbers) = (seats?, Return::new(self.ways()?, renumber(self.id, &bypass)?));
+        let bypass = self.of.announce_bypass(self.id, VolumeOrder::Bypass)?;
+        let seats = match self.volume.is_layer {
+            true => self.enter_layer(&search, &all, &mut reopener)?,
+            false => {
+                *stage = Stage::Changing;
+                self.uncover(&mut search, &all, &mut reopener)?
+            }
+        };
+        let mut numbers = Return::new(self.ways()?, renumber(self.id, &bypass)?);
         reopener.pass_locks();
         let (processes, mut failure) = (all.len(), Ok(()));
         // None runs before all have their locks again.
         for ((halted, user), (seats, places)) in all.iter_mut().zip(seats) {
-            if numbers.keeps_numbers() && user.files().next().is_none() {
+            if numbers.keeps_numbers() && user.files().next().is_none() && !self.volume.is_layer {
                 continue;
             }
             let done = halted.reseat(seats, Numbering::Plain(&mut numbers, places), &self.of.tasks.installer);
@@ -280,30 +290,6 @@ impl Switch<'_> {
             tracing::info!(processes, took = ?halted_at.elapsed(), "programs have changed to the plain directory of a volume");
         }
         failure
-    }
-
-    /// Puts the plain directory on top, in all mount namespaces.
-    fn uncover(&self, search: &Search<'_>, all: &[(Halted, User)], reopener: &Reopener<'_>) -> io::Result<()> {
-        let mut seen = BTreeSet::new();
-        let sandboxed = all
-            .iter()
-            .filter(|it| seen.insert(&it.1.namespace))
-            .flat_map(|it| &it.1.mounts);
-        for mount @ Shown { covers_twin, .. } in search.outer_mounts().iter().chain(sandboxed) {
-            let namespace = search.namespace(&mount.namespace)?;
-            let place = place_of(mount, namespace)?;
-            let (device, node) = identify(proc_fd(&place)).ok_or(io::ErrorKind::NotFound)?;
-            match (device == self.volume.mounted.device, covers_twin) {
-                (false, _) => return Err(io::Error::other("its mounts have just changed")),
-                (true, true) => take_off(&place, namespace)?,
-                (true, false) if search.is_sandbox(&mount.namespace) => {
-                    self.volume.mounted.replace(&reopener.node(node)?, &place, namespace)?;
-                }
-                (true, false) => self.volume.mounted.uncover(&reopener.node(node)?, &place, namespace)?,
-            }
-            self.volume.is_plain.store(true, Ordering::Relaxed);
-        }
-        Ok(())
     }
 }
 

@@ -41,10 +41,15 @@ impl<'a> NestFiles<'a> {
     pub(in crate::files) fn check_mount(&self, file: &OwnedFd, name: &[u8]) -> io::Result<()> {
         let Some(reading) = self.reading() else { return Ok(()) };
         let (mount, path) = (place_of(file)?.0, Path::new(OsStr::from_bytes(name)));
+        // A container that has returned to its overlay executes files of its former root.
+        let gets_read_only_root = || {
+            place_of(self.root()).is_ok_and(|it| mount_of(&reading.mounts, path) == Some(it.0))
+                && !is_writable(self.root())
+        };
         let is_right = mount_of(&reading.mounts, path) == Some(mount)
             || reading.outside.contains(&mount)
             || !self.serves(file.as_fd(), name)?
-            || !reading.places.contains_key(&mount) && is_writable(file.as_fd())
+            || !reading.places.contains_key(&mount) && (is_writable(file.as_fd()) || gets_read_only_root())
             || open_same(self.root(), path, file).is_some();
         is_right.then_some(()).ok_or_else(|| {
             io::Error::other(FileObstacle {
