@@ -7,7 +7,7 @@
     gateway   the longest wait of an outside client while the gateway's node is drained and switched off
     record    what the record of written files adds to the time of a small file, on ext4 and on tmpfs
     copy      the rate at which a volume leaves over a link of 1 Gbit/s, against rsync
-    database  pgbench on a volume that has arrived, against a plain directory of that node and against bindfs
+    database  pgbench on a volume that has arrived, against a plain directory of that node
 
 The nodes of the sleepers share their files. A drain counts only if all sleepers live afterwards, and none is on the drained node.
 

@@ -16,7 +16,7 @@ from drive.report import Row, row
 VOLUME = "/srv/volume"
 GIGABIT_MIB = 1e9 / 8 / (1 << 20)
 LEAST_OF_LINK = 0.8
-LEAST_OF_NATIVE = 0.9
+LEAST_OF_NATIVE = 0.97
 AS_POSTGRES = "setpriv --reuid=postgres --regid=postgres --clear-groups"
 
 
@@ -104,26 +104,19 @@ def database(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 def transactions(lab: Lab, quick: bool, is_on_disk: bool) -> Iterator[Row]:
-    """Three servers on n2 take turns: in a plain directory, in a volume that has arrived, and through bindfs, a bare FUSE."""
-    plain, arrived, mirrored = "5001", "5002", "5003"
+    """Two servers on n2 take turns: in a plain directory, and in a volume that has arrived."""
+    plain, arrived = "5001", "5002"
     with Lab(lab.dunlin, 3, ["--own-files", "--gateway", "n2"]) as apart:
         if is_on_disk:
             mount_disk(apart, "n2")
         start_postgres(apart, "n1", VOLUME, arrived, "--volume", VOLUME)
         drain_to_n2(apart)
         start_postgres(apart, "n2", "/srv/plain", plain)
-        apart.call("run", "--cwd", "/srv", "--", "sh", "-ec", "mkdir below above; bindfs --xattr-none --multithreaded below above", node="n2")
-        start_postgres(apart, "n2", "/srv/above/data", mirrored)
         subprocess.run(["sync"], check=True)
-        rates = take_turns(apart, quick, plain, arrived, mirrored)
-        for port in (plain, arrived):
-            client(apart, port, "psql", "-c", "alter system set wal_sync_method = open_datasync", "-c", "select pg_reload_conf()")
-        synchronous = take_turns(apart, quick, plain, arrived)
+        rates = take_turns(apart, quick, plain, arrived)
     goal = {"at_least": LEAST_OF_NATIVE, "goal": f"≥ {LEAST_OF_NATIVE}"}
     figure = "pgbench in a volume, " + ("on a disk" if is_on_disk else "in memory")
     yield row("database", figure, "1/s", rates[arrived], against="in a plain directory", reference=median(rates[plain]), **goal)
-    yield row("database", "the same through bindfs", "1/s", rates[mirrored], against="in a plain directory", reference=median(rates[plain]))
-    yield row("database", "in a volume, with open_datasync", "1/s", synchronous[arrived], against="plain", reference=median(synchronous[plain]))
 
 
 def take_turns(lab: Lab, quick: bool, *ports: str) -> dict[str, list[float]]:

@@ -9,12 +9,13 @@ mod handover;
 mod images;
 mod natives;
 mod paths;
-mod plain;
 mod plain_mounts;
 mod plain_seats;
 mod returns;
 mod seats;
 mod switch;
+mod to_plain;
+mod to_view;
 mod watches;
 
 pub use ahead::CopiesAhead;

@@ -244,7 +244,7 @@ impl<'a> Search<'a> {
         !self.members.is_empty() && line.any(|it| self.members.contains(&it))
     }
 
-    /// Only a process on the view is asked this. One that stays on the plain directory [keeps the volume there](super::plain).
+    /// Only a process on the view is asked this. One that stays on the plain directory [keeps the volume there](super::to_view).
     fn stays_on_view(&self, host: i32, all: &[Descriptor]) -> Option<&'static str> {
         let (dir, is_of_view) = (ProcDir::process(host), |file: holders::FileId| file.0 == self.device);
         let is_lost = |link: PathBuf| holders::identify(&link).is_some_and(is_of_view) && self.held(link).is_none();

@@ -1,12 +1,11 @@
-//! Makes a volume a plain directory once all its users are on its owner, and takes them along. See docs/design/volumes.md.
+//! Decides when a volume is to become a plain directory: once all its users are on its owner. See docs/design/volumes.md.
 
 use super::Volumes;
 use super::ahead::LEADS_SINCE;
 use super::natives::{Side, is_view_in_use, is_watched_for_relay};
-use super::plain_seats::Reopener;
-use super::switch::{Refusal, Switch};
+use super::switch::Refusal;
+use super::to_plain::Stage;
 use crate::roots::VolumeMount;
-use dunlin_checkpoint::reseat::{Numbering, Return};
 use dunlin_cluster::services::is_open;
 use dunlin_files::control::{Fulfilled, Order, VolumeOrder};
 use dunlin_files::link::Link;
@@ -16,13 +15,9 @@ use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::stat_shim::renumbering::Renumbering;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -31,13 +26,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// The limit of that, and of the pause that doubles with each stop of the programs.
 const LONGEST_PAUSES: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(3600)];
 /// How long the other nodes may take to answer, and a start waits for the files of ended programs to close.
-const ASKED_WITHIN: Duration = Duration::from_millis(500);
-/// How much memory the renumberings of all users may take.
-const MOST_BYTES: u64 = 256 << 20;
+pub(super) const ASKED_WITHIN: Duration = Duration::from_millis(500);
 
 /// Asks whether a program of a node uses the view of a volume.
 #[derive(Debug, Serialize, Deserialize)]
-struct IsVolumeUsed(VolumeId);
+pub(super) struct IsVolumeUsed(pub VolumeId);
 
 request!(IsVolumeUsed, "volume-used", bool);
 
@@ -53,15 +46,6 @@ struct Waiting {
     pauses: [Duration; 2],
     /// Why the last attempt has failed.
     why: Option<String>,
-}
-
-/// How far an attempt has come.
-#[derive(PartialEq)]
-enum Stage {
-    Looking,
-    Stopping,
-    /// After an error, the volume must go back to the view.
-    Changing,
 }
 
 impl Volumes {
@@ -84,16 +68,14 @@ impl Volumes {
 
     /// Each name that a kernel remembers keeps its old number taken.
     fn forget_names(&self, id: VolumeId) {
-        if self.roots.volume(id).is_ok_and(|it| it.is_layer) {
+        let Ok(volume) = self.roots.volume(id) else { return };
+        if volume.is_layer {
             log(
                 "dropping the pins of a container",
                 self.roots.tend(id, VolumeOrder::Unpin).map(drop),
             );
         }
-        log(
-            "dropping the names of a volume",
-            self.roots.volume(id).and_then(|it| it.mounted.prune()),
-        );
+        log("dropping the names of a volume", volume.mounted.prune());
     }
 
     /// Tells the service that programs are about to use a volume of this node without the view. It lasts as long as the link.
@@ -112,7 +94,7 @@ impl Volumes {
     }
 
     /// Returns how long a renumbering is at most.
-    fn check_bypass(&self, id: VolumeId) -> io::Result<u64> {
+    pub(super) fn check_bypass(&self, id: VolumeId) -> io::Result<u64> {
         match self
             .link_for_bypass(id)?
             .ask(&Order::Volume(id, VolumeOrder::CheckBypass), None)?
@@ -218,86 +200,4 @@ impl Waiting {
             why: None,
         }
     }
-}
-
-impl Switch<'_> {
-    /// Looks for obstacles while the programs run.
-    fn check_return(&self) -> Result<(), Refusal> {
-        let (Volumes { tasks, .. }, bytes) = (self.of, self.of.check_bypass(self.id)?);
-        let users = self.users(&mut self.search()?, self.of.programs())?;
-        if bytes * users.len() as u64 > MOST_BYTES {
-            return Err(Refusal::Lasting("it has too many files for so many processes".into()));
-        }
-        if is_watched_for_relay(self.volume) {
-            return Err(Refusal::Lasting("a program watches one of its files".into()));
-        }
-        let answers = tasks.peers.ask_others(&IsVolumeUsed(self.id), ASKED_WITHIN);
-        if let Some((node, _)) = answers.iter().find(|it| !matches!(it.1, Ok(false))) {
-            return Err(Refusal::Passing(format!(
-                "{} uses it, or does not tell",
-                tasks.peers.name(*node)
-            )));
-        }
-        match tasks.hidden.arriving().first() {
-            Some(pid) => Err(Refusal::Passing(format!("process {pid} is arriving"))),
-            None => Ok(()),
-        }
-    }
-
-    fn go_to_plain(&mut self, stage: &mut Stage) -> Result<(), Refusal> {
-        self.check_return()?;
-        *stage = Stage::Stopping;
-        let mut all = self.halt()?;
-        let (halted_at, mut search) = (Instant::now(), self.search()?);
-        let mut reopener = Reopener::new(self.id, self.volume, &self.top, self.of.roots.link()?);
-        for (halted, user) in &all {
-            if halted.is_listing() {
-                return Err(self.unfit(user.pid, "is listing a directory"));
-            } else if !halted.may_renumber() {
-                return Err(self.unfit(user.pid, "its seccomp filter forbids statx(2) or a move"));
-            }
-            search.meet(user.host)?;
-            reopener
-                .examine(user, &search)
-                .map_err(|why| self.unfit(user.pid, why))?;
-        }
-        let bypass = self.of.announce_bypass(self.id, VolumeOrder::Bypass)?;
-        let seats = match self.volume.is_layer {
-            true => self.enter_layer(&search, &all, &mut reopener)?,
-            false => {
-                *stage = Stage::Changing;
-                self.uncover(&mut search, &all, &mut reopener)?
-            }
-        };
-        let mut numbers = Return::new(self.ways()?, renumber(self.id, &bypass)?);
-        reopener.pass_locks();
-        let (processes, mut failure) = (all.len(), Ok(()));
-        // None runs before all have their locks again.
-        for ((halted, user), (seats, places)) in all.iter_mut().zip(seats) {
-            if numbers.keeps_numbers() && user.files().next().is_none() && !self.volume.is_layer {
-                continue;
-            }
-            let done = halted.reseat(seats, Numbering::Plain(&mut numbers, places), &self.of.tasks.installer);
-            if let Some(why) = done.err().filter(|_| !ProcDir::process(user.host).is_ending()) {
-                failure = Err(self.unfit(user.pid, format!("cannot change: {why}")));
-            }
-        }
-        if failure.is_err() {
-            reopener.return_unused_locks();
-        }
-        drop((all, reopener));
-        if processes > 0 {
-            tracing::info!(processes, took = ?halted_at.elapsed(), "programs have changed to the plain directory of a volume");
-        }
-        failure
-    }
-}
-
-fn renumber(id: VolumeId, link: &Link) -> io::Result<Renumbering> {
-    let file = File::from(link.reclaim(&Order::Volume(id, VolumeOrder::Renumber))?);
-    let fetch = |length| {
-        let mut bytes = vec![0; length];
-        file.read_exact_at(&mut bytes, 0).ok().map(|()| bytes)
-    };
-    Renumbering::read(fetch).ok_or(io::ErrorKind::InvalidData.into())
 }
