@@ -55,6 +55,7 @@ pub(super) struct Held {
     /// The same from the top of the volume.
     pub within: PathBuf,
     pub inode: u64,
+    pub is_deleted: bool,
     pub mount: Shown,
 }
 
@@ -216,7 +217,7 @@ impl<'a> Search<'a> {
             CWD,
             &link,
             AtFlags::STATX_DONT_SYNC,
-            StatxFlags::MNT_ID | StatxFlags::INO,
+            StatxFlags::MNT_ID | StatxFlags::INO | StatxFlags::NLINK,
         )
         .ok()?;
         (makedev(stat.stx_dev_major, stat.stx_dev_minor) == self.device).then_some(())?;
@@ -231,6 +232,7 @@ impl<'a> Search<'a> {
         Some(Held {
             within: self.within(self.side, mount, &path)?,
             inode: stat.stx_ino,
+            is_deleted: stat.stx_nlink == 0,
             mount: self.shown(namespace, mount),
             link,
             path,
@@ -314,6 +316,9 @@ impl<'a> Search<'a> {
                     obstacle = Some("has a named pipe open there");
                 } else if info.locks.iter().any(|it| it.kind == LockKind::Lease) {
                     obstacle = Some("has a lease of a file there");
+                } else if is_view && file.is_deleted && self.is_sandbox(&file.mount.namespace) {
+                    // The server's file would have the flags and the path of the nest's mount.
+                    obstacle = Some("has a deleted file there, in a mount namespace of its own");
                 }
                 descriptors.push((it, info, file));
             } else if is_view

@@ -74,17 +74,11 @@ impl<'a> Reopener<'a> {
     }
 
     /// Changes nothing for the process. An error completes the sentence "it uses the view, and".
-    pub fn examine(&mut self, user: &User, search: &Search<'_>) -> io::Result<()> {
+    pub fn examine(&mut self, user: &User) -> io::Result<()> {
         let is_deleted = |file: &OwnedFd| fs::fstat(file).is_ok_and(|it| it.st_nlink == 0);
         for file in user.files() {
             if !self.nodes.contains_key(&file.inode) {
                 self.nodes.insert(file.inode, self.node(file.inode)?);
-            }
-            // The server's file would have the flags and the path of the nest's mount.
-            if search.is_sandbox(&file.mount.namespace) && is_deleted(&self.nodes[&file.inode]) {
-                return Err(io::Error::other(
-                    "has a deleted file there, in a mount namespace of its own",
-                ));
             }
         }
         for (mapping, flags, file) in &user.mappings {

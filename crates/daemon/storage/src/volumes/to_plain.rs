@@ -65,9 +65,7 @@ impl Switch<'_> {
                 return Err(self.unfit(user.pid, "its seccomp filter forbids statx(2) or a move"));
             }
             search.meet(user.host)?;
-            reopener
-                .examine(user, &search)
-                .map_err(|why| self.unfit(user.pid, why))?;
+            reopener.examine(user).map_err(|why| self.unfit(user.pid, why))?;
         }
         let bypass = self.of.announce_bypass(self.id, VolumeOrder::Bypass)?;
         let seats = match self.volume.is_layer {
