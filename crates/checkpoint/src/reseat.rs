@@ -9,6 +9,7 @@ use crate::identities::live::{self, Shim};
 use dunlin_process::confinement::filters;
 use dunlin_process::error::CaptureError;
 use dunlin_process::locks::{Holder, Locks};
+use dunlin_process::namespaces::has_own_users;
 use dunlin_process::tracee::injection::Injection;
 use dunlin_process::tracee::install::{Installer, Wanted};
 use dunlin_process::tracee::pause::Pause;
@@ -67,12 +68,14 @@ pub struct Halted {
 
 /// The rights with which the process with this PID on the machine uses files.
 pub fn rights_of(host: i32) -> io::Result<Rights> {
-    let status = ProcDir::process(host).status()?;
+    let dir = ProcDir::process(host);
+    let status = dir.status()?;
     Ok(Rights {
         user: status.uids[3],
         group: status.gids[3],
         groups: status.groups,
-        capabilities: status.capabilities[2],
+        // Those of a user namespace are none on the machine.
+        capabilities: if has_own_users(&dir) { 0 } else { status.capabilities[2] },
     })
 }
 

@@ -155,11 +155,15 @@ impl<'a> Reopener<'a> {
                 OFlags::from_bits_retain(info.flags),
                 self.find(file, search, &mut places)?,
             );
-            let seat = match self.descriptors.get(&(user.host, it.number)) {
+            let seat = match self.descriptors.get(&(user.host, it.number)).cloned() {
+                // The process opens it by its path, which another node may have given to another file.
+                None if self.at_path(file, &file.within, search)?.is_none() => {
+                    return Err(io::Error::other(format!("{} was renamed", file.path.display())));
+                }
                 None => Seat::Path(file.path.as_os_str().as_bytes().into()),
                 Some((opening, records)) => {
                     seats.locks.extend(records.iter().map(|lock| (it.number, record(lock))));
-                    let known = self.descriptions.get_mut(opening).ok_or(io::ErrorKind::NotFound)?;
+                    let known = self.descriptions.get_mut(&opening).ok_or(io::ErrorKind::NotFound)?;
                     let new = known.new.take().map_or_else(|| open_like(&found, it.kind, info), Ok)?;
                     Seat::Open(known.new.insert(new).try_clone()?)
                 }
@@ -185,26 +189,31 @@ impl<'a> Reopener<'a> {
         })
     }
 
-    /// The file on the new mount at the point of its old one (O_PATH). A deleted one is on the server's mount.
-    fn find(&mut self, file: &Held, search: &Search<'_>, places: &mut Places) -> io::Result<OwnedFd> {
-        let (own, base) = (
-            self.nodes[&file.inode].try_clone()?,
-            std::fs::read_link(proc_fd(self.top))?,
-        );
+    /// The file on the new mount at the point of its old one (O_PATH), if this path from the top of the volume leads to it.
+    fn at_path(&mut self, file: &Held, within: &Path, search: &Search<'_>) -> io::Result<Option<OwnedFd>> {
+        let own = self.nodes[&file.inode].try_clone()?;
         let top = self.top_of(&file.mount, search)?;
-        let below = |within: &Path| {
-            let rest = within.strip_prefix(&file.mount.part).ok()?;
+        Ok(match within.strip_prefix(&file.mount.part) {
             // A mount may show a single file.
-            let itself = || top.try_clone().ok().filter(|it| identity(it) == identity(&own));
-            if rest.as_os_str().is_empty() {
-                itself()
-            } else {
-                open_same(top, rest, &own)
+            Ok(rest) if rest.as_os_str().is_empty() => {
+                Some(top.try_clone()?).filter(|it| identity(it) == identity(&own))
             }
-        };
-        // Another node may have renamed it.
-        let renamed = || below(&Path::new("/").join(std::fs::read_link(proc_fd(&own)).ok()?.strip_prefix(base).ok()?));
-        if let Some(found) = below(&file.within).or_else(renamed) {
+            rest => rest.ok().and_then(|rest| open_same(top, rest, &own)),
+        })
+    }
+
+    /// The same under any name, because another node may have renamed it. A deleted file is on the server's mount.
+    fn find(&mut self, file: &Held, search: &Search<'_>, places: &mut Places) -> io::Result<OwnedFd> {
+        let (own, mut found) = (
+            self.nodes[&file.inode].try_clone()?,
+            self.at_path(file, &file.within, search)?,
+        );
+        if found.is_none()
+            && let Ok(present) = std::fs::read_link(proc_fd(&own))?.strip_prefix(std::fs::read_link(proc_fd(self.top))?)
+        {
+            found = self.at_path(file, &Path::new("/").join(present), search)?;
+        }
+        if let Some(found) = found {
             places.mounts.insert(mount_id(&found)?);
             return Ok(found);
         }

@@ -13,6 +13,7 @@ use dunlin_peers::failure::log;
 use dunlin_peers::timers::{self, Next, Trigger};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::containers::CONTAINERS;
+use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
@@ -26,11 +27,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// The limit of that, and of the pause that doubles with each stop of the programs.
 const LONGEST_PAUSES: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(3600)];
 /// How long the other nodes may take to answer, and a start waits for the files of ended programs to close.
-pub(super) const ASKED_WITHIN: Duration = Duration::from_millis(500);
+const ASKED_WITHIN: Duration = Duration::from_millis(500);
 
 /// Asks whether a program of a node uses the view of a volume.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct IsVolumeUsed(pub VolumeId);
+struct IsVolumeUsed(VolumeId);
 
 request!(IsVolumeUsed, "volume-used", bool);
 
@@ -58,6 +59,12 @@ impl Volumes {
             }
             Ok(is_used)
         });
+    }
+
+    /// Another node that uses a volume, or does not tell.
+    pub(super) fn other_user(&self, id: VolumeId) -> Option<Slot> {
+        let answers = self.tasks.peers.ask_others(&IsVolumeUsed(id), ASKED_WITHIN);
+        answers.into_iter().find(|it| !matches!(it.1, Ok(false))).map(|it| it.0)
     }
 
     fn is_used(&self, id: VolumeId) -> bool {

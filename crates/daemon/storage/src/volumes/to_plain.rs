@@ -3,7 +3,6 @@
 use super::Volumes;
 use super::natives::is_watched_for_relay;
 use super::plain_seats::Reopener;
-use super::returns::{ASKED_WITHIN, IsVolumeUsed};
 use super::switch::{Refusal, Switch};
 use dunlin_checkpoint::reseat::{Numbering, Return};
 use dunlin_files::control::{Order, VolumeOrder};
@@ -39,11 +38,10 @@ impl Switch<'_> {
         if is_watched_for_relay(self.volume) {
             return Err(Refusal::Lasting("a program watches one of its files".into()));
         }
-        let answers = tasks.peers.ask_others(&IsVolumeUsed(self.id), ASKED_WITHIN);
-        if let Some((node, _)) = answers.iter().find(|it| !matches!(it.1, Ok(false))) {
+        if let Some(node) = self.of.other_user(self.id) {
             return Err(Refusal::Passing(format!(
                 "{} uses it, or does not tell",
-                tasks.peers.name(*node)
+                tasks.peers.name(node)
             )));
         }
         match tasks.hidden.arriving().first() {
