@@ -129,7 +129,7 @@ fn sort_with_spill_files() {
 /// cp(1) would fail if it moved between its stat(2) and its fstat(2). See "device number" in docs/known-faults.md.
 #[test]
 fn make_with_jobs_and_git_clone() {
-    const RULES: &str = "PARTS := $(addsuffix .o, $(addprefix part, 1 2 3 4))
+    const RULES: &str = "PARTS := $(addsuffix .o, $(addprefix part, $(shell seq 200)))
 all: $(PARTS) ; ar rcD all.a $^ && git init -q first && ln *.c *.o first && git -C first add . && \
   git -C first -c user.name=a -c user.email=a@example.org commit -qm a && git clone -q --no-local first second && \
   git -C second fsck && git -C second rev-parse HEAD^{tree}
