@@ -1,7 +1,6 @@
 //! A volume moves with its program, between nodes that share no disk.
 
 mod ahead;
-mod caches;
 mod content;
 mod descriptors;
 mod durability;

@@ -63,8 +63,6 @@ pub(crate) struct View {
     pub lanes: Lanes,
     /// How many readers wait for the server.
     busy: AtomicUsize,
-    /// How many devices have their [`readers`].
-    sessions: AtomicUsize,
     /// Whether a request has come since the last check for idleness.
     was_used: AtomicBool,
     state: Mutex<State>,
@@ -125,10 +123,9 @@ impl View {
             boundaries: boundaries::Boundaries::new(set, daemon.clone()),
             daemon,
             busy: AtomicUsize::new(0),
-            sessions: AtomicUsize::new(0),
             was_used: AtomicBool::new(false),
             state: Mutex::default(),
-            caches: Caches::new(ledger::Ledger::new(matches!(set, FileSet::Volume(_)))),
+            caches: Caches::new(ledger::Ledger::default()),
             copies: copies::LocalCopies::new(root),
             has_upkeep: Condvar::new(),
             locks: locks::Locks::default(),

@@ -22,7 +22,6 @@ mod names;
 mod nodes;
 mod offsets;
 mod oplocks;
-mod own_cache;
 mod positions;
 mod rhythm;
 mod sizes;
@@ -36,7 +35,6 @@ pub(crate) use echoes::Echoes;
 pub(crate) use holdings::Staged;
 pub use holdings::{HeldFile, SessionState};
 pub(crate) use movable::Movable;
-pub(crate) use own_cache::Period;
 pub(crate) use tracking::{BLOCK, Dirt};
 pub(crate) use turnstile::Passage;
 
@@ -225,9 +223,6 @@ impl Server {
                 }
             }
             let request: FileRequest = frame::read_within(&mut channel, MAX_FRAME)?;
-            let visit_if = |is_due: bool| self.own_cache().filter(|_| is_due).map(own_cache::OwnCache::visit);
-            let (visit, mut is_contested) = (visit_if(!own_cache::is_harmless(&request.call)), false);
-            self.note_cached_walks();
             let pass = self.admit(from, &request.call, PATIENCE)?;
             let lane = session.lanes.get(request.lane as usize);
             let mut last = lock(lane.ok_or(io::ErrorKind::InvalidData)?);
@@ -238,12 +233,9 @@ impl Server {
             if request.number > last.0 {
                 let context = self.context(&session, request.rights.as_ref());
                 let reply: FileReply = context.answer(request.call, request.known).map_err(Errno::raw_os_error);
-                is_contested = matches!(&reply, Ok(FileAnswer::Node(found)) if found.is_contested);
                 *last = (request.number, frame::encode(&reply)?);
             }
-            drop((pass, visit));
-            // The owner learns by the attributes of a FIFO or a socket file that another node holds it too.
-            drop(visit_if(is_contested));
+            drop(pass);
             session.outlet.send(&mut channel, &last.1)?;
         }
     }

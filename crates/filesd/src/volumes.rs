@@ -55,8 +55,6 @@ pub(crate) struct Volume {
     /// This node.
     pub own: Slot,
     disk: Disk,
-    /// Whether this service has made it of a plain directory.
-    was_plain: bool,
     daemon: Arc<Daemon>,
     /// The server of this node's file root.
     root: Arc<Server>,
@@ -156,7 +154,6 @@ impl Volume {
             echoes,
             own: setup.own,
             disk,
-            was_plain: setup.is_new,
             daemon,
             root,
             state: Mutex::new(State {
@@ -429,7 +426,7 @@ impl Volume {
         state.end_server();
         self.store(&mut state, CopyKind::Old, epoch)?;
         drop(state);
-        let server = self.server_with(false)?;
+        let server = self.new_server()?;
         let received = Receiver::new(&self.disk, &server).and_then(|it| it.receive(channel, epoch, taken));
         if received.is_err()
             && let Err(error) = self.disk.take_back(epoch)

@@ -5,11 +5,9 @@
 
 mod open_files;
 
-use super::callers::await_replies_taken;
 use super::devices::Devices;
 use super::ledger::{Ledger, Stale, TAKEN_WITHIN};
 use crate::reactor;
-use crate::server::Period;
 use dunlin_files::wire::{Changes, EntryName, Grant, HEARTBEAT, TERM};
 use dunlin_proto::frame;
 use dunlin_sys::mutex::lock;
@@ -23,8 +21,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// How many nodes and names the owner of a volume caches in one period.
-const OWN_ROOM: u32 = 1 << 16;
 /// When an invalidation is repeated that a reply may have overtaken.
 const REPEATS: [Duration; 2] = [Duration::from_millis(20), TAKEN_WITHIN];
 
@@ -148,27 +144,6 @@ impl Caches {
         if let Err(error) = result.and_then(|()| confirm(&mut channel, false)) {
             tracing::debug!(%error, "the caches of a view were dropped early");
         }
-    }
-
-    /// The same for the owner of a volume. Its end takes a bounded time, because its grants expire.
-    pub fn follow_own(&self, period: &Period<'_>, goes_on: impl Fn() -> bool) {
-        let (stamp, nodes, room) = (period.stamp, Vec::new(), OWN_ROOM);
-        self.ledger().receive(&Changes {
-            stamp,
-            nodes,
-            touched: Vec::new(),
-            room,
-        });
-        while period.lasts(HEARTBEAT) && goes_on() && !self.ledger().is_full() {}
-        let mut ledger = self.ledger();
-        let (mut stale, takers) = (ledger.end(), ledger.takers());
-        let deadline = Instant::now() + TAKEN_WITHIN;
-        drop(ledger);
-        // The kernel would store a name after its invalidation. No ESTALE makes up for that here.
-        await_replies_taken(takers, deadline);
-        stale.retain_mut(|it| std::mem::take(&mut it.is_recent));
-        let _ = self.drop_stale(|_| stale).recv_timeout(TAKEN_WITHIN);
-        self.ledger().confirm();
     }
 
     fn listen(

@@ -1,8 +1,8 @@
 //! The thread that waits for a request. The kernel names only its file-system user and group, so /proc tells the rest.
 
 use crate::daemon::Daemon;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Ids;
-use dunlin_sys::procfs::{ProcDir, parse_schedstat};
 use dunlin_sys::rights::Rights;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -117,21 +117,5 @@ impl Caller {
         const SIGKILL: u64 = 1 << 8;
         let Ok(status) = self.dir().status() else { return false };
         (status.pending | status.process_pending) & SIGKILL != 0 || self.dir().is_exiting()
-    }
-}
-
-/// Waits until each of these threads, which a reply may have woken, has slept again or has run for a while.
-pub(super) fn await_replies_taken(threads: Vec<u32>, deadline: Instant) {
-    const A_WHILE: Duration = Duration::from_micros(200);
-    let run_time = |thread: u32| {
-        let dir = ProcDir::process(thread as i32);
-        dir.status().ok().filter(|it| it.state == 'R')?;
-        let ran = dir.bytes("schedstat").ok().and_then(|text| parse_schedstat(&text));
-        Some(Duration::from_nanos(ran.unwrap_or_default().0))
-    };
-    let mut awake = Vec::from_iter(threads.into_iter().filter_map(|it| Some((it, run_time(it)?))));
-    while !awake.is_empty() && Instant::now() < deadline {
-        std::thread::sleep(A_WHILE);
-        awake.retain(|(thread, before)| run_time(*thread).is_some_and(|now| now < *before + A_WHILE));
     }
 }

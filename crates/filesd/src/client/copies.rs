@@ -65,12 +65,7 @@ impl LocalCopies {
 impl View {
     /// The bytes of a read, if the node is under a lease and has a local copy.
     pub(super) fn read_copy(self: &Arc<Self>, node: u64, opening: u64, offset: u64, length: u32) -> Option<Vec<u8>> {
-        let key = (
-            node,
-            Some(self.caches.ledger())
-                .filter(|it| !it.is_sole())?
-                .leased_version(node)?,
-        );
+        let key = (node, self.caches.ledger().leased_version(node)?);
         let mut state = lock(&self.copies.state);
         if let Some(copy) = state.known.get(&key).cloned() {
             drop(state);

@@ -10,14 +10,10 @@ use std::time::{Duration, Instant};
 /// A thread takes the reply to its request within this time.
 pub(super) const TAKEN_WITHIN: Duration = Duration::from_secs(1);
 /// How long the kernel may keep a grant. It is told to drop it much earlier.
-const LIMIT: Duration = Duration::from_secs(3600);
-/// The same in a volume. It is short, because nobody reports the changes of a process outside the nest.
-const SOLE_LIMIT: Duration = Duration::from_millis(100);
+pub(super) const LIMIT: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
 pub(crate) struct Ledger {
-    /// Whether each change passes through this kernel while the view follows. That holds for a volume.
-    is_sole: bool,
     /// The last changes that have come. `None` while the view does not follow.
     received: Option<Stamp>,
     /// The last changes that the kernel has dropped. `None` while it has nothing cached.
@@ -33,8 +29,6 @@ pub(crate) struct Ledger {
     /// The handles of each regular file.
     open: HashMap<u64, HashMap<u64, Reading>>,
     threads: HashMap<u32, Walker>,
-    /// When each thread has last got the reply to a lookup, if the ledger is sole.
-    takers: HashMap<u32, Instant>,
     /// How often this node has renamed something. A lookup that a rename has overtaken must not be cached.
     pub(super) renames: u64,
     pub(super) prefetches: Prefetches,
@@ -95,22 +89,6 @@ pub(crate) struct Stale {
 }
 
 impl Ledger {
-    pub fn new(is_sole: bool) -> Ledger {
-        Ledger {
-            is_sole,
-            ..Ledger::default()
-        }
-    }
-
-    pub fn is_sole(&self) -> bool {
-        self.is_sole
-    }
-
-    /// How long the kernel may keep what was granted.
-    pub fn time_limit(&self) -> Duration {
-        if self.is_sole { SOLE_LIMIT } else { LIMIT }
-    }
-
     /// The version of a file's content, if this grant of it holds.
     pub fn accept_content(&self, node: u64, grant: Option<Grant>) -> Option<u64> {
         self.accept(grant)?
@@ -194,22 +172,6 @@ impl Ledger {
         }
     }
 
-    /// A thread is about to get the reply to a lookup.
-    pub fn add_taker(&mut self, thread: u32) {
-        if self.is_sole {
-            if self.takers.len() == self.takers.capacity() {
-                self.takers.retain(|_, at| at.elapsed() < TAKEN_WITHIN);
-            }
-            self.takers.insert(thread, Instant::now());
-        }
-    }
-
-    /// The threads that may not have taken their replies yet.
-    pub fn takers(&self) -> Vec<u32> {
-        let recent = self.takers.iter().filter(|(_, at)| at.elapsed() < TAKEN_WITHIN);
-        recent.map(|(thread, _)| *thread).collect()
-    }
-
     /// Returns whether the kernel may keep the attributes.
     pub fn add_attributes(&mut self, node: u64) -> bool {
         let may = self.may_keep_attributes(node);
@@ -229,7 +191,7 @@ impl Ledger {
         }
         let reading = if writes { Reading::Writing } else { Reading::Direct };
         self.open.entry(node).or_default().insert(handle, reading);
-        self.lose_attributes(node) || is_first && !self.is_sole
+        self.lose_attributes(node) || is_first
     }
 
     /// Notes a lease for a handle. Returns whether the kernel's pages are of this version.
@@ -385,7 +347,7 @@ impl Ledger {
 
     /// The kernel reads and seeks by the size of an open file. It uses its pages without a request while it has that.
     fn may_keep_attributes(&self, node: u64) -> bool {
-        !self.is_open(node) || self.is_leased(node) || self.is_sole && !self.has_recalled(node)
+        !self.is_open(node) || self.is_leased(node)
     }
 
     /// An invalidation makes the kernel ignore attributes that are on their way. So there is none without need.

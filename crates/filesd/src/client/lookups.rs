@@ -25,9 +25,7 @@ impl View {
                     let result = view.guard(caller, &at, result);
                     let is_granted =
                         |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
-                    let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found))
-                        && !view.caches.ledger().is_sole();
-                    view.caches.ledger().add_taker(caller.thread);
+                    let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found));
                     done(view, result);
                     if let Some(epoch) = counts
                         .then(|| view.caches.ledger().prefetches.count(directory))

@@ -98,22 +98,16 @@ impl Readers {
             }
             return;
         }
-        self.view.sessions.fetch_add(1, Ordering::Relaxed);
         if let Err(error) = self.run_session() {
             tracing::error!(set = ?self.view.set, %error, "the calls on these files wait");
             std::thread::sleep(RETRY_AFTER);
         }
-        self.view.sessions.fetch_sub(1, Ordering::Relaxed);
         reactor::on_input(self, SESSION_THREAD, Readers::run);
     }
 
     /// Returns when the volume is idle, or the file system is gone.
     fn run_session(&self) -> io::Result<()> {
         let (view, is_volume) = (&self.view, matches!(self.view.set, FileSet::Volume(_)));
-        if is_volume {
-            // The first request may be for a program, which loses its pages outside a period.
-            view.want_caches();
-        }
         view.caches.devices().of(ROOT).for_each(|it| it.inbox.forget_readers());
         let (session, _) = self.new_session()?;
         let running = Arc::new(Running {

@@ -1,7 +1,7 @@
 //! Turns the answers of the server into replies to the kernel.
 
 use super::View;
-use super::ledger::Ledger;
+use super::ledger::{LIMIT, Ledger};
 use dunlin_files::wire::{EntryName, FileAnswer, FileTime, NewTime, NodeAttributes, ROOT};
 use dunlin_sys::rights::Rights;
 use fuser::{
@@ -55,7 +55,7 @@ pub(super) fn entry(
         let lasts = found.map(|it| view.note(&mut ledger, &it)).unwrap_or_default();
         let name_lasts = at.map_or(Duration::ZERO, |(at, _)| {
             ledger.add_name(at.parent, &at.name);
-            ledger.time_limit()
+            LIMIT
         });
         // The node 0 stands for a missing name.
         let found = found.unwrap_or_default();
@@ -203,7 +203,7 @@ impl View {
             }
             None => Duration::from_nanos(is_directory(found).into()),
         };
-        if is_granted { ledger.time_limit() } else { otherwise }
+        if is_granted { LIMIT } else { otherwise }
     }
 }
 

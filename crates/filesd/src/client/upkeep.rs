@@ -9,7 +9,6 @@ use dunlin_files::wire::{FileAnswer, FileCall, NodeAttributes};
 use dunlin_sys::mutex::lock_after;
 use rustix::io::{Errno, Result};
 use std::collections::HashSet;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const PERIOD: Duration = Duration::from_secs(30);
@@ -99,9 +98,12 @@ impl View {
         device.map(|it| it.number).ok_or(Errno::NOENT)
     }
 
-    /// Begins a period, if there is none.
+    /// Begins a period, if there is none. A volume is never cached.
     pub(super) fn want_caches(&self) {
-        if !self.caches.ledger().follows() && !std::mem::replace(&mut self.state().upkeep.has_follower, true) {
+        if matches!(self.set, FileSet::Root(_))
+            && !self.caches.ledger().follows()
+            && !std::mem::replace(&mut self.state().upkeep.has_follower, true)
+        {
             self.start_after(Duration::ZERO, "follower", View::have_period);
         }
     }
@@ -145,13 +147,7 @@ impl View {
 
     fn have_period(&self) {
         let began = Instant::now();
-        if let FileSet::Volume(_) = self.set {
-            let server = self.lanes.own_volume().and_then(|it| it.server(Duration::ZERO).ok());
-            if let Some(period) = server.as_ref().and_then(|it| it.own_cache()?.begin(FOLLOW_EVERY)) {
-                let goes_on = || began.elapsed() < PERIOD && self.sessions.load(Ordering::Relaxed) > 0;
-                self.caches.follow_own(&period, goes_on);
-            }
-        } else if let Some((channel, greeted)) = self.lanes.connect_follower() {
+        if let Some((channel, greeted)) = self.lanes.connect_follower() {
             let has_room = |room| self.state().upkeep.room = room as usize;
             self.caches.follow(channel, greeted, greeted + PERIOD, has_room);
             self.prune_later();

@@ -1,9 +1,8 @@
-//! What the server of a volume has beside that of a file root. Its own node is a client too, and no other one caches.
+//! What the server of a volume has beside that of a file root. Its own node is a client too, and no client caches.
 
 use super::echoes::Echoes;
 use super::listings::Listings;
 use super::offsets::Offsets;
-use super::own_cache::OwnCache;
 use super::table::Table;
 use super::tracking::Tracking;
 use super::turnstile::{Pass, Passage, Turnstile};
@@ -45,10 +44,8 @@ impl Movable {
 }
 
 impl Server {
-    /// A server for a volume in this one's file root. It holds all calls at first. Programs may write past it if the
-    /// directory `was_plain` while they ran.
-    pub fn for_volume(&self, directory: OwnedFd, was_plain: bool, movable: Movable) -> io::Result<Arc<Server>> {
-        movable.turnstile.cache.allow(!was_plain);
+    /// A server for a volume in this one's file root. It holds all calls at first.
+    pub fn for_volume(&self, directory: OwnedFd, movable: Movable) -> io::Result<Arc<Server>> {
         Ok(Arc::new(Server {
             table: Table::new(directory)?,
             offsets: Offsets::new(Flag::new()?),
@@ -59,21 +56,6 @@ impl Server {
             covers: Default::default(),
             movable: Some(movable),
         }))
-    }
-
-    pub fn own_cache(&self) -> Option<&OwnCache> {
-        self.movable.as_ref().map(|it| &it.turnstile.cache)
-    }
-
-    /// While the owner has cached, its programs could add a watch without a call.
-    pub(super) fn note_cached_walks(&self) {
-        let cached = self
-            .movable
-            .as_ref()
-            .and_then(|it| Some((it, it.turnstile.cache.take_has_cached()?)));
-        if let Some((movable, own)) = cached {
-            movable.echoes.note_call(own, false);
-        }
     }
 
     pub fn set_passage(&self, passage: Passage) {
@@ -116,7 +98,7 @@ impl Server {
         *last = (request.number, Vec::new());
         let mut context = self.context(&session, request.rights.as_ref());
         context.is_local = true;
-        Ok(context.answer_owner(request.call).map_err(Errno::raw_os_error))
+        Ok(context.answer(request.call, None).map_err(Errno::raw_os_error))
     }
 }
 

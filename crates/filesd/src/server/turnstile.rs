@@ -1,6 +1,5 @@
 //! Holds the calls on a volume while its owner changes.
 
-use super::own_cache::OwnCache;
 use dunlin_sys::mutex::{lock, lock_after};
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
@@ -19,8 +18,6 @@ pub(crate) struct Turnstile {
     /// With the number of calls that are being carried out.
     state: Mutex<(Passage, usize)>,
     changed: Condvar,
-    /// What the owner's kernel answers without passing here.
-    pub(super) cache: OwnCache,
 }
 
 /// A call that is being carried out.
@@ -35,7 +32,6 @@ impl Turnstile {
         let mut state = lock(&self.state);
         if state.0 != Passage::Ended {
             state.0 = passage;
-            self.cache.set_serving(passage == Passage::Open);
         }
         self.changed.notify_all();
     }

@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long files may stay open after the end of their program. FUSE reports a close(2) late.
@@ -59,7 +59,6 @@ impl Volume {
     /// which also renews the pinned names.
     pub fn bypass(self: &Arc<Self>, is_at_start: bool) -> io::Result<Arc<()>> {
         let (server, deadline) = (self.server(Duration::ZERO)?, Instant::now() + CLOSED_WITHIN);
-        let _visit = server.own_cache().map(|it| it.visit());
         while self.is_in_use(&server, is_at_start) && Instant::now() < deadline {
             std::thread::sleep(CLOSED_WITHIN / 500);
         }
@@ -71,7 +70,6 @@ impl Volume {
         self.disk.keep_room()?;
         if !self.disk.is_layer {
             self.keeping_time(Some(&server), || self.disk.fold(state.standing.epoch))?;
-            server.own_cache().inspect(|it| it.allow(false));
         } else if is_at_start && server.table.has_inherited() {
             let next = self.new_server()?;
             state.end_server();
@@ -91,15 +89,12 @@ impl Volume {
     }
 
     /// See [`VolumeOrder::Covered`](dunlin_files::control::VolumeOrder::Covered).
-    pub fn covered(self: &Arc<Self>, obstacle: Option<String>) -> io::Result<()> {
+    pub fn covered(&self, obstacle: Option<String>) -> io::Result<()> {
         let mut state = lock(&self.state);
         let unfolds = obstacle.is_none() && self.disk.is_plain();
         let unfold = || self.keeping_time(state.server.as_deref(), || self.disk.cover(state.standing.epoch));
         let failure = unfolds.then(unfold).and_then(Result::err);
         let refusal = obstacle.or(failure.map(|it| format!("its .dunlin-volume cannot be made: {it}")));
-        if let Some(server) = state.server.as_ref().filter(|_| unfolds && refusal.is_none()) {
-            self.allow_caches_later(Arc::downgrade(server), Duration::ZERO);
-        }
         (state.wish.is_open, state.wish.refusal) = (false, refusal.map(|why| (Instant::now(), why)));
         Ok(())
     }
@@ -173,47 +168,13 @@ impl Volume {
     }
 
     pub(super) fn new_server(self: &Arc<Self>) -> io::Result<Arc<Server>> {
-        let server = self.server_with(self.was_plain || self.disk.is_plain())?;
-        if self.was_plain {
-            self.allow_caches_later(Arc::downgrade(&server), Duration::ZERO);
-        }
-        Ok(server)
-    }
-
-    /// Programs may write past it if the directory `was_plain` while they ran.
-    pub(super) fn server_with(self: &Arc<Self>, was_plain: bool) -> io::Result<Arc<Server>> {
         let movable = Movable::new(self.echoes.clone(), self.disk.is_plain.clone());
-        let (server, this) = (
-            self.root.for_volume(self.directory()?, was_plain, movable)?,
-            Arc::downgrade(self),
-        );
+        let (server, this) = (self.root.for_volume(self.directory()?, movable)?, Arc::downgrade(self));
         let on_conflict = move |is_local| this.upgrade().is_some_and(|it| it.note_conflict(is_local));
         server
             .movable
             .as_ref()
             .inspect(|it| drop(it.on_conflict.set(Box::new(on_conflict))));
         Ok(server)
-    }
-
-    /// Lets the owner cache once no program uses the files past this server. Each look lists all files, so the pauses grow.
-    fn allow_caches_later(self: &Arc<Self>, server: Weak<Server>, pause: Duration) {
-        let this = Arc::downgrade(self);
-        crate::reactor::after(pause, "outsiders", move || {
-            let Some(this) = this.upgrade().filter(|it| !it.disk.is_plain()) else {
-                return;
-            };
-            let present = lock(&this.state).server.clone();
-            let Some(present) = present.filter(|it| Arc::as_ptr(it) == server.as_ptr()) else {
-                return;
-            };
-            let files = this.disk.tree().scan(|_| Ok(true));
-            match files.and_then(|it| this.outsiders().check(&it)) {
-                Ok(()) => present
-                    .own_cache()
-                    .into_iter()
-                    .for_each(|it| it.allow(!this.disk.is_plain())),
-                Err(_) => this.allow_caches_later(server, (pause * 2).max(Duration::from_secs(1))),
-            }
-        });
     }
 }

@@ -234,8 +234,6 @@ impl Sender<'_> {
 
     fn catch_up(&mut self, mut last: u64) -> io::Result<Fence> {
         let (Original { outsiders, server, .. }, mut fence) = (self.original, None);
-        // The caches must be gone before the last round, because held calls have the locks of their directories.
-        let _visit = server.own_cache().map(|it| it.visit());
         // A round after a pause does not show how fast the writers are.
         let (mut allowed, mut has_paused) = (LAST_ROUND, self.original.lead.is_some());
         for _ in 0..MAX_ROUNDS {

@@ -58,24 +58,6 @@ fn the_attributes_of_an_open_file_are_kept_only_under_a_lease() {
 }
 
 #[test]
-fn a_sole_kernel_keeps_the_attributes_of_a_writer_but_no_pages() {
-    let mut ledger = Ledger::new(true);
-    tell(&mut ledger, 0, &[]);
-    let grant = Some(Grant {
-        content: Some(50),
-        ..Grant::of_nothing(stamp(0))
-    });
-    ledger.lease(FILE, 1, 50);
-    ledger.emptied(FILE, 1, 50);
-    assert!(ledger.add_attributes(FILE) && ledger.open_direct(FILE, 2, true));
-    assert!(ledger.lacks_lease(FILE, 1) && !ledger.add_attributes(FILE));
-    assert_eq!(ledger.accept_content(FILE, grant), None);
-    assert!(!ledger.close(FILE, 1) && ledger.add_attributes(FILE) && !ledger.close(FILE, 2));
-    assert_eq!(ledger.accept_content(FILE, grant), Some(50));
-    assert!(!ledger.lease(FILE, 3, 50));
-}
-
-#[test]
 fn pages_outlast_a_follower_but_not_a_change() {
     let mut ledger = following();
     assert!(!ledger.lease(FILE, 1, 50));
