@@ -3,7 +3,7 @@
 use crate::Relays;
 use dunlin_files::control::SocketCall;
 use dunlin_peers::failure::failure;
-use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
+use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request};
 use dunlin_process::files::proc_fd;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
@@ -41,11 +41,16 @@ pub(crate) fn server_file(relays: &Relays, volume: VolumeId, file: u64) -> io::R
     Ok(relays.roots.socket_files(volume, file).find(has_server))
 }
 
-/// The other node that has the server. `None` if this node's kernel has the answer for a caller.
+/// The other node that has the server. `None` if this node's kernel has the answer for a caller. It fails while a silent node may have it.
 pub(crate) fn origin_of(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<Slot>> {
     if server_file(relays, volume, file)?.is_some() {
         return Ok(None);
     }
     let answers = relays.peers.ask_others(&HasServer(volume, file), LOOK_WITHIN);
-    Ok(answers.into_iter().find(|it| matches!(it.1, Ok(true))).map(|it| it.0))
+    let origin = answers.iter().find(|it| matches!(it.1, Ok(true))).map(|it| it.0);
+    let is_silent = |it: &PeerError| matches!(it, PeerError::Unreachable { .. } | PeerError::Lost { .. });
+    match answers.into_iter().filter_map(|it| it.1.err()).find(is_silent) {
+        Some(error) if origin.is_none() => Err(io::Error::other(error)),
+        _ => Ok(origin),
+    }
 }
