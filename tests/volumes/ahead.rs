@@ -140,6 +140,10 @@ fn many_entries_are_in_place_before_the_vote_and_go_back_without_one() {
     until("the entries are set aside", || {
         std::fs::read_dir(disks.path("n2", DATA)).unwrap().count() == 1
     });
+    // The volume would follow the lost program otherwise.
+    until("no program has it", || {
+        listed(&lab)["programs"] == serde_json::json!([])
+    });
     drop(writer);
 
     let pid = sleeper(&lab, "n1");

@@ -10,6 +10,7 @@ mod outsiders;
 mod plain;
 mod protections;
 mod refusals;
+mod renewals;
 mod service;
 mod watches;
 

@@ -9,7 +9,7 @@ use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
 
 /// Teaches an agent `kinds()`: what serves its working directory, its files and new names. The stat shim hides that from statfs(2).
-const KINDS: [&str; 4] = [
+pub(super) const KINDS: [&str; 4] = [
     "import fcntl, sqlite3; libc = ctypes.CDLL(None); room = ctypes.create_string_buffer(200)",
     "def mount(path): fd = os.open(path, os.O_PATH); it = open(f'/proc/self/fdinfo/{fd}').read(); os.close(fd); return it.split()[5]",
     "kind = lambda path: 'view' if any(it.startswith(mount(path) + ' ') and 'fuse' in it for it in open('/proc/self/mountinfo')) else 'plain'",
@@ -37,7 +37,7 @@ fn holder(lab: &Lab, workshop: &Workshop) -> Agent {
 }
 
 #[track_caller]
-fn until_plain(it: &mut Agent) {
+pub(super) fn until_plain(it: &mut Agent) {
     until("it uses the plain directory", || it.ask("kinds()") == "{'plain'}");
 }
 
@@ -163,7 +163,9 @@ fn a_sandbox_returns_to_the_plain_directory_and_gathers_no_mounts() {
             &format!("os.chdir('{DATA}'); os.mkdir('part'); open('part/file', 'w').close(); libc.unshare(0x20000)"),
             "os.system('mount --make-rprivate / && mount -o bind,ro part /mnt')",
             "log = open('/mnt/file'); fcntl.flock(log, fcntl.LOCK_EX)",
-            "state = lambda: (os.stat('/mnt/file')[1:3], os.fstat(log.fileno())[1:3], os.access('/mnt/file', os.W_OK))",
+            "gone = open('gone', 'w+b', 0); gone.write(b'gone'); os.unlink('gone'); kept = mmap.mmap(gone.fileno(), 0)",
+            "deleted = lambda: (os.fstat(gone.fileno())[1:4], os.pread(gone.fileno(), 9, 0), kept[:])",
+            "state = lambda: (deleted(), os.stat('/mnt/file')[1:3], os.fstat(log.fileno())[1:3], os.access('/mnt/file', os.W_OK))",
             "mounts = lambda: open('/proc/self/mountinfo').read().count(' /mnt ')",
         ],
     );

@@ -17,6 +17,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::pagemap::{self, Query};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
+use dunlin_sys::procfs::special::Watch;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
 use dunlin_sys::stat_shim::MOUNT_CALL;
@@ -28,6 +29,9 @@ use std::os::fd::OwnedFd;
 
 /// The flags of a mapping that madvise(2) sets, each with its advice.
 const ADVICE: [(&[u8; 2], u64); 4] = [(b"rr", 1), (b"sr", 2), (b"dc", 10), (b"dd", 16)];
+
+const EPOLL_CTL_ADD: u64 = 1;
+const EPOLL_CTL_DEL: u64 = 2;
 
 /// What a descriptor is replaced by.
 pub enum Seat {
@@ -48,6 +52,10 @@ pub struct Seats {
     pub directory: Option<OwnedFd>,
     /// Its record locks on those files. The caller keeps rivals away, because a close(2) releases them.
     pub locks: Locks,
+    /// Each entry of an epoll set for one of those descriptors, with the descriptor of its set.
+    pub polled: Vec<(i32, Watch)>,
+    /// The listeners among them that are to name this process to their callers, each with its backlog.
+    pub listens: Vec<(i32, u32)>,
 }
 
 /// What becomes of the numbers of its files.
@@ -131,7 +139,17 @@ impl Halted {
             if has_changed {
                 shim.install(thread, &mut self.others, rights?)?;
             }
+            // Another process may share a set, and have changed its entry already.
+            let polled = control_sets(thread, EPOLL_CTL_DEL, seats.polled)?;
             let replaced = replace(thread, seats.descriptors, seats.mappings, seats.directory);
+            let added = control_sets(thread, EPOLL_CTL_ADD, polled.clone()).and_then(|it| match it == polled {
+                true => Ok(()),
+                false => Err(io::Error::other("an epoll set has refused a descriptor").into()),
+            });
+            let listen = |it: &(i32, u32)| thread.call(nr::LISTEN, &[it.0 as u64, it.1.into()]).map(drop);
+            let replaced = replaced
+                .and(added)
+                .and_then(|()| seats.listens.iter().try_for_each(listen));
             let (first, foothold) = thread.parts();
             if let Some(mut holder) = Holder::new(self.pid, first, foothold, seats.locks) {
                 holder.take()?;
@@ -156,6 +174,23 @@ impl Drop for Halted {
             .chain(self.others.drain(..))
             .for_each(|it| drop(it.end()));
     }
+}
+
+/// Returns the entries for which epoll_ctl(2) has succeeded.
+fn control_sets(
+    thread: &mut Injection<'_>,
+    operation: u64,
+    all: Vec<(i32, Watch)>,
+) -> Result<Vec<(i32, Watch)>, CaptureError> {
+    let ((first, foothold), mut done) = (thread.parts(), Vec::new());
+    for (set, entry) in all {
+        let mut script = Script::new(&foothold.arena);
+        let event = script.bytes(&[&entry.events.to_le_bytes()[..], &entry.data.to_le_bytes()].concat());
+        let arguments = [set as u64, operation, entry.number as u64, event.address];
+        let call = script.attempt("epoll_ctl", nr::EPOLL_CTL, &arguments);
+        done.extend((script.run(first)?.of(call) == 0).then_some((set, entry)));
+    }
+    Ok(done)
 }
 
 fn replace(

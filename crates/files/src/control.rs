@@ -214,6 +214,8 @@ pub enum VolumeOrder {
     Unwatched(Slot, u64),
     /// Another node has a watch in the volume.
     Watched,
+    /// The connect(2) of this node's programs to a socket file in the view waits while the connection lasts.
+    HoldCallers,
 }
 
 /// What a service must know of a volume.

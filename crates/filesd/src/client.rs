@@ -91,6 +91,7 @@ struct State {
     /// By thread of the daemon.
     expected: HashMap<u32, Expectation>,
     upkeep: upkeep::Upkeep,
+    callers: sockets::HeldCallers,
     /// How many times were made up for files that may have changed.
     false_times: u32,
 }

@@ -61,6 +61,7 @@ struct Visit {
     guards: Vec<(Arc<Server>, Guard)>,
     leader: Option<Leader>,
     bypass: Option<Arc<()>>,
+    callers: Option<Arc<()>>,
 }
 
 impl Visit {

@@ -479,7 +479,8 @@ pub(crate) fn cached_type(file: BorrowedFd<'_>) -> io::Result<FileType> {
     Ok(FileType::from_raw_mode(cached_stat(file)?.stx_mode.into()))
 }
 
-fn mount_of(file: &OwnedFd) -> io::Result<u64> {
+/// The ID of the mount that a file is on.
+pub fn mount_of(file: &OwnedFd) -> io::Result<u64> {
     Ok(statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id)
 }
 

@@ -5,12 +5,14 @@
 
 mod ahead;
 mod commands;
+mod deleted;
 mod handover;
 mod images;
 mod natives;
 mod paths;
 mod plain_mounts;
 mod plain_seats;
+mod renewals;
 mod returns;
 mod seats;
 mod switch;

@@ -8,6 +8,9 @@ use std::sync::Arc;
 
 impl View {
     pub(super) fn look_up(self: &Arc<Self>, caller: Caller, device: usize, at: EntryName, reply: fuser::ReplyEntry) {
+        if self.is_turned(caller, &at) {
+            return reply.error(fuser::Errno::ESTALE);
+        }
         let renames = self.caches.ledger().renames;
         let (directory, done) = (at.parent, replies::entry(device, Some((at.clone(), renames)), reply));
         let prefetched = self.caches.ledger().prefetched(&at, caller.thread);
@@ -22,7 +25,9 @@ impl View {
                 Some(rights.clone()),
                 FileCall::Lookup(at.clone()),
                 |view, result| {
-                    let result = view.guard(caller, &at, result);
+                    let result = view
+                        .guard(caller, &at, result)
+                        .and_then(|it| view.await_return(caller, &at, it));
                     let is_granted =
                         |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
                     let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found));

@@ -10,7 +10,7 @@ use super::callers::Caller;
 use super::{View, replies};
 use dunlin_files::control::{self, FileSet, SocketAct, SocketCall, SocketVerdict};
 use dunlin_files::local::awaited_call;
-use dunlin_files::wire::{EntryName, FIRST_SCAFFOLD, NodeAttributes};
+use dunlin_files::wire::{EntryName, FIRST_SCAFFOLD, FileAnswer, NodeAttributes};
 use dunlin_sys::nr::{self, open_flags};
 use dunlin_sys::stall::unless_stalled;
 use dunlin_sys::vmcopy::{self, Span};
@@ -20,6 +20,7 @@ use rustix::fs::FileType;
 use rustix::io::{Errno, Result};
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// The pause before the daemon is asked again, and between looks whether the caller is being killed.
@@ -45,7 +46,51 @@ pub(super) fn new_scaffold(lasts: Duration, reply: ReplyEntry) {
     reply.entry_with_ttls(&replies::FOR_EVER, &lasts, &scaffold(node), Generation(0));
 }
 
+/// The callers that wait while a volume returns to its plain directory.
+#[derive(Default)]
+pub(super) struct HeldCallers {
+    hold: Weak<()>,
+    /// The threads whose lookup of a name has failed once. The kernel repeats it before it walks the path again.
+    turned: Vec<(u32, EntryName)>,
+}
+
 impl View {
+    /// See [`VolumeOrder::HoldCallers`](control::VolumeOrder::HoldCallers).
+    pub fn hold_callers(&self) -> Arc<()> {
+        let hold = Arc::new(());
+        self.state().callers = HeldCallers {
+            hold: Arc::downgrade(&hold),
+            turned: Vec::new(),
+        };
+        hold
+    }
+
+    /// Holds the lookup of a socket file for connect(2). After ESTALE, the kernel walks the path again, and finds the plain directory.
+    pub(super) fn await_return(&self, caller: Caller, at: &EntryName, answer: FileAnswer) -> Result<FileAnswer> {
+        let is_socket = matches!(answer, FileAnswer::Node(it) if FileType::from_raw_mode(it.mode) == FileType::Socket);
+        let is_held = || self.state().callers.hold.strong_count() > 0;
+        if !is_socket || !is_held() || awaited_call(caller.thread as i32).is_none_or(|it| it.0 != nr::CONNECT) {
+            return Ok(answer);
+        }
+        // The daemon cannot stop a thread that waits here.
+        while is_held() && !caller.is_killed() && caller.dir().status().is_ok_and(|it| it.tracer == 0) {
+            std::thread::sleep(PAUSE / 4);
+        }
+        if !self.lanes.own_volume().is_some_and(|it| it.is_plain()) {
+            return Ok(answer);
+        }
+        self.undo(&answer);
+        self.state().callers.turned.push((caller.thread, at.clone()));
+        Err(Errno::STALE)
+    }
+
+    /// Whether a lookup is the second after that.
+    pub(super) fn is_turned(&self, caller: Caller, at: &EntryName) -> bool {
+        let turned = &mut self.state().callers.turned;
+        let place = turned.iter().position(|it| it.0 == caller.thread && it.1 == *at);
+        place.map(|it| turned.swap_remove(it)).is_some()
+    }
+
     /// If the caller connects or sends to this file or opens it as a pipe, returns when the daemon has prepared that. An error is that of
     /// the call.
     pub(super) fn before_use(&self, caller: Caller, node: u64, found: &NodeAttributes) -> Result<()> {

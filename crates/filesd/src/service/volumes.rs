@@ -26,7 +26,12 @@ impl Service {
         id: VolumeId,
         order: VolumeOrder,
         fd: Result<OwnedFd>,
-        Visit { leader, bypass, .. }: &mut Visit,
+        Visit {
+            leader,
+            bypass,
+            callers,
+            ..
+        }: &mut Visit,
         returned: &mut Option<OwnedFd>,
     ) -> io::Result<Fulfilled> {
         let volume = self.volume(id);
@@ -68,6 +73,7 @@ impl Service {
             VolumeOrder::AwaitHandover => volume?.await_handover(MOMENT),
             VolumeOrder::Bypass => *bypass = Some(volume?.bypass(false)?),
             VolumeOrder::BypassAtStart => *bypass = Some(volume?.bypass(true)?),
+            VolumeOrder::HoldCallers => *callers = Some(self.view(FileSet::Volume(id))?.hold_callers()),
             VolumeOrder::Unpin => self.view(FileSet::Volume(id))?.unpin_all(),
             VolumeOrder::CheckBypass => return volume?.check_bypass().map(Fulfilled::Number),
             VolumeOrder::Renumber => *returned = Some(volume?.renumber()?),

@@ -34,6 +34,11 @@ pub(super) struct ViewWish {
 }
 
 impl Volume {
+    /// Whether the programs of this node may use it without the view.
+    pub fn is_plain(&self) -> bool {
+        self.disk.is_plain()
+    }
+
     /// Whether a client has files open that programs without the view would not share with it.
     fn is_in_use(&self, server: &Server, is_at_start: bool) -> bool {
         match is_at_start {

@@ -4,7 +4,10 @@
 //! changes of its own node, so an instance that watches the file root stays there, and is [relayed].
 
 mod relayed;
+mod rewatch;
 mod search;
+
+pub use rewatch::rewatch;
 
 use crate::descriptors::file::missing;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};

@@ -70,6 +70,22 @@ impl Renumbering {
         found.map_or(Renumbered { own, shown, time }, |at| self.files[at])
     }
 
+    /// Shows each copy as its original was shown. A pair has the numbers of both on the disk, the original's first.
+    pub fn with_copies(self, all: impl Iterator<Item = (u64, u64)>) -> Renumbering {
+        let (mut originals, mut files) = (Vec::new(), Vec::new());
+        for (original, own) in all {
+            originals.push(original);
+            files.push(Renumbered {
+                own,
+                time: None,
+                ..self.of(original)
+            });
+        }
+        // The next file with the place of an original gets a new number.
+        files.extend(self.files.iter().filter(|it| !originals.contains(&it.own)));
+        Renumbering::new(files, self.offset)
+    }
+
     /// What a program sees that takes each number of this one through `between`, and then through `earlier`.
     pub fn before(&self, between: impl Fn(u64) -> u64, earlier: &Renumbering) -> Renumbering {
         let each = self.files.iter().map(|it| {

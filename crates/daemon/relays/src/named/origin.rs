@@ -113,18 +113,16 @@ pub(crate) fn number_of(error: &io::Error) -> i32 {
 }
 
 fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<NamedConnection> {
-    let file = match request.volume {
-        Some(volume) => super::volumes::server_file(relays, volume, request.file)?.ok_or(Errno::CONNREFUSED)?,
-        None => relays.roots.own_file(request.file)?,
+    let connect = |file: OwnedFd| {
+        let (relay, to) = ((request.id, from), SocketAddrUnix::new(proc_fd(&file))?);
+        connect_to(relays, relay, request.kind, &to, &request.rights, request.name.as_ref())
     };
-    connect_to(
-        relays,
-        (request.id, from),
-        request.kind,
-        &SocketAddrUnix::new(proc_fd(&file))?,
-        &request.rights,
-        request.name.as_ref(),
-    )
+    match request.volume {
+        Some(volume) => relays.roots.calling(volume, || {
+            connect(super::volumes::server_file(relays, volume, request.file)?.ok_or(Errno::CONNREFUSED)?)
+        }),
+        None => connect(relays.roots.own_file(request.file)?),
+    }
 }
 
 /// `relay` is the id of the new export, and the node of its proxy.

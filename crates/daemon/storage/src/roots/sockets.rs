@@ -6,9 +6,41 @@ use dunlin_files::link::WaitingCall;
 use dunlin_files::mount::Mounted;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::mutex::{IgnorePoison, lock};
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, RwLock, RwLockWriteGuard};
+use std::time::{Duration, Instant};
+
+/// How long a caller on another node may take from the lookup of a socket file to its connect(2).
+const CALLED_WITHIN: Duration = Duration::from_secs(10);
+
+/// What the callers of other nodes need while the listeners of a volume get new files.
+#[derive(Debug, Default)]
+pub(crate) struct Listeners {
+    turn: RwLock<()>,
+    /// The number of each former file, with the path of the new one from the top of the volume.
+    renewed: Mutex<Vec<(u64, PathBuf, Instant)>>,
+}
+
+impl Listeners {
+    /// Those callers wait while this lasts.
+    pub fn hold_callers(&self) -> RwLockWriteGuard<'_, ()> {
+        self.turn.write().ignore_poison()
+    }
+
+    pub fn note_renewed(&self, number: u64, within: PathBuf) {
+        lock(&self.renewed).push((number, within, Instant::now()));
+    }
+
+    fn renewed(&self, number: u64) -> Option<PathBuf> {
+        let mut all = lock(&self.renewed);
+        all.retain(|it| it.2.elapsed() < CALLED_WITHIN);
+        all.iter().rfind(|it| it.0 == number).map(|it| it.1.clone())
+    }
+}
 
 impl FileRoots {
     /// `take` gets each connect(2) and bind(2) in a view from now on. It must not block.
@@ -44,13 +76,33 @@ impl FileRoots {
         volume.find(&self.link()?, number, b"/")
     }
 
-    /// The files by which a socket of this node can be bound to a node of a volume (O_PATH): that of the view, and that of the disk.
+    /// The files by which a socket of this node can be bound to a node of a volume (O_PATH): that of the disk, that of the view, and
+    /// the one that has just taken its place.
     pub fn socket_files(self: &Arc<Self>, id: VolumeId, number: u64) -> impl Iterator<Item = OwnedFd> {
         let own = self
             .link()
             .and_then(|it| it.reclaim(&Order::Volume(id, VolumeOrder::ReclaimNode(number))));
         let viewed = std::iter::once_with(move || self.file_in_volume(id, number));
-        [own].into_iter().chain(viewed).flatten()
+        let renewed = std::iter::once_with(move || {
+            let within = self
+                .volume(id)?
+                .listeners
+                .renewed(number)
+                .ok_or(io::ErrorKind::NotFound)?;
+            let (how, resolve) = (
+                OFlags::PATH | OFlags::CLOEXEC,
+                ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+            );
+            Ok(openat2(self.directory_of(id)?, within, how, Mode::empty(), resolve)?)
+        });
+        [own].into_iter().chain(viewed).chain(renewed).flatten()
+    }
+
+    /// Calls `call` for a caller on another node, while no listener of this volume is replaced.
+    pub fn calling<T>(&self, id: VolumeId, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let volume = self.volume(id)?;
+        let _turn = volume.listeners.turn.read().ignore_poison();
+        call()
     }
 
     /// Whether the programs of this node use a volume without its view.

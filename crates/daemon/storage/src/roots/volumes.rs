@@ -52,6 +52,7 @@ pub(crate) struct VolumeMount {
     pub is_layer: bool,
     /// Whether the nest has that directory on top of the view.
     pub is_plain: AtomicBool,
+    pub listeners: super::sockets::Listeners,
     top: OnceLock<OwnedFd>,
 }
 
@@ -75,6 +76,7 @@ impl VolumeMount {
             is_layer: below.kind == "overlay" && below.point == path && path.starts_with(CONTAINERS),
             below: (below.device, below.top.join(rest)),
             is_plain: AtomicBool::new(mounted.found_at(nest.root(), &path).is_none()),
+            listeners: Default::default(),
             top: OnceLock::new(),
             mounted,
             path,

@@ -8,14 +8,17 @@ use dunlin_process::namespaces::has_own_users;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::{self, Descriptor};
-use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{FdInfo, LockKind};
 use dunlin_sys::procfs::maps::{self, Mapping, VmFlags};
 use dunlin_sys::procfs::mounts::{self, MountInfo};
 use dunlin_sys::socket::unix_name::file_of;
 use dunlin_sys::stat_shim::SWITCHED_OFF;
+use dunlin_sys::{nr, poll};
+use rustix::event::PollFlags;
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, StatxFlags, makedev, statx};
+use rustix::net::sockopt::{socket_acceptconn, socket_type};
+use rustix::net::{SocketType, getpeername};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -24,6 +27,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 const LOST: &str = "has a file of a mount that was removed";
 
@@ -55,7 +59,6 @@ pub(super) struct Held {
     /// The same from the top of the volume.
     pub within: PathBuf,
     pub inode: u64,
-    pub is_deleted: bool,
     pub mount: Shown,
 }
 
@@ -66,6 +69,9 @@ pub(super) struct User {
     pub descriptors: Vec<(Descriptor, FdInfo, Held)>,
     pub mappings: Vec<(Mapping, VmFlags, Held)>,
     pub directory: Option<Held>,
+    /// On the view: its listeners, each with the number of its file, and its inotify instances that watch a file there.
+    pub listeners: Vec<(Descriptor, u64)>,
+    pub instances: Vec<Descriptor>,
     /// The name of its mount namespace.
     pub namespace: PathBuf,
     /// The mounts by which its sandbox shows the volume.
@@ -82,6 +88,16 @@ impl User {
             .map(|it| &it.2)
             .chain(mapped)
             .chain(&self.directory)
+    }
+
+    /// The numbers of the files that it can write.
+    pub fn written(&self) -> impl Iterator<Item = u64> {
+        let open = self
+            .descriptors
+            .iter()
+            .filter(|it| it.1.flags & OFlags::ACCMODE.bits() != 0);
+        let mapped = self.mappings.iter().filter(|it| it.0.shared && it.1.contains(b"mw"));
+        open.map(|it| it.2.inode).chain(mapped.map(|it| it.2.inode))
     }
 
     /// Whether it has something that works between nodes only if all use the view.
@@ -217,7 +233,7 @@ impl<'a> Search<'a> {
             CWD,
             &link,
             AtFlags::STATX_DONT_SYNC,
-            StatxFlags::MNT_ID | StatxFlags::INO | StatxFlags::NLINK,
+            StatxFlags::MNT_ID | StatxFlags::INO,
         )
         .ok()?;
         (makedev(stat.stx_dev_major, stat.stx_dev_minor) == self.device).then_some(())?;
@@ -232,7 +248,6 @@ impl<'a> Search<'a> {
         Some(Held {
             within: self.within(self.side, mount, &path)?,
             inode: stat.stx_ino,
-            is_deleted: stat.stx_nlink == 0,
             mount: self.shown(namespace, mount),
             link,
             path,
@@ -247,13 +262,11 @@ impl<'a> Search<'a> {
     }
 
     /// Only a process on the view is asked this. One that stays on the plain directory [keeps the volume there](super::to_view).
-    fn stays_on_view(&self, host: i32, all: &[Descriptor]) -> Option<&'static str> {
+    fn stays_on_view(&self, host: i32) -> Option<&'static str> {
         let (dir, is_of_view) = (ProcDir::process(host), |file: holders::FileId| file.0 == self.device);
         let is_lost = |link: PathBuf| holders::identify(&link).is_some_and(is_of_view) && self.held(link).is_none();
         if !self.volume.is_layer && holders::identify(dir.path("exe")).is_some_and(is_of_view) {
             Some("executes a file there")
-        } else if all.iter().flat_map(watched_by).any(is_of_view) {
-            Some("watches a file there")
         } else if is_lost(dir.path("cwd")) {
             Some(LOST)
         } else {
@@ -261,9 +274,17 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn has_name(&self, socket: &Descriptor) -> bool {
-        let file = take_descriptor(socket.process, socket.number).and_then(|it| file_of(it.as_fd()));
-        file.is_ok_and(|it| self.held(proc_fd(&it)).is_some())
+    /// A socket that callers can find in the volume, with the number of its file. An accepted one only shows its listener's name.
+    fn named(&self, socket: &Descriptor) -> Option<(OwnedFd, u64)> {
+        let socket = take_descriptor(socket.process, socket.number).ok()?;
+        let link = file_of(socket.as_fd()).ok()?;
+        let (device, inode) = holders::identify(proc_fd(&link))?;
+        let is_ours = match self.side {
+            Side::View => device == self.device,
+            Side::Plain => self.held(proc_fd(&link)).is_some(),
+        };
+        let is_found = || socket_type(&socket) == Ok(SocketType::DGRAM) || getpeername(&socket).is_err();
+        (is_ours && is_found() && !is_deleted(&proc_fd(&link))).then_some((socket, inode))
     }
 
     /// Whether a thread waits in open(2) for the other end of a named pipe there.
@@ -303,12 +324,19 @@ impl<'a> Search<'a> {
         let (namespace, open) = (dir.link("ns/mnt").ok()?, Vec::from_iter(holders::descriptors(host)));
         let (all, mut obstacle) = (
             &self.namespaces.get(&namespace)?.1,
-            is_view.then(|| self.stays_on_view(host, &open)).flatten(),
+            is_view.then(|| self.stays_on_view(host)).flatten(),
         );
-        let mut descriptors = Vec::new();
+        let (mut descriptors, mut listeners, mut instances) = (Vec::new(), Vec::new(), Vec::new());
         for it in open {
-            if it.kind == FileType::Socket && self.has_name(&it) {
-                obstacle = Some("has a unix socket there");
+            if it.kind == FileType::Socket
+                && let Some((socket, file)) = self.named(&it)
+            {
+                match is_view && socket_acceptconn(socket) == Ok(true) {
+                    true => listeners.push((it, file)),
+                    false => obstacle = Some("has a unix socket there"),
+                }
+            } else if is_view && watched_by(&it).iter().any(|it| it.0 == self.device) {
+                instances.push(it);
             } else if it.file.0 == self.device
                 && let Some((file, info)) = self.held(it.link()).zip(it.info())
             {
@@ -316,9 +344,6 @@ impl<'a> Search<'a> {
                     obstacle = Some("has a named pipe open there");
                 } else if info.locks.iter().any(|it| it.kind == LockKind::Lease) {
                     obstacle = Some("has a lease of a file there");
-                } else if is_view && file.is_deleted && self.is_sandbox(&file.mount.namespace) {
-                    // The server's file would have the flags and the path of the nest's mount.
-                    obstacle = Some("has a deleted file there, in a mount namespace of its own");
                 }
                 descriptors.push((it, info, file));
             } else if is_view
@@ -378,6 +403,8 @@ impl<'a> Search<'a> {
         if descriptors.is_empty()
             && mappings.is_empty()
             && directory.is_none()
+            && listeners.is_empty()
+            && instances.is_empty()
             && mounts.is_empty()
             && obstacle.is_none()
             && !self.is_member(host)
@@ -401,11 +428,23 @@ impl<'a> Search<'a> {
             descriptors,
             mappings,
             directory,
+            listeners,
+            instances,
             namespace,
             mounts,
             obstacle,
         })
     }
+}
+
+/// Whether a caller or an event waits in a listener or an inotify instance. Neither can be put into another queue.
+pub(super) fn has_queue(it: &OwnedFd) -> bool {
+    poll::until(it, PollFlags::IN, Instant::now()).unwrap_or(true)
+}
+
+/// Whether the file that a link leads to is known to have no name. No server is asked.
+pub(super) fn is_deleted(link: &Path) -> bool {
+    statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::NLINK).is_ok_and(|it| it.stx_nlink == 0)
 }
 
 /// Whether one of these processes has a directory, a watch, a socket or a part of the view as a mount. The server knows of its open files.

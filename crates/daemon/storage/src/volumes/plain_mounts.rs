@@ -2,26 +2,19 @@
 
 use super::natives::{Search, Shown, User};
 use super::plain_seats::Reopener;
-use super::switch::{Refusal, Switch, place_of};
+use super::renewals::Renewals;
+use super::switch::{Refusal, Switch, in_sandboxes, place_of};
 use dunlin_checkpoint::reseat::{Halted, Places, Seats};
 use dunlin_files::mount::{replace, replace_root, stack, take_off};
 use dunlin_process::files::sandbox::{mount_of, mounts_of};
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_sys::procfs::mounts::MountInfo;
-use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
 type Users = [(Halted, User)];
-
-fn in_sandboxes(all: &Users) -> impl Iterator<Item = &Shown> {
-    let mut seen = BTreeSet::new();
-    all.iter()
-        .filter(move |it| seen.insert(&it.1.namespace))
-        .flat_map(|it| &it.1.mounts)
-}
 
 impl Switch<'_> {
     /// The top of a mount of the view (O_PATH), and its node.
@@ -34,21 +27,29 @@ impl Switch<'_> {
         ))
     }
 
+    fn uncover_mount(&self, mount: &Shown, search: &Search<'_>, reopener: &mut Reopener<'_>) -> io::Result<()> {
+        let ((place, node), namespace) = (self.top_of(mount, search)?, search.namespace(&mount.namespace)?);
+        match (mount.covers_twin, search.is_sandbox(&mount.namespace)) {
+            (true, _) => take_off(&place, namespace)?,
+            (false, true) => replace(&reopener.prepare_mount(mount, node)?, (&place, namespace))?,
+            (false, false) => stack(&reopener.prepare_mount(mount, node)?, (&place, namespace))?,
+        }
+        self.volume.is_plain.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
     /// Returns what each user is to get. After an error, the volume must go back to the view.
     pub(super) fn uncover(
         &self,
-        search: &mut Search<'_>,
-        all: &Users,
+        (all, search): (&Users, &mut Search<'_>),
         reopener: &mut Reopener<'_>,
+        renewals: &mut Renewals,
     ) -> Result<Vec<(Seats, Places)>, Refusal> {
-        for mount in search.outer_mounts().iter().chain(in_sandboxes(all)) {
-            let ((place, node), namespace) = (self.top_of(mount, search)?, search.namespace(&mount.namespace)?);
-            match (mount.covers_twin, search.is_sandbox(&mount.namespace)) {
-                (true, _) => take_off(&place, namespace)?,
-                (false, true) => replace(&reopener.prepare_mount(mount, node)?, (&place, namespace))?,
-                (false, false) => stack(&reopener.prepare_mount(mount, node)?, (&place, namespace))?,
-            }
-            self.volume.is_plain.store(true, Ordering::Relaxed);
+        // Only the other mounts have callers that still run.
+        in_sandboxes(all).try_for_each(|it| self.uncover_mount(it, search, reopener))?;
+        renewals.make(self, (all, search), reopener)?;
+        for mount in search.outer_mounts() {
+            self.uncover_mount(&mount, search, reopener)?;
         }
         let mut others = self.of.programs();
         others.retain(|(pid, _)| all.iter().all(|it| it.1.pid != *pid));
@@ -56,28 +57,23 @@ impl Switch<'_> {
         if let Some(late) = self.users(search, others)?.first() {
             return Err(self.unfit(late.pid, "has only just begun to"));
         }
-        Ok(all
-            .iter()
-            .map(|it| reopener.seats(&it.1, search))
-            .collect::<io::Result<_>>()?)
+        Ok(seats_of((all, search), reopener, renewals)?)
     }
 
     /// The same for the overlay of a container. There is no way back, so all is opened before the first mount changes.
     pub(super) fn enter_layer(
         &self,
-        search: &Search<'_>,
-        all: &Users,
+        (all, search): (&Users, &Search<'_>),
         reopener: &mut Reopener<'_>,
-    ) -> io::Result<Vec<(Seats, Places)>> {
+        renewals: &mut Renewals,
+    ) -> Result<Vec<(Seats, Places)>, Refusal> {
         let mut changes = Vec::new();
         for mount in in_sandboxes(all) {
             let (place, node) = self.top_of(mount, search)?;
             changes.push((mount, place, reopener.prepare_mount(mount, node)?));
         }
-        let seats = all
-            .iter()
-            .map(|it| reopener.seats(&it.1, search))
-            .collect::<io::Result<_>>()?;
+        renewals.make(self, (all, search), reopener)?;
+        let seats = seats_of((all, search), reopener, renewals)?;
         changes.sort_by_key(|it| it.0.point.parent().is_none());
         for (mount, place, tree) in changes {
             let namespace = search.namespace(&mount.namespace)?;
@@ -88,6 +84,18 @@ impl Switch<'_> {
         }
         Ok(seats)
     }
+}
+
+fn seats_of(
+    (all, search): (&Users, &Search<'_>),
+    reopener: &mut Reopener<'_>,
+    renewals: &Renewals,
+) -> io::Result<Vec<(Seats, Places)>> {
+    let each = all.iter().map(|(_, user)| {
+        let (mut seats, places) = reopener.seats(user, search)?;
+        renewals.seat(user.host, &mut seats).map(|()| (seats, places))
+    });
+    each.collect()
 }
 
 /// The points of the visible mounts that lie directly in the root's.

@@ -1,6 +1,7 @@
 //! Opens the files in the plain directory that replace those which stopped processes have of the view.
 
-use super::natives::{Held, Search, Shown, User};
+use super::deleted::DeletedFiles;
+use super::natives::{Held, Search, Shown, User, is_deleted};
 use super::seats::access_for;
 use super::switch::place_of;
 use crate::roots::VolumeMount;
@@ -10,7 +11,7 @@ use dunlin_files::link::Link;
 use dunlin_files::wire::RangeLock;
 use dunlin_process::descriptors::{FileLock, LockKind};
 use dunlin_process::files::sandbox::open_same;
-use dunlin_process::files::{proc_fd, reopen};
+use dunlin_process::files::{identify, mount_of, proc_fd, reopen};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::foothold::take_descriptor;
@@ -18,9 +19,10 @@ use dunlin_sys::holders::Descriptor;
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{self, FdInfo};
-use rustix::fs::{self, AtFlags, FileType, FlockOperation, OFlags, RawDir, SeekFrom, StatxFlags};
+use rustix::fs::{self, FileType, FlockOperation, Mode, OFlags, RawDir, ResolveFlags, SeekFrom};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -43,6 +45,7 @@ pub(super) struct Reopener<'a> {
     descriptors: BTreeMap<(i32, i32), (u64, Vec<RangeLock>)>,
     /// The top of each new mount, by its namespace and its point.
     tops: BTreeMap<(PathBuf, PathBuf), OwnedFd>,
+    pub deleted: DeletedFiles,
 }
 
 struct Description {
@@ -53,7 +56,7 @@ struct Description {
 
 impl<'a> Reopener<'a> {
     pub fn new(id: VolumeId, volume: &'a VolumeMount, top: &'a OwnedFd, link: Link) -> Reopener<'a> {
-        let (nodes, synced, descriptions, descriptors, tops) = Default::default();
+        let (nodes, synced, descriptions, descriptors, tops, deleted) = Default::default();
         Reopener {
             id,
             volume,
@@ -64,6 +67,7 @@ impl<'a> Reopener<'a> {
             descriptions,
             descriptors,
             tops,
+            deleted,
         }
     }
 
@@ -73,13 +77,40 @@ impl<'a> Reopener<'a> {
             .reclaim(&Order::Volume(self.id, VolumeOrder::ReclaimNode(number)))
     }
 
+    /// The present path of such a file, from the top of the volume.
+    pub fn within(&self, file: &OwnedFd) -> io::Result<PathBuf> {
+        let (path, top) = (
+            std::fs::read_link(proc_fd(file))?,
+            std::fs::read_link(proc_fd(self.top))?,
+        );
+        Ok(Path::new("/").join(path.strip_prefix(top).map_err(io::Error::other)?))
+    }
+
+    /// The directory of such a file (O_PATH) on a mount that has the path which this user knows, and the name in it.
+    pub fn place_for(&mut self, user: &User, file: &OwnedFd, search: &Search<'_>) -> io::Result<(OwnedFd, OsString)> {
+        let within = self.within(file)?;
+        let (above, name) = within.parent().zip(within.file_name()).ok_or(io::ErrorKind::NotFound)?;
+        let (top, part) = match user.mounts.iter().find(|it| above.starts_with(&it.part)) {
+            Some(mount) => (self.top_of(mount, search)?, &*mount.part),
+            None if search.is_sandbox(&user.namespace) => return Err(io::Error::other("no path leads to it")),
+            None => (self.top, Path::new("/")),
+        };
+        let (rest, resolve) = (
+            Path::new(".").join(above.strip_prefix(part).map_err(io::Error::other)?),
+            ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV,
+        );
+        let directory = fs::openat2(top, rest, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?;
+        Ok((directory, name.into()))
+    }
+
     /// Changes nothing for the process. An error completes the sentence "it uses the view, and".
-    pub fn examine(&mut self, user: &User) -> io::Result<()> {
-        let is_deleted = |file: &OwnedFd| fs::fstat(file).is_ok_and(|it| it.st_nlink == 0);
+    pub fn examine(&mut self, user: &User, search: &Search<'_>) -> io::Result<()> {
         for file in user.files() {
             if !self.nodes.contains_key(&file.inode) {
                 self.nodes.insert(file.inode, self.node(file.inode)?);
             }
+            let is_of_sandbox = search.is_sandbox(&file.mount.namespace);
+            self.deleted.examine(file, &self.nodes[&file.inode], is_of_sandbox)?;
         }
         for (mapping, flags, file) in &user.mappings {
             if access_for(mapping, flags) == OFlags::RDWR && self.synced.insert(file.inode) {
@@ -89,7 +120,7 @@ impl<'a> Reopener<'a> {
         for (it, info, file) in &user.descriptors {
             match info.flags & OFlags::PATH.bits() {
                 0 => self.examine_description(user, it, info)?,
-                _ if is_deleted(&self.nodes[&file.inode]) => {
+                _ if is_deleted(&proc_fd(&self.nodes[&file.inode])) => {
                     return Err(io::Error::other("names a deleted file there"));
                 }
                 _ => {}
@@ -148,7 +179,7 @@ impl<'a> Reopener<'a> {
     pub fn seats(&mut self, user: &User, search: &Search<'_>) -> io::Result<(Seats, Places)> {
         let (mut seats, mut places) = (Seats::default(), Places::default());
         for mount in search.mounts_in(&user.namespace) {
-            places.mounts.insert(mount_id(self.top_of(&mount, search)?)?);
+            places.mounts.insert(mount_of(self.top_of(&mount, search)?)?);
         }
         for (it, info, file) in &user.descriptors {
             let (flags, found) = (
@@ -196,25 +227,29 @@ impl<'a> Reopener<'a> {
         Ok(match within.strip_prefix(&file.mount.part) {
             // A mount may show a single file.
             Ok(rest) if rest.as_os_str().is_empty() => {
-                Some(top.try_clone()?).filter(|it| identity(it) == identity(&own))
+                Some(top.try_clone()?).filter(|it| identify(proc_fd(it)) == identify(proc_fd(&own)))
             }
             rest => rest.ok().and_then(|rest| open_same(top, rest, &own)),
         })
     }
 
-    /// The same under any name, because another node may have renamed it. A deleted file is on the server's mount.
+    /// The same under any name, because another node may have renamed it. A deleted file is a copy, or on the server's mount.
     fn find(&mut self, file: &Held, search: &Search<'_>, places: &mut Places) -> io::Result<OwnedFd> {
         let (own, mut found) = (
             self.nodes[&file.inode].try_clone()?,
             self.at_path(file, &file.within, search)?,
         );
         if found.is_none()
-            && let Ok(present) = std::fs::read_link(proc_fd(&own))?.strip_prefix(std::fs::read_link(proc_fd(self.top))?)
+            && let Ok(present) = self.within(&own)
         {
-            found = self.at_path(file, &Path::new("/").join(present), search)?;
+            found = self.at_path(file, &present, search)?;
+        }
+        if found.is_none() && self.deleted.needs_copy(file.inode) {
+            let top = self.top_of(&file.mount, search)?.try_clone()?;
+            found = Some(self.deleted.copy(file.inode, &own, &top)?);
         }
         if let Some(found) = found {
-            places.mounts.insert(mount_id(&found)?);
+            places.mounts.insert(mount_of(&found)?);
             return Ok(found);
         }
         if search.is_sandbox(&file.mount.namespace) {
@@ -263,14 +298,6 @@ fn pass(locks: &[fdinfo::Lock], from: &OwnedFd, to: &OwnedFd) {
             tracing::error!(%error, "a process outside the nest has taken the lock of a file in a volume");
         }
     }
-}
-
-fn identity(file: &OwnedFd) -> Option<(u64, u64)> {
-    fs::fstat(file).ok().map(|it| (it.st_dev, it.st_ino))
-}
-
-fn mount_id(file: &OwnedFd) -> io::Result<u64> {
-    Ok(fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID)?.stx_mnt_id)
 }
 
 /// A listing that has begun is at its end, because its offset means nothing to the disk.

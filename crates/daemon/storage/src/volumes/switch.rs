@@ -1,13 +1,18 @@
 //! Stops the users of a volume, for a change between its plain directory and its view.
 
 use super::Volumes;
-use super::natives::{Search, Shown, Side, User};
+use super::natives::{Search, Shown, Side, User, has_queue};
 use crate::roots::VolumeMount;
 use dunlin_checkpoint::reseat::{self, Halted, Ways};
+use dunlin_files::control::{Order, VolumeOrder};
+use dunlin_files::link::Link;
+use dunlin_peers::timers;
 use dunlin_process::files::relative;
 use dunlin_process::files::sandbox::enter;
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::holders::Descriptor;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace;
@@ -15,13 +20,15 @@ use dunlin_tasks::EXAMINATION;
 use dunlin_tasks::processes::census;
 use rustix::fs::{self, Mode, OFlags, ResolveFlags};
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
 
 /// How often the processes are searched for users that were forked since the last search.
 const MAX_SEARCHES: usize = 8;
+/// How long a server may take to accept its last callers.
+const ACCEPTED_WITHIN: Duration = Duration::from_millis(200);
 
 /// Why programs have not changed.
 pub(super) enum Refusal {
@@ -46,6 +53,8 @@ pub(super) struct Switch<'a> {
     /// The processes that the caller has reserved.
     own: &'a [(Pid, i32)],
     reserved: BTreeSet<Pid>,
+    /// The callers of the view's sockets wait while it lasts.
+    callers: Option<Link>,
 }
 
 impl Volumes {
@@ -90,6 +99,7 @@ impl Volumes {
             from,
             own,
             reserved: BTreeSet::new(),
+            callers: None,
         };
         let done = ptrace::as_tracer(ptrace::BRIEF_TRACER, || act(&mut switch));
         lock(&self.tasks.busy).retain(|pid, by| by.nonce != EXAMINATION || !switch.reserved.contains(pid));
@@ -155,10 +165,15 @@ impl<'a> Switch<'a> {
                     return Err(self.unfit(user.pid, "one of its stat(2) calls cannot be patched"));
                 }
             }
-            // A parent in vfork(2) stops only if its child runs.
-            new.sort_by_cached_key(|it| ProcDir::process(it.host).stat().map_or(0, |it| it.start_time));
-            for User { pid, host, .. } in new {
+            // A server stops after its callers. A parent in vfork(2) stops only if its child runs.
+            let started = |host| ProcDir::process(host).stat().map_or(0, |it| it.start_time);
+            new.sort_by_cached_key(|it| (!it.listeners.is_empty(), started(it.host)));
+            for User {
+                pid, host, listeners, ..
+            } in new
+            {
                 self.reserve(pid, host)?;
+                listeners.iter().try_for_each(|it| self.empty_listener(pid, &it.0))?;
                 match Halted::stop(pid, host) {
                     Err(_) if ProcDir::process(host).is_ending() => continue,
                     Err(error) if ProcDir::process(host).status().is_ok_and(|it| it.tracer != 0) => {
@@ -170,6 +185,19 @@ impl<'a> Switch<'a> {
             }
         }
         Err(Refusal::Passing("its users keep forking".into()))
+    }
+
+    /// Holds new callers, and lets the server accept the others.
+    fn empty_listener(&mut self, pid: Pid, listener: &Descriptor) -> Result<(), Refusal> {
+        if self.callers.is_none() {
+            let link = self.callers.insert(self.of.roots.link()?);
+            link.tell(&Order::Volume(self.id, VolumeOrder::HoldCallers), None)?;
+        }
+        let is_empty = || !take_descriptor(listener.process, listener.number).is_ok_and(|it| has_queue(&it));
+        match timers::wait_until(ACCEPTED_WITHIN, ACCEPTED_WITHIN / 200, is_empty) {
+            true => Ok(()),
+            false => Err(self.unfit(pid, "does not accept the callers of its unix socket")),
+        }
     }
 
     fn reserve(&mut self, pid: Pid, host: i32) -> Result<(), Refusal> {
@@ -186,16 +214,12 @@ impl<'a> Switch<'a> {
     }
 }
 
-/// One user of each sandbox that shows the volume, with its namespace.
-pub(super) fn sandboxes(all: &[(Halted, User)]) -> io::Result<Vec<(&User, File)>> {
+/// The mounts by which the sandboxes of these users show the volume.
+pub(super) fn in_sandboxes(all: &[(Halted, User)]) -> impl Iterator<Item = &Shown> {
     let mut seen = BTreeSet::new();
-    let first = all
-        .iter()
-        .map(|it| &it.1)
-        .filter(|it| !it.mounts.is_empty() && seen.insert(&it.namespace));
-    first
-        .map(|it| Ok((it, File::open(ProcDir::process(it.host).path("ns/mnt"))?)))
-        .collect()
+    all.iter()
+        .filter(move |it| seen.insert(&it.1.namespace))
+        .flat_map(|it| &it.1.mounts)
 }
 
 /// What the point of a mount leads to now (O_PATH).

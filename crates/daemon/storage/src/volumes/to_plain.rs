@@ -3,6 +3,7 @@
 use super::Volumes;
 use super::natives::is_watched_for_relay;
 use super::plain_seats::Reopener;
+use super::renewals::Renewals;
 use super::switch::{Refusal, Switch};
 use dunlin_checkpoint::reseat::{Numbering, Return};
 use dunlin_files::control::{Order, VolumeOrder};
@@ -36,7 +37,9 @@ impl Switch<'_> {
             return Err(Refusal::Lasting("it has too many files for so many processes".into()));
         }
         if is_watched_for_relay(self.volume) {
-            return Err(Refusal::Lasting("a program watches one of its files".into()));
+            return Err(Refusal::Lasting(
+                "a relayed inotify instance watches one of its files".into(),
+            ));
         }
         if let Some(node) = self.of.other_user(self.id) {
             return Err(Refusal::Passing(format!(
@@ -53,6 +56,7 @@ impl Switch<'_> {
     pub(super) fn go_to_plain(&mut self, stage: &mut Stage) -> Result<(), Refusal> {
         self.check_return()?;
         *stage = Stage::Stopping;
+        let _callers = self.volume.listeners.hold_callers();
         let mut all = self.halt()?;
         let (halted_at, mut search) = (Instant::now(), self.search()?);
         let mut reopener = Reopener::new(self.id, self.volume, &self.top, self.of.roots.link()?);
@@ -63,22 +67,31 @@ impl Switch<'_> {
                 return Err(self.unfit(user.pid, "its seccomp filter forbids statx(2) or a move"));
             }
             search.meet(user.host)?;
-            reopener.examine(user).map_err(|why| self.unfit(user.pid, why))?;
+            reopener
+                .examine(user, &search)
+                .map_err(|why| self.unfit(user.pid, why))?;
         }
+        let mut renewals = Renewals::examine(self, &all, &reopener)?;
         let bypass = self.of.announce_bypass(self.id, VolumeOrder::Bypass)?;
         let seats = match self.volume.is_layer {
-            true => self.enter_layer(&search, &all, &mut reopener)?,
+            true => self.enter_layer((&all, &search), &mut reopener, &mut renewals)?,
             false => {
                 *stage = Stage::Changing;
-                self.uncover(&mut search, &all, &mut reopener)?
+                self.uncover((&all, &mut search), &mut reopener, &mut renewals)?
             }
         };
-        let mut numbers = Return::new(self.ways()?, renumber(self.id, &bypass)?);
+        let renumbering = renumber(self.id, &bypass)?.with_copies(reopener.deleted.inodes());
+        let mut numbers = Return::new(self.ways()?, renumbering);
+        renewals.commit(self.volume);
         reopener.pass_locks();
         let (processes, mut failure) = (all.len(), Ok(()));
         // None runs before all have their locks again.
         for ((halted, user), (seats, places)) in all.iter_mut().zip(seats) {
-            if numbers.keeps_numbers() && user.files().next().is_none() && !self.volume.is_layer {
+            if numbers.keeps_numbers()
+                && user.files().next().is_none()
+                && seats.descriptors.is_empty()
+                && !self.volume.is_layer
+            {
                 continue;
             }
             let done = halted.reseat(seats, Numbering::Plain(&mut numbers, places), &self.of.tasks.installer);

@@ -3,7 +3,7 @@
 use super::Volumes;
 use super::natives::{Search, Shown, Side};
 use super::seats::Usher;
-use super::switch::{Refusal, Switch, place_of, sandboxes};
+use super::switch::{Refusal, Switch, in_sandboxes, place_of};
 use crate::roots::VolumeMount;
 use dunlin_checkpoint::reseat::Numbering;
 use dunlin_files::control::VolumeOrder;
@@ -13,7 +13,6 @@ use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -117,23 +116,22 @@ impl Volumes {
 impl Switch<'_> {
     fn go_to_view(&mut self) -> Result<(), Refusal> {
         let mut all = self.halt()?;
-        let (processes, halted_at, search) = (all.len(), Instant::now(), self.search()?);
+        let (processes, halted_at, mut search) = (all.len(), Instant::now(), self.search()?);
         let mut usher = Usher::new(self.id, self.volume, &self.top, self.of.roots.link()?);
         for (_, user) in &all {
+            search.meet(user.host)?;
             usher
                 .lend(user)
                 .map_err(|error| Refusal::Lasting(format!("the files of process {}: {error}", user.pid)))?;
         }
         let (outer, mounted) = (search.outer_mounts(), &self.volume.mounted);
-        let cover =
-            |it: &Shown, namespace: BorrowedFd<'_>| mounted.cover_again(&it.part, &place_of(it, namespace)?, namespace);
-        outer
-            .iter()
-            .try_for_each(|it| cover(it, search.namespace(&it.namespace)?))?;
+        let cover = |it: &Shown| {
+            let namespace = search.namespace(&it.namespace)?;
+            mounted.cover_again(&it.part, &place_of(it, namespace)?, namespace)
+        };
+        outer.iter().try_for_each(cover)?;
         self.volume.is_plain.store(false, Ordering::Relaxed);
-        for (user, namespace) in sandboxes(&all)? {
-            user.mounts.iter().try_for_each(|it| cover(it, namespace.as_fd()))?;
-        }
+        in_sandboxes(&all).try_for_each(cover)?;
         let ways = self.ways()?;
         // A process that ran on would slow the change of the others.
         for (halted, user) in &mut all {

@@ -35,7 +35,8 @@ impl Volumes {
 
     fn repeat(&self, id: VolumeId, all: &[Echo]) -> io::Result<bool> {
         let volume = self.roots.volume(id)?;
-        if lock(&self.watched).get(&id).is_none_or(|at| at.elapsed() > WATCHED_FOR) {
+        // The answer to a mere question may stop the programs of the owner.
+        if all.is_empty() || lock(&self.watched).get(&id).is_none_or(|at| at.elapsed() > WATCHED_FOR) {
             let device = volume.mounted.device;
             if !is_watched_for_relay(&volume) && !self.programs().iter().any(|it| has_watch(it.1, device)) {
                 return Ok(false);

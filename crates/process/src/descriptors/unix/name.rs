@@ -99,6 +99,21 @@ pub struct SocketFile {
 }
 
 impl SocketFile {
+    pub(super) fn of(file: &OwnedFd, path: Vec<u8>) -> io::Result<SocketFile> {
+        let (stat, mut acl) = (rustix::fs::fstat(file)?, vec![0; MAX_ACL_BYTES]);
+        let length = match getxattr(proc_fd(file), ACL, &mut acl[..]) {
+            Err(Errno::NODATA | Errno::OPNOTSUPP) => 0,
+            length => length?,
+        };
+        Ok(SocketFile {
+            path,
+            id: FileId(stat.st_dev, stat.st_ino),
+            mode: stat.st_mode & 0o7777,
+            owner: Some((stat.st_uid, stat.st_gid)),
+            acl: acl[..length].to_vec(),
+        })
+    }
+
     /// Fails if the process could not give the hidden file its name after the commit.
     fn check_renaming(&self, directory: &OwnedFd, rights: &Rights) -> io::Result<()> {
         const CAP_FOWNER: u64 = 1 << 3;
@@ -115,7 +130,7 @@ impl SocketFile {
 
     /// Gives the file of a new socket the ACL and the owner. The file is reached through the socket, so the user cannot
     /// put another one in its place.
-    fn give_away(&self, socket: &OwnedFd, rights: &Rights) -> io::Result<()> {
+    pub(super) fn give_away(&self, socket: &OwnedFd, rights: &Rights) -> io::Result<()> {
         let file = file_of(socket.as_fd())?;
         if !self.acl.is_empty() {
             rights.lend(|| setxattr(proc_fd(&file), ACL, &self.acl, XattrFlags::empty()))??;
@@ -218,20 +233,9 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
             }
         },
     };
-    let mut acl = vec![0; MAX_ACL_BYTES];
-    let length = match getxattr(proc_fd(&file), ACL, &mut acl[..]) {
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => 0,
-        length => length?,
-    };
     Ok(Ok(Some(UnixName {
         address: address.to_vec(),
-        file: Some(SocketFile {
-            path,
-            id: FileId(stat.st_dev, stat.st_ino),
-            mode: stat.st_mode & 0o7777,
-            owner: Some((stat.st_uid, stat.st_gid)),
-            acl: acl[..length].to_vec(),
-        }),
+        file: Some(SocketFile::of(&file, path)?),
         original,
         served: None,
     })))

@@ -1,0 +1,132 @@
+//! Listeners and inotify instances are made anew when their volume returns to the plain directory, and nobody notices.
+
+use super::plain::{KINDS, until_plain};
+use super::{DATA, agent, move_with_volume, shell};
+use crate::file_root::does;
+use crate::support::agent::Agent;
+use crate::support::disks::Disks;
+use crate::support::{Workshop, until};
+use dunlin_lab::{Lab, Options};
+
+/// Teaches an agent `pin()`, after which its volume stays on the view until `unpin()`.
+const PIN: [&str; 2] = [
+    "def pin(): global listing; listing = os.open('.', os.O_RDONLY); libc.getdents64(listing, room, 24)",
+    "unpin = lambda: os.close(listing)",
+];
+
+fn resident(lab: &Lab, workshop: &Workshop) -> Agent {
+    let mut it = agent(lab, "n1", workshop, &[DATA]);
+    does(&mut it, &KINDS);
+    does(&mut it, &PIN);
+    does(
+        &mut it,
+        &[&format!(
+            "import select, struct, threading; os.chdir('{DATA}'); log = open('log', 'wb', 0)"
+        )],
+    );
+    it
+}
+
+#[test]
+fn a_busy_server_returns_and_loses_no_caller() {
+    let (lab, workshop) = (
+        Lab::up("plain-serve", &Options::default()),
+        Workshop::new("plain-serve"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut server = resident(&lab, &workshop);
+    does(
+        &mut server,
+        &[
+            "os.mkdir('run'); s = socket.socket(socket.AF_UNIX); s.bind('run/socket'); s.listen(77); s.setblocking(False)",
+            "os.chmod('run/socket', 0o662); os.chown('run/socket', 12, 34)",
+            "events = select.epoll(); events.register(s, select.EPOLLIN)",
+            "def serve(): events.poll(); it = s.accept()[0]; it.sendall(it.recv(9).upper()); it.close(); return True",
+            "threading.Thread(target=lambda: list(iter(serve, False)), daemon=True).start()",
+            "state = lambda: (s.getsockname(), os.get_blocking(s.fileno()), os.listdir('run'), [os.stat('run/socket')[it] for it in (0, 4, 5)])",
+        ],
+    );
+    let state = server.ask("state()");
+    for node in ["n2", "n3"] {
+        does(&mut server, &["pin()"]);
+        move_with_volume(&lab, server.pid, node);
+        let (mut client, _run) = Agent::start_on(&lab, node, &workshop, node);
+        does(
+            &mut client,
+            &[
+                "import struct, threading; answers = []; goes_on = True",
+                &format!(
+                    "def call(): it = socket.socket(socket.AF_UNIX); return it.connect_ex('{DATA}/run/socket') or (it.send(b'ping'), it.recv(9), struct.unpack('3i', it.getsockopt(1, socket.SO_PEERCRED, 12))[0])"
+                ),
+                "callers = [threading.Thread(target=lambda: [answers.append(call()) for _ in iter(lambda: goes_on, False)]) for _ in range(6)]",
+                "[it.start() for it in callers]",
+            ],
+        );
+        until("the server is busy", || client.ask("len(answers) > 100") == "True");
+        does(&mut server, &["unpin()"]);
+        until_plain(&mut server);
+        let alive = client.ask("[it.is_alive() for it in callers] == [True] * 6");
+        does(&mut client, &["goes_on = False; [it.join() for it in callers]"]);
+        assert_eq!(alive, "True", "{node}");
+        assert_eq!(
+            client.ask("{it if type(it) is int else it[1] for it in answers}"),
+            "{b'PING'}"
+        );
+        assert_eq!(client.ask("call()"), format!("(4, b'PING', {})", server.pid));
+        assert_eq!(server.ask("state()"), state, "{node}");
+    }
+}
+
+#[test]
+fn watches_return_with_their_numbers_and_report_nothing_else() {
+    let (lab, workshop) = (
+        Lab::up("plain-watch", &Options::default()),
+        Workshop::new("plain-watch"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = resident(&lab, &workshop);
+    does(
+        &mut it,
+        &[
+            "os.mkdir('below'); fd = libc.inotify_init1(os.O_NONBLOCK); watch = lambda path: libc.inotify_add_watch(fd, path, 0xfc6)",
+            "libc.inotify_rm_watch(fd, watch(b'log')); os.read(fd, 99); libc.inotify_add_watch(fd, b'.', 0xc0); watch(b'below')",
+            "events = select.epoll(); events.register(fd, select.EPOLLIN)",
+            "def take(): it = os.read(fd, 999); return struct.unpack_from('iI', it), it[16:].strip(b'\\0')",
+        ],
+    );
+    for (round, node) in ["n2", "n3", "n1"].into_iter().enumerate() {
+        move_with_volume(&lab, it.pid, node);
+        until_plain(&mut it);
+        assert_eq!(it.ask("events.poll(0) and take()"), "[]", "{node}");
+        for author in ["n1", "n2"] {
+            shell(&lab, author, &format!("mkdir {DATA}/below/{node}{author}"));
+            let made = format!("((3, {}), b'{node}{author}')", 0x4000_0100);
+            assert_eq!(it.ask("events.poll(20) and take()"), made);
+        }
+        assert_eq!(it.ask("watch(b'below'), os.get_blocking(fd)"), "(3, False)");
+        assert_eq!(it.ask("watch(b'log')"), (4 + round).to_string());
+        does(&mut it, &["libc.inotify_rm_watch(fd, watch(b'log')); take()"]);
+    }
+}
+
+#[test]
+fn a_return_waits_until_a_watched_file_is_closed() {
+    let (lab, workshop) = (
+        Lab::up("plain-close", &Options::default()),
+        Workshop::new("plain-close"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = resident(&lab, &workshop);
+    does(
+        &mut it,
+        &["fd = libc.inotify_init1(0); libc.inotify_add_watch(fd, b'.', 8)"],
+    );
+    move_with_volume(&lab, it.pid, "n2");
+    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
+    until("the return is put off", || {
+        log().contains("a file that is being written")
+    });
+    assert_eq!(it.ask("select.select([fd], [], [], 0)[0]"), "[]");
+    does(&mut it, &["log = open('log'); os.read(fd, 99)"]);
+    until_plain(&mut it);
+}
