@@ -94,6 +94,20 @@ fn lines_settings_and_output_are_as_on_one_node() {
     });
     does(&mut parent, &["termios.tcflow(s, termios.TCOON)"]);
     assert_eq!(parent.ask("screen(11)"), r"b'\t\r\n        '");
+    does(&mut parent, &["termios.tcflow(s, termios.TCOOFF)"]);
+    does(
+        &mut child,
+        &[
+            r"os.write(s, b'\n\re\r\r'); cooked[1] |= termios.ONOCR",
+            r"termios.tcsetattr(s, termios.TCSANOW, cooked); os.write(s, b'\rf\r\r........')",
+        ],
+    );
+    until("a CR in column 0 is dropped", || {
+        parent.ask("termios.tcgetattr(s)[1] & termios.ONOCR") != "0"
+    });
+    does(&mut parent, &["termios.tcflow(s, termios.TCOON)"]);
+    assert_eq!(parent.ask("screen(9)"), r"b'\r\n\re\r\rf\r.'");
+    does(&mut parent, &["screen(7)"]);
 
     let refusal = format!("{:?}", lab.can_move(parent.pid, None));
     assert!(refusal.contains("on another node uses its terminal"), "{refusal}");

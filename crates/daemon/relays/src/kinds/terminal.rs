@@ -172,12 +172,13 @@ fn processing(settings: &TtyState) -> OutputModes {
     }
 }
 
-/// Whether a terminal with these flags would have changed the byte at a position.
+/// Whether a terminal with these flags may have changed the byte at a position.
 fn is_unprocessed(bytes: &[u8], at: usize, modes: OutputModes) -> bool {
     match bytes[at] {
         b'\n' => modes.contains(OutputModes::ONLCR) && !bytes[..at].ends_with(b"\r"),
         b'\r' => {
-            modes.contains(OutputModes::OCRNL)
+            let may_be_first = bytes[..at].last().is_none_or(u8::is_ascii_control);
+            (modes.contains(OutputModes::OCRNL) || modes.contains(OutputModes::ONOCR) && may_be_first)
                 && !(modes.contains(OutputModes::ONLCR) && bytes[at..].starts_with(b"\r\n"))
         }
         b'\t' => modes.contains(OutputModes::XTABS),
