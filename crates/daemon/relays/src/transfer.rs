@@ -65,18 +65,25 @@ fn pour(from: &OwnedFd, to: &OwnedFd) -> io::Result<usize> {
 
 /// Empties a pipe that holds `length` bytes.
 fn read_chunk(pipe: &OwnedFd, length: usize) -> io::Result<Chunk> {
+    let mut bytes = Vec::new();
+    read_onto(&mut bytes, pipe, length).map(|()| Chunk(bytes))
+}
+
+/// The same, but appends them.
+fn read_onto(bytes: &mut Vec<u8>, pipe: &OwnedFd, length: usize) -> io::Result<()> {
     // A write that has failed may leave an empty slot, which only a read of one more byte removes.
-    let mut bytes = Vec::with_capacity(length + 1);
+    bytes.reserve(length + 1);
+    let end = bytes.len() + length;
     // A read ends after a packet (O_DIRECT).
-    while or_nothing(rustix::io::read(pipe, spare_capacity(&mut bytes)))? > 0 && bytes.len() < length {}
-    Ok(Chunk(bytes))
+    while or_nothing(rustix::io::read(pipe, spare_capacity(bytes)))? > 0 && bytes.len() < end {}
+    Ok(())
 }
 
 /// Looks into the pipes of one relay. It keeps what it has opened, because that costs more than a look.
 #[derive(Default)]
 pub(super) struct Inspector {
-    /// Three empty pipes: for the whole copy, with 16 slots, and with one slot.
-    pipes: Option<[(OwnedFd, OwnedFd); 3]>,
+    /// Two empty pipes: for the whole copy, and with one slot.
+    pipes: Option<[(OwnedFd, OwnedFd); 2]>,
 }
 
 impl Inspector {
@@ -84,12 +91,12 @@ impl Inspector {
     /// where slots do, because the kernel never spreads a small write over two slots.
     pub fn peek_pipe(&mut self, from: BorrowedFd<'_>, skip: usize, window: usize) -> io::Result<Vec<Chunk>> {
         // After an error, the pipes may hold bytes. So they are put back only at the end.
-        let [copy, batch, slot] = match self.pipes.take() {
+        let [copy, slot] = match self.pipes.take() {
             Some(pipes) => pipes,
             None => {
                 let slot = pipe()?;
                 fcntl_setpipe_size(&slot.1, PIPE_BUF)?;
-                [pipe()?, pipe()?, slot]
+                [pipe()?, slot]
             }
         };
         if fcntl_getpipe_size(&copy.1)? != window {
@@ -107,23 +114,20 @@ impl Inspector {
             left -= skipped;
         }
         while left > PIPE_BUF {
-            let mut batched = pour(&copy.0, &batch.1)?;
-            left -= batched;
-            // The receiver's kernel cuts full pages at the same places.
-            if batched == WINDOW_BYTES {
-                chunks.push(read_chunk(&batch.0, batched)?);
-                continue;
+            let length = pour(&copy.0, &slot.1)?;
+            match chunks.last_mut() {
+                // The receiver's kernel cuts full pages at the same places.
+                Some(Chunk(pages)) if length == PIPE_BUF && pages.len() % PIPE_BUF == 0 => {
+                    pages.reserve(left + 1);
+                    read_onto(pages, &slot.0, length)?;
+                }
+                _ => chunks.push(read_chunk(&slot.0, length)?),
             }
-            while batched > 0 {
-                let length = pour(&batch.0, &slot.1)?;
-                chunks.push(read_chunk(&slot.0, length)?);
-                batched -= length;
-            }
-            read_chunk(&batch.0, 0)?;
+            left -= length;
         }
         chunks.push(read_chunk(&copy.0, left)?);
         chunks.retain(|chunk| !chunk.0.is_empty());
-        self.pipes = Some([copy, batch, slot]);
+        self.pipes = Some([copy, slot]);
         Ok(chunks)
     }
 }
@@ -234,6 +238,27 @@ mod tests {
         assert_eq!(look(), writes);
         rustix::io::read(&reading, &mut [0; 3000]).unwrap();
         assert_eq!(look(), writes[1..]);
+    }
+
+    #[test]
+    fn a_look_keeps_small_writes_whole_beside_a_piece_of_several_pages() {
+        let ((reading, writing), (mut sending, receiving)) = (pipe().unwrap(), UnixStream::pair().unwrap());
+        sending.write_all(&[0; 4 * PIPE_BUF]).unwrap();
+        let large = splice(&receiving, None, &writing, None, ALL_BYTES, SpliceFlags::NONBLOCK).unwrap();
+        let slots = Inspector::default()
+            .peek_pipe(reading.as_fd(), 0, WINDOW_BYTES)
+            .unwrap()
+            .len();
+        // Sixteen slots then have as many bytes as sixteen pages.
+        let (mut left, mut writes) = (WINDOW_BYTES - large, Vec::new());
+        for count in (1..=16 - slots).rev() {
+            writes.push(vec![count as u8; left / count]);
+            left -= rustix::io::write(&writing, &writes[writes.len() - 1]).unwrap();
+        }
+        let chunks = Inspector::default()
+            .peek_pipe(reading.as_fd(), 0, WINDOW_BYTES)
+            .unwrap();
+        assert!(writes[0].len() < PIPE_BUF && chunks[slots..].iter().map(|chunk| &chunk.0).eq(&writes));
     }
 
     #[test]
