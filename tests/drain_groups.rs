@@ -207,3 +207,35 @@ fn a_log_stays_whole_when_its_run_returns_to_a_node_that_has_lost_its_power() {
     agent.ask("os.write(1, b'returned')");
     until_it_says(&lab, agent.pid, "before returned");
 }
+
+#[test]
+fn no_line_is_lost_while_the_nodes_of_runs_are_drained_and_switched_off() {
+    let (lab, mut runs) = (Lab::up("log-lines", &Options::default()), Vec::new());
+    let count = |pid| {
+        let log = lab.node("n3").logs(pid);
+        let lines = Vec::from_iter(log.split_inclusive('\n').filter_map(|it| it.strip_suffix('\n')));
+        let wrong = lines.iter().enumerate().find(|(at, line)| at.to_string() != **line);
+        assert_eq!(wrong, None, "in the log of {pid}");
+        lines.len()
+    };
+    for node in ["n1", "n2"] {
+        for pause in ["0.0002", "0.003", "0.05"] {
+            let script = format!("for n in range(1 << 60): os.write(1, b'%d\\n' % n); time.sleep({pause})");
+            let argv = ["/usr/bin/python3", "-c", &format!("import os, time\n{script}")];
+            runs.push(lab.node(node).run_detached(&argv));
+        }
+        until("all print", || runs.iter().all(|pid| count(*pid) > 0));
+        // The disk has the beginning of each log, and lacks its end.
+        lab.node(node).run(&["sync", "-f", "/var"]).wait();
+        must(&lab, &["drain", node]);
+        must(&lab, &["lab", "off", node]);
+        must(&lab, &["lab", "on", node]);
+        until("it takes programs in", || {
+            lab.dunlin(&["drain", node, "--undo"]).status.success()
+        });
+        for pid in &runs {
+            let before = count(*pid);
+            until("its log goes on", || count(*pid) > before);
+        }
+    }
+}
