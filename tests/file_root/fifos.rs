@@ -263,3 +263,70 @@ fn the_close_of_a_reader_arrives_before_its_exit() {
         does(&mut parent, &["os.close(w)"]);
     }
 }
+
+#[test]
+fn a_moved_client_of_a_jobserver_keeps_no_token_from_those_that_wait() {
+    let (it, [mut make, mut job]) = pair("fifo-jobs", ["n1", "n2"]);
+    let join = [
+        "import select; r = os.open('a', os.O_NONBLOCK); w = os.open('a', os.O_WRONLY)",
+        "def once():\n try: return select.select([r], [], []) and os.read(r, 1)\n except BlockingIOError: return b''",
+        "take = lambda count: b''.join(next(filter(None, iter(once, None))) for _ in range(count))",
+    ]
+    .map(|it| format!("exec({it:?}, globals())"));
+    let join = join.each_ref().map(String::as_str);
+    does(&mut make, &join);
+    does(&mut make, &["os.write(w, b'++++')"]);
+    does(&mut job, &join);
+    assert_eq!(job.ask("take(1)"), "b'+'");
+    assert_eq!(make.ask("take(3)"), "b'+++'");
+    does(&mut job, &["os.write(w, b'+')"]);
+    assert_eq!(make.ask("take(1)"), "b'+'");
+
+    let mut third = it.agent("third");
+    it.lab.move_process(third.pid, "n3");
+    does(&mut third, &join);
+    does(&mut job, &["os.write(w, b'++++')"]);
+    assert_eq!(third.ask("take(4)"), "b'++++'");
+    does(&mut third, &["os.write(w, b'++++')"]);
+    assert_eq!(job.ask("take(4)"), "b'++++'");
+    does(&mut make, &["os.write(w, b'.')"]);
+    assert_eq!(make.ask("take(1)"), "b'.'", "no token is doubled");
+}
+
+/// Scripts open a pipe so, because that does not wait.
+#[test]
+fn a_reader_at_home_gets_the_bytes_of_a_moved_writer_that_could_read_too() {
+    let (it, [mut home, mut away]) = pair("fifo-both", ["n1", "n2"]);
+    does(
+        &mut home,
+        &["r = os.open('a', os.O_NONBLOCK); os.set_blocking(r, True)"],
+    );
+    does(&mut away, &["both = os.open('a', os.O_RDWR)"]);
+    for node in ["n3", "n2"] {
+        does(&mut away, &["os.write(both, b'one')"]);
+        assert_eq!(home.ask("os.read(r, 9)"), "b'one'");
+        it.lab.move_process(away.pid, node);
+    }
+    does(&mut away, &["os.write(both, b'two'); os.close(both)"]);
+    assert_eq!(home.ask("open(r).read()"), "'two'");
+
+    home.send("open('b').read()");
+    until("it waits", || {
+        it.at_home(&format!("cat /proc/{}/wchan", home.pid)).contains("partner")
+    });
+    assert_eq!(away.ask("sh('echo three 1<>b')"), "''");
+    assert_eq!(home.answer(), r"'three\n'");
+}
+
+#[test]
+fn a_moved_program_reads_its_own_bytes_in_order_beside_an_idle_reader() {
+    let (_it, [mut home, mut away]) = pair("fifo-own", ["n1", "n2"]);
+    does(&mut home, &["idle = os.open('a', os.O_RDWR | os.O_NONBLOCK)"]);
+    does(&mut away, &["both = os.open('a', os.O_RDWR)"]);
+    // Each open(2) waits for a look at the pipe.
+    does(
+        &mut away,
+        &["for n in range(9): os.write(both, b'%d' % n); os.close(os.open('a', os.O_WRONLY))"],
+    );
+    assert_eq!(away.ask("os.read(both, 99)"), "b'012345678'");
+}

@@ -149,6 +149,7 @@ impl Relays {
         named::forwarders::serve(self, handlers);
         inotify::origin::serve(self, handlers);
         fifo::origin::serve(self, handlers);
+        fifo::waiters::serve(self, handlers);
         fifo::unread::serve(self, handlers);
         fifo::volumes::serve(self, handlers);
         localhost::serve(self, handlers);

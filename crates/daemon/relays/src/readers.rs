@@ -43,6 +43,8 @@ pub(super) struct Readers {
     known: Vec<(Pid, i32, i32)>,
     next_search: Instant,
     read_size: RefCell<ReadSize>,
+    /// Whether a descriptor with O_NONBLOCK counts as a wait. Servers often try their named pipe now and then.
+    may_try: bool,
 }
 
 impl Readers {
@@ -55,12 +57,21 @@ impl Readers {
         Readers::new(Object::Fifo(file, writes))
     }
 
+    /// The readers of a named pipe, of which only those have a demand that really wait.
+    pub fn waiting_at(file: (u64, u64)) -> Readers {
+        Readers {
+            may_try: false,
+            ..Readers::of_fifo(file, false)
+        }
+    }
+
     fn new(object: Object) -> Readers {
         Readers {
             object,
             known: Vec::new(),
             next_search: Instant::now(),
             read_size: RefCell::default(),
+            may_try: matches!(object, Object::Fifo(..)),
         }
     }
 
@@ -109,6 +120,15 @@ impl Readers {
         copies.find(|it| std::fs::read_link(proc_fd(it)).is_ok_and(|it| it == link))
     }
 
+    /// A copy of a known reader's descriptor of the named pipe, and whether that is a program which is not being moved.
+    pub fn copy_of_reader(&self, relays: &Relays) -> Option<(OwnedFd, bool)> {
+        self.known.iter().find_map(|(pid, host, fd)| {
+            let copy = take_descriptor(*host, *fd).ok()?;
+            let is_it = matches!(self.object, Object::Fifo(file, _) if Descriptor::own(&copy)?.file == file);
+            is_it.then(|| (copy, !(relays.is_unsettled)(*pid)))
+        })
+    }
+
     /// Like [`Readers::are_gone`], but a search is always due.
     pub fn are_gone_now(&mut self, relays: &Relays) -> bool {
         self.next_search = Instant::now();
@@ -146,8 +166,7 @@ impl Readers {
             let wait = waiting::for_input(*host, *fd, self.inode());
             // The flags come second, because the program may change them just before it waits.
             let flags = self.flags(*host, *fd)?;
-            // Servers often try their named pipe now and then, without any wait.
-            let tries = matches!(self.object, Object::Fifo(..)) && flags.contains(OFlags::NONBLOCK);
+            let tries = self.may_try && flags.contains(OFlags::NONBLOCK);
             Some(match wait.or(tries.then_some(Wait::Ready))? {
                 Wait::Read(bytes) => bytes,
                 // An event loop reads until nothing is left.

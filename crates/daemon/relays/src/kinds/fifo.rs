@@ -5,8 +5,10 @@
 
 pub(crate) mod origin;
 mod rendezvous;
+mod spill;
 pub(crate) mod unread;
 pub(crate) mod volumes;
+pub(crate) mod waiters;
 
 pub(super) use rendezvous::FifoRendezvous;
 
@@ -37,7 +39,7 @@ use rustix::fs::{Access, AtFlags, CWD, OFlags, accessat};
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -46,6 +48,8 @@ use std::time::Instant;
 pub(super) struct Fifo {
     /// See [`file_of`].
     file: OnceLock<Option<(u64, u64)>>,
+    /// Whether it may have carried bytes.
+    is_used: AtomicBool,
 }
 
 impl Kind for Fifo {
@@ -59,12 +63,17 @@ impl Kind for Fifo {
 
     fn attach(&self, proxy: &Proxy, _: ProxyRecord, _: Vec<OwnedFd>) -> io::Result<()> {
         self.file.get_or_init(|| identify(proc_fd(&proxy.far)));
+        self.is_used.store(proxy.is_restored, SeqCst);
         proxy.watcher.add(&proxy.far)
     }
 
     fn start(self: Arc<Self>, relays: &Relays, proxy: Arc<Proxy>) -> io::Result<()> {
         let readers = file_of(&proxy).map_or(Readers::of(proxy.near), |file| Readers::of_fifo(file, false));
         pump::start(relays, readers, proxy)
+    }
+
+    fn before_bytes(&self, _: &Relays, _: &Proxy) {
+        self.is_used.store(true, SeqCst);
     }
 
     /// A thread on its way into open(2) would get a pipe that is about to close.

@@ -1,8 +1,10 @@
 //! A *rendezvous* stands at the origin for the users of a named pipe in one view. Its far end is the pipe's file (O_PATH).
 //!
 //! The pipe has at most one relay at a time. It brings bytes in if the view has a reader, and otherwise takes them out.
+//! A view that has both can have a [spill](super::spill) too.
 
 use super::origin::{FifoPartner, Leaving, MeetAtFifo};
+use super::spill::{self, Spill};
 use super::{Fifo, file_of};
 use crate::closes::{CloseWatch, Closes};
 use crate::messages::CloseRelay;
@@ -22,6 +24,7 @@ use dunlin_sys::holders::{self, Access, Descriptor};
 use dunlin_sys::mutex::lock;
 use rustix::event::PollFlags;
 use rustix::fs::OFlags;
+use rustix::io::ioctl_fionread;
 use std::cell::OnceCell;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -62,6 +65,8 @@ pub(crate) struct FifoRendezvous {
     pub(super) has_newcomer: AtomicBool,
     /// Whether a user may have closed the pipe since the last pause.
     has_close: AtomicBool,
+    /// The readers on this node, once a spill of another has asked for them.
+    pub(super) waiters: Mutex<Option<Readers>>,
 }
 
 impl Kind for FifoRendezvous {
@@ -104,6 +109,9 @@ struct PartnerSearch {
     holders: [Readers; 2],
     presence: [Presence; 2],
     relay: Weak<Proxy>,
+    spill: Option<Spill>,
+    /// Whether the last step has passed bytes to it.
+    has_spilled: bool,
     /// Whether the origin may have the pipe open for reading.
     is_open: bool,
     /// Whether it keeps the bytes of a late writer.
@@ -129,6 +137,8 @@ fn start(kind: Arc<FifoRendezvous>, relays: &Relays, proxy: Arc<Proxy>) -> io::R
         holders: [false, true].map(|writes| Readers::of_fifo(fifo, writes)),
         presence: [Presence::Gone; 2],
         relay: relay.as_ref().map(Arc::downgrade).unwrap_or_default(),
+        spill: None,
+        has_spilled: false,
         is_open: false,
         // An earlier daemon may have asked for that.
         keeps_bytes: is_restored,
@@ -155,7 +165,8 @@ fn start(kind: Arc<FifoRendezvous>, relays: &Relays, proxy: Arc<Proxy>) -> io::R
                     .closes
                     .get_or_init(|| Closes::watch(&relays, far.as_fd(), *id, hear_close));
             }
-            pause = if !search.kind.has_close.swap(false, SeqCst) && search.presence == before {
+            let is_quiet = !search.kind.has_close.swap(false, SeqCst) && !std::mem::take(&mut search.has_spilled);
+            pause = if is_quiet && search.presence == before {
                 MAX_PAUSE.min(pause * 2)
             } else {
                 MIN_PAUSE
@@ -191,7 +202,12 @@ impl PartnerSearch {
             timers::wait_until(FLUSH_WITHIN, MIN_PAUSE, || Arc::strong_count(&ended) == 1);
         }
         let relay = self.relay.upgrade();
-        self.look(relays);
+        let has_newcomer = self.kind.has_newcomer.swap(false, SeqCst);
+        self.look(relays, has_newcomer);
+        // This comes before the search for a partner, which then finds the spill's own writing end.
+        if let Err(error) = self.spill(relays, has_newcomer) {
+            tracing::debug!(file = self.file, %error, "the bytes of a named pipe stay on this node");
+        }
         if let Some(relay) = relay {
             // Its far end shows no POLLHUP if the writer has never come.
             if relay.original.role.writes() && self.presence == [Presence::Gone; 2] {
@@ -220,9 +236,44 @@ impl PartnerSearch {
         Ok(true)
     }
 
+    /// Keeps a spill while the view has readers and writers, and another node has a reader.
+    fn spill(&mut self, relays: &Relays, has_newcomer: bool) -> io::Result<()> {
+        if self.presence.contains(&Presence::Gone) {
+            let has_fetched = |it: Arc<Proxy>| it.kind_as::<Fifo>().is_some_and(|it| it.is_used.load(SeqCst));
+            let is_own = !self.relay.upgrade().is_some_and(has_fetched);
+            let released = self.spill.as_mut().map_or(Ok(()), |it| it.release(relays, is_own));
+            // Readers at the origin must not see the end of the input before that.
+            self.spill.take_if(|_| self.presence[WRITERS] == Presence::Gone);
+            return released;
+        }
+        if self.presence.contains(&Presence::Possible) {
+            return Ok(());
+        }
+        let (has_bytes, is_settled) = match self.holders[READERS].copy_of_reader(relays) {
+            Some((reader, is_settled)) => (ioctl_fionread(reader)? > 0, is_settled),
+            None => (false, false),
+        };
+        // A move may have copied these bytes.
+        if has_bytes && !is_settled || !has_bytes && !has_newcomer && self.spill.is_none() {
+            return Ok(());
+        }
+        let Some(is_awaited) = spill::other_readers(relays, &self.proxy, self.file, has_bytes)? else {
+            self.spill = None;
+            return Ok(());
+        };
+        if self.spill.is_none() {
+            self.spill = Spill::open(relays, &self.proxy, self.file)?;
+        }
+        if let Some(spill) = &mut self.spill {
+            spill.keep_content(&self.proxy)?;
+            self.has_spilled = is_awaited && spill.take(relays)?;
+        }
+        Ok(())
+    }
+
     /// An opener becomes a holder, so the openers are looked at first.
-    fn look(&mut self, relays: &Relays) {
-        let (has_newcomer, mut now) = (self.kind.has_newcomer.swap(false, SeqCst), [Presence::Gone; 2]);
+    fn look(&mut self, relays: &Relays, has_newcomer: bool) {
+        let mut now = [Presence::Gone; 2];
         lock(&self.kind.openers).retain_mut(|opener| {
             let presence = match std::mem::take(&mut opener.is_held) {
                 _ if !opener.may_be_opening() => Presence::Gone,
