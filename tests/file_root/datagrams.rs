@@ -3,6 +3,7 @@
 use super::sockets::{DOOR, agent};
 use super::{Apart, does};
 use crate::support::until;
+use std::os::unix::net::UnixDatagram;
 
 const NEW: &str = "new = lambda: socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)";
 
@@ -292,11 +293,24 @@ fn a_move_waits_for_the_datagram_of_a_local_sender() {
 #[test]
 fn the_close_of_a_server_reaches_a_moved_client_without_a_poll() {
     let it = Apart::new("door-gone");
-    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    let mut server = agent(&it, "server");
     does(&mut server, &[NEW, "s = new(); s.bind(door)"]);
+    let inode = server.ask("os.fstat(s.fileno()).st_ino").parse().unwrap();
+    hears_close(&it, inode, || does(&mut server, &["s.close()"]));
+}
+
+#[test]
+fn the_close_of_a_server_outside_the_nest_needs_no_poll_either() {
+    let it = Apart::new("door-gone-outside");
+    let server = UnixDatagram::bind(format!("/proc/{}/root{DOOR}", it.init("n1"))).unwrap();
+    hears_close(&it, rustix::fs::fstat(&server).unwrap().st_ino, || drop(server));
+}
+
+fn hears_close(it: &Apart, inode: u64, close: impl FnOnce()) {
+    let mut client = agent(it, "client");
     it.lab.move_process(client.pid, "n2");
     does(&mut client, &[NEW, "c = new(); c.connect(door)"]);
-    let watch = server.ask("f' ino:{os.fstat(s.fileno()).st_ino:x} '").replace('\'', "");
+    let watch = format!(" ino:{inode:x} ");
     let daemon = dunlin_sys::procfs::ProcDir::process(it.lab.daemon("n1").unwrap().pid);
     until("the server is watched", || {
         let numbers = daemon.numbers("fd").unwrap().into_iter();
@@ -305,7 +319,7 @@ fn the_close_of_a_server_reaches_a_moved_client_without_a_poll() {
     });
     let relays = "sum('own/door' in it for it in open('/proc/net/unix'))";
     assert_eq!(client.ask(relays), "1");
-    does(&mut server, &["s.close()"]);
+    close();
     until("the relay has ended", || client.ask(relays) == "0");
     assert!(client.ask("c.send(b'x')").starts_with("ConnectionRefusedError"));
 }

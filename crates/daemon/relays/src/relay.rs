@@ -167,7 +167,7 @@ pub(crate) trait Kind: Any + Send + Sync {
         true
     }
 
-    /// Looks for a change of the original that the kernel does not announce. The table of exports is locked.
+    /// Looks for a change of the original that the kernel does not announce. The table of exports may be locked.
     fn poll_original(&self, _: &Relays, _: &RelayExport) {}
 
     /// Ends the export of a closed proxy.

@@ -157,6 +157,7 @@ fn connect(
             kind: kind.as_raw(),
             rights,
             name,
+            is_lasting: call.act == SocketAct::Connect(file),
         },
     ) {
         Ok(Ok(connection)) => connection,

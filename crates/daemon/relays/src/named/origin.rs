@@ -39,6 +39,9 @@ pub(crate) struct ConnectByName {
     pub kind: u32,
     pub rights: Rights,
     pub name: Option<SenderName>,
+    /// Whether it is for a connect(2). The relay of a sendto(2) ends after one datagram.
+    #[serde(default)]
+    pub is_lasting: bool,
 }
 
 impl Request for ConnectByName {
@@ -117,12 +120,16 @@ fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<N
         let (relay, to) = ((request.id, from), SocketAddrUnix::new(proc_fd(&file))?);
         connect_to(relays, relay, request.kind, &to, &request.rights, request.name.as_ref())
     };
-    match request.volume {
+    let connection = match request.volume {
         Some(volume) => relays.roots.calling(volume, || {
             connect(super::volumes::server_file(relays, volume, request.file)?.ok_or(Errno::CONNREFUSED)?)
         }),
         None => connect(relays.roots.own_file(request.file)?),
+    }?;
+    if let Some(export) = relays.export(request.id, from).filter(|_| request.is_lasting) {
+        export.kind.poll_original(relays, &export);
     }
+    Ok(connection)
 }
 
 /// `relay` is the id of the new export, and the node of its proxy.

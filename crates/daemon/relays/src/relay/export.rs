@@ -89,7 +89,9 @@ impl RelayExport {
             return RelayExport::keep_shared(relays, (id, node), (original.role, original.inode.owner), fd).map(drop);
         }
         let record = ExportRecord::new(id, node, original.role, &fd)?;
-        RelayExport::enter(relays, RelayExport::new(record, courier, (Buffers::new()?, fd))?).map(drop)
+        let export = RelayExport::enter(relays, RelayExport::new(record, courier, (Buffers::new()?, fd))?)?;
+        export.kind.poll_original(relays, &export);
+        Ok(())
     }
 
     /// The same for a description that no moving process has. It counts for the limit of `user`.

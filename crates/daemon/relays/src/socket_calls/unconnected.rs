@@ -73,10 +73,10 @@ fn reach(relays: &Relays, from: Slot, request: &ReachByName) -> io::Result<Reach
         }
         None => relays.export(request.id, from).ok_or(Errno::CONNREFUSED)?,
     };
-    request
-        .connects
-        .then(|| connect_as(rights, &export.fd, &to))
-        .transpose()?;
+    if request.connects {
+        connect_as(rights, &export.fd, &to)?;
+        export.kind.poll_original(relays, &export);
+    }
     Ok((
         export.original(relays),
         getpeername(&export.fd).ok().flatten().and_then(path_of),
