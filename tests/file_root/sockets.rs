@@ -451,3 +451,24 @@ fn a_client_that_hears_of_a_closed_listener_is_refused() {
         does(&mut server, &["os.unlink(door)"]);
     }
 }
+
+#[test]
+fn a_moved_server_refuses_callers_until_it_listens() {
+    let it = Apart::new("door-bound");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &["become(1000)"]);
+    it.lab.move_process(server.pid, "n2");
+    let bind = "s = socket.socket(socket.AF_UNIX); s.bind(door)";
+    does(&mut server, &[bind]);
+    assert_eq!(client.ask(TRY), "'ECONNREFUSED'");
+    does(&mut server, &["s.listen()"]);
+    connect(&mut client, &mut server);
+    assert_eq!(client.ask("peer(c), groups(c)"), "([1000, 1001], [1002])");
+
+    does(&mut server, &["s.close(); os.unlink(door)", bind]);
+    it.lab.signal_daemon("n2", 9);
+    server.send("s.listen()");
+    it.lab.start_daemon("n2");
+    assert_eq!(server.answer(), "None");
+    until("the next daemon passes the call on", || client.ask(TRY) == "None");
+}

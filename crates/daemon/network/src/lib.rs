@@ -13,3 +13,4 @@ mod ports;
 pub mod sockets;
 
 pub use lifecycle::NetworkSubsystem;
+pub use ports::notified::Listener;

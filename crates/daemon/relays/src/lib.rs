@@ -84,6 +84,8 @@ pub struct Relays {
     localhost: localhost::Localhost,
     closes: closes::Closes,
     volume_openers: fifo::volumes::VolumeOpeners,
+    /// Whether the nest notifies listen(2).
+    hears_listen: bool,
     nest: Nest,
     peers: Arc<Peers>,
     /// Whether a task of the nest is being moved, or runs no program. It may never read what is fetched for it.
@@ -119,6 +121,7 @@ impl Relays {
             localhost,
             closes: Default::default(),
             volume_openers: Default::default(),
+            hears_listen: tasks.config.network.is_some(),
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
             is_unsettled: tasks.unsettled(),
@@ -191,6 +194,15 @@ impl Relays {
             self.proxies(|it| Some(it.near.number) == inode)
                 .iter()
                 .for_each(|it| acceptor::open(it));
+        }
+    }
+
+    /// A program is about to call listen(2) for this unix socket. Callers on all nodes must find it afterwards.
+    pub fn before_unix_listen(&self, inode: u64) {
+        self.openings.await_end([inode; 2]);
+        for proxy in self.proxies(|it| it.near.number == inode && it.is::<Acceptor>()) {
+            // The acceptor's thread tries again.
+            let _ = acceptor::listen_at_origin(self, &proxy);
         }
     }
 

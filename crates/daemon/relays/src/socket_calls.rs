@@ -73,6 +73,7 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
                 mode,
                 address,
                 rights,
+                is_deferred: relays.hears_listen,
             })
         }
     };
@@ -214,7 +215,7 @@ fn accept_caller(waiting: &WaitingCall, listener: OwnedFd, server: &Rights) -> i
     })
 }
 
-/// The origin makes the file, and listens there. The program's socket becomes an acceptor.
+/// The origin makes the file, and binds a socket there. The program's socket becomes an acceptor.
 fn bind(
     relays: &Relays,
     waiting: &WaitingCall,
@@ -240,6 +241,7 @@ fn bind(
         file_of(socket.as_fd()).inspect_err(|_| std::thread::sleep(PAUSE))
     })?;
     let proxy = opening.proxy(near, file)?;
+    acceptor::await_listen(&proxy, &call.rights);
     acceptor::open(&proxy);
     acceptor::watch(relays, &proxy, socket.as_fd());
     relays.add(proxy).map(|()| SocketVerdict::Relayed)

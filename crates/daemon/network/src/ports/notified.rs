@@ -24,8 +24,16 @@ const FIRST_UNPRIVILEGED: u16 = 1024;
 /// The sizes of `sockaddr_in` and `sockaddr_in6`.
 const ADDRESS_BYTES: [usize; 2] = [16, 28];
 
-/// Hears the address of each TCP socket that is about to listen, and whether it has IPV6_V6ONLY.
-pub type BeforeListen = Arc<dyn Fn(SocketAddr, bool) + Send + Sync>;
+/// A socket that is about to listen.
+pub enum Listener {
+    /// Its address, and whether it has IPV6_V6ONLY.
+    Tcp(SocketAddr, bool),
+    /// Its inode number.
+    Unix(u64),
+}
+
+/// Hears of each of them.
+pub type BeforeListen = Arc<dyn Fn(Listener) + Send + Sync>;
 
 /// The handler of the calls that take a port.
 pub fn handler(ports: Arc<Ports>, before_listen: BeforeListen) -> Handler {
@@ -91,6 +99,10 @@ fn wanted(call: &Call, before_listen: &BeforeListen) -> io::Result<Option<Wanted
     let six = match family {
         AddressFamily::INET => false,
         AddressFamily::INET6 => true,
+        AddressFamily::UNIX if call.nr == nr::LISTEN => {
+            before_listen(Listener::Unix(rustix::fs::fstat(&socket)?.st_ino));
+            return Ok(None);
+        }
         _ => return Ok(None),
     };
     let proto = match sockopt::socket_type(&socket)? {
@@ -104,7 +116,7 @@ fn wanted(call: &Call, before_listen: &BeforeListen) -> io::Result<Option<Wanted
     };
     let v6_only = six && sockopt::ipv6_v6only(&socket)?;
     if call.nr == nr::LISTEN && proto == Proto::Tcp {
-        before_listen(address, v6_only);
+        before_listen(Listener::Tcp(address, v6_only));
     }
     let ports = announce::answers_for(proto, address, v6_only);
     let may = address.port() >= FIRST_UNPRIVILEGED || call.may(Capability::NetBindService)?;

@@ -8,8 +8,8 @@ use dunlin_ipc::IpcSubsystem;
 use dunlin_ipc::queues::Queues;
 use dunlin_moves::{MovesSubsystem, machine};
 use dunlin_nest::Nest;
-use dunlin_network::NetworkSubsystem;
 use dunlin_network::datapath::Datapath;
+use dunlin_network::{Listener, NetworkSubsystem};
 use dunlin_peers::Peers;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::Events;
@@ -65,7 +65,10 @@ pub(super) fn assemble(tasks: Arc<Tasks>, datapath: Datapath, exe: &Path) -> io:
     let segments = shm.segments.clone();
     let ipc = IpcSubsystem::new(&tasks, &runs, queues, Box::new(move |ids| segments.attachments(ids)));
     let forwarder = relays.relays.clone();
-    let before_listen = Arc::new(move |address, v6_only| forwarder.yield_to_listener(address, v6_only));
+    let before_listen = Arc::new(move |listener| match listener {
+        Listener::Tcp(address, v6_only) => forwarder.yield_to_listener(address, v6_only),
+        Listener::Unix(inode) => forwarder.before_unix_listen(inode),
+    });
     let network = NetworkSubsystem::new(&tasks, datapath, before_listen)?;
     let moves = MovesSubsystem::new(&tasks, &runs, &storage, &relays, &shm, &ipc, &network);
     let policy = Policy::new(&tasks, &runs, &storage, &network, &moves)?;

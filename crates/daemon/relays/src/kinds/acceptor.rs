@@ -7,7 +7,7 @@
 use crate::closes::{CloseWatch, Closes};
 use crate::messages::{CloseRelay, OpenRelay};
 use crate::named::forwarders;
-use crate::named::origin::{FetchCaller, FetchedCaller};
+use crate::named::origin::{BeginListening, FetchCaller, FetchedCaller};
 use crate::opening::{Opening, SocketFile};
 use crate::readers::Readers;
 use crate::relay::Kind;
@@ -18,7 +18,7 @@ use crate::relay::record::ProxyRecord;
 use crate::transfer::check_socket_counts;
 use crate::{CHECK_EVERY, RETRY_AFTER, Relays};
 use dunlin_files::control::FileSet;
-use dunlin_peers::timers;
+use dunlin_peers::{PeerError, timers};
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_process::relaying::{Inode, Original};
 use dunlin_sys::mutex::lock;
@@ -60,6 +60,10 @@ pub(crate) struct Acceptor {
     listener: OnceLock<Option<CloseWatch>>,
     /// Whether that watch has reported the close.
     is_closed: AtomicBool,
+    /// Whether the original may not listen yet.
+    is_deferred: AtomicBool,
+    /// Those with which the program has bound it, if this daemon has seen that.
+    rights: OnceLock<Rights>,
 }
 
 impl Kind for Acceptor {
@@ -72,7 +76,8 @@ impl Kind for Acceptor {
     }
 
     /// Its far end cannot be polled.
-    fn attach(&self, _: &Proxy, _: ProxyRecord, _: Vec<OwnedFd>) -> io::Result<()> {
+    fn attach(&self, proxy: &Proxy, _: ProxyRecord, _: Vec<OwnedFd>) -> io::Result<()> {
+        self.is_deferred.store(proxy.is_restored, SeqCst);
         Ok(())
     }
 
@@ -99,6 +104,31 @@ impl Kind for Acceptor {
 /// Lets an acceptor fetch callers.
 pub(crate) fn open(proxy: &Proxy) {
     set_intake(proxy, Intake::Open);
+}
+
+/// Notes that a program with these rights has just bound the socket.
+pub(crate) fn await_listen(proxy: &Proxy, rights: &Rights) {
+    if let Some(acceptor) = proxy.kind_as::<Acceptor>() {
+        acceptor.rights.get_or_init(|| rights.clone());
+        acceptor.is_deferred.store(true, SeqCst);
+    }
+}
+
+/// Has the original listen, because the program does.
+pub(crate) fn listen_at_origin(relays: &Relays, proxy: &Proxy) -> io::Result<()> {
+    let Some(acceptor) = proxy.kind_as::<Acceptor>().filter(|it| it.is_deferred.load(SeqCst)) else {
+        return Ok(());
+    };
+    let request = BeginListening {
+        acceptor: proxy.id,
+        rights: acceptor.rights.get().cloned(),
+    };
+    match relays.peers.ask(proxy.original.origin, &request) {
+        // An origin of 0.2.0 listens from the start.
+        Ok(()) | Err(PeerError::NotUnderstood { .. }) => acceptor.is_deferred.store(false, SeqCst),
+        Err(error) => return Err(io::Error::other(error)),
+    }
+    Ok(())
 }
 
 fn set_intake(proxy: &Proxy, intake: Intake) {
@@ -281,6 +311,8 @@ impl Fetcher<'_> {
         let Some(is_listening) = self.is_listening()? else {
             return Ok(None);
         };
+        // No daemon may have heard the call. The acceptor after a move would not know of it.
+        is_listening.then(|| listen_at_origin(relays, proxy)).transpose()?;
         ticket.into_iter().for_each(|ticket| proxy.end_flush(ticket, None));
         if !proxy.has_news.load(SeqCst) {
             return Ok(Some(CHECK_EVERY));

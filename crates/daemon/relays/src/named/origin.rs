@@ -18,9 +18,9 @@ use dunlin_sys::socket::give_to;
 use dunlin_sys::socket::unix_name::{bind_hidden, file_of, path_of};
 use dunlin_sys::socket::unix_peer::{connect_as, listen_as, peer_of};
 use rustix::event::PollFlags;
-use rustix::fs::{AtFlags, RenameFlags, renameat_with, unlinkat};
+use rustix::fs::{AtFlags, RenameFlags, fstat, renameat_with, unlinkat};
 use rustix::io::{Errno, ioctl_fionbio};
-use rustix::net::sockopt::socket_type;
+use rustix::net::sockopt::{socket_acceptconn, socket_type};
 use rustix::net::{SocketAddrUnix, SocketFlags, SocketType, accept_with, getpeername};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -59,9 +59,22 @@ pub(crate) struct ListenByName {
     pub mode: u32,
     pub address: Vec<u8>,
     pub rights: Rights,
+    /// Whether the socket listens only after [`BeginListening`].
+    #[serde(default)]
+    pub is_deferred: bool,
 }
 
 request!(ListenByName, "relay-listen", (Original, u64));
+
+/// Has the original of an acceptor listen, unless it does.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct BeginListening {
+    pub acceptor: u64,
+    /// Those of the server. Without them, its user and group stand in.
+    pub rights: Option<Rights>,
+}
+
+request!(BeginListening, "relay-begin-listening", ());
 
 /// Accepts a caller at the listener of an acceptor. A repeated request gets the same one.
 #[derive(Debug, Serialize, Deserialize)]
@@ -100,6 +113,9 @@ pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
     });
     handlers.add(relays, move |relays, from, request| {
         listen(relays, from, &request).map_err(failed)
+    });
+    handlers.add(relays, move |relays, from, request| {
+        begin_listening(relays, from, request).map_err(failed)
     });
     handlers.add(relays, move |relays, from, request| {
         let _section = Section::begin();
@@ -156,6 +172,7 @@ fn listen(relays: &Relays, from: Slot, request: &ListenByName) -> io::Result<(Or
         mode,
         address,
         rights,
+        is_deferred,
     } = request;
     if at.name.contains(&b'/') {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -167,7 +184,7 @@ fn listen(relays: &Relays, from: Slot, request: &ListenByName) -> io::Result<(Or
     let hidden = format!(".dunlin-socket-{:x}", dunlin_sys::random());
     bind_hidden(socket.as_fd(), address, directory.as_fd(), &hidden, *mode, rights)?;
     let publish = || {
-        listen_as(rights, &socket)?;
+        (!is_deferred).then(|| listen_as(rights, &socket)).transpose()?;
         let number = relays.roots.number_of(file_of(socket.as_fd())?.as_fd())?;
         let export = export(relays, (*id, from), Role::Acceptor, socket, rights)?;
         rights.lend(|| renameat_with(&directory, &hidden, &directory, &at.name[..], RenameFlags::NOREPLACE))??;
@@ -176,6 +193,21 @@ fn listen(relays: &Relays, from: Slot, request: &ListenByName) -> io::Result<(Or
     publish().inspect_err(|_| {
         let _ = rights.lend(|| unlinkat(&directory, &hidden, AtFlags::empty()));
     })
+}
+
+fn begin_listening(relays: &Relays, from: Slot, request: BeginListening) -> io::Result<()> {
+    let export = relays.export(request.acceptor, from);
+    let Some(export) = export.filter(|it| it.role() == Role::Acceptor && socket_acceptconn(&it.fd) == Ok(false)) else {
+        return Ok(());
+    };
+    let owner = fstat(&export.fd)?;
+    let rights = request.rights.unwrap_or(Rights {
+        user: owner.st_uid,
+        group: owner.st_gid,
+        groups: Vec::new(),
+        capabilities: 0,
+    });
+    listen_as(&rights, &export.fd)
 }
 
 fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<FetchedCaller> {
