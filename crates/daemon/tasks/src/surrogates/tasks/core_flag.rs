@@ -2,7 +2,7 @@
 //!
 //! The kernel sets that flag only for a task that has begun to write a dump. The real dump was written where the process
 //! was, and must not get a rival. So the surrogate dumps into an empty file system that is mounted nowhere. That works
-//! only if `kernel.core_pattern` names a file in the working directory. See core(5).
+//! only if `kernel.core_pattern` names a file. See core(5).
 
 use crate::surrogates::tasks::{Surrogates, other, succeeded};
 use dunlin_process::tracee::install::Wanted;
@@ -11,13 +11,16 @@ use dunlin_sys::namespace::detached_mount;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::{ProcDir, limits};
 use dunlin_sys::ptrace::{Options, Stopped};
-use rustix::fs::{Mode, OFlags, openat};
+use rustix::fs::{AtFlags, Mode, OFlags, chmodat, mkdirat, openat};
 use std::fs::OpenOptions;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 pub(super) const RLIMIT_CORE: u32 = 4;
 const PR_SET_DUMPABLE: u64 = 4;
+const CLONE_NEWUSER: u64 = 0x1000_0000;
 /// With a lower limit, the kernel begins no dump.
 const LEAST_BYTES: u64 = dunlin_sys::PAGE;
 const DIRECTORY_FD: i32 = 3;
@@ -25,14 +28,16 @@ const DIRECTORY_FD: i32 = 3;
 impl Surrogates {
     /// Prepares a stopped surrogate to write a dump that nobody sees. `at` is the address of a `syscall` instruction.
     pub(super) fn arrange_dump(&self, pid: Pid, thread: &Stopped, at: u64, options: Options) -> io::Result<()> {
-        if !is_in_working_directory(&std::fs::read_to_string("/proc/sys/kernel/core_pattern")?) {
-            return Err(io::Error::other("kernel.core_pattern is not a plain name"));
+        let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern")?;
+        if pattern.starts_with(['|', '@']) {
+            return Err(io::Error::other("kernel.core_pattern names a program or a socket"));
         }
         let call = |number, [first, second]: [u64; 2]| -> io::Result<()> {
             Ok(succeeded(thread.inject(at, number, [first, second, 0, 0, 0, 0])?)?)
         };
         // The descriptor of a mount has O_PATH, and the kernel installs no such descriptor.
         let mount = detached_mount("tmpfs")?;
+        make_directories(&mount, &pattern)?;
         let directory = Wanted {
             fd: openat(&mount, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?,
             number: DIRECTORY_FD,
@@ -49,24 +54,39 @@ impl Surrogates {
         let memory = OpenOptions::new().write(true).open(dir.path("mem"))?;
         memory.write_all_at(&limit, place)?;
         call(nr::SETRLIMIT, [u64::from(RLIMIT_CORE), place])?;
+        if pattern.contains('/') {
+            memory.write_all_at(b".\0", place)?;
+            // An ordinary user may change its root only in a user namespace of its own.
+            let enter = || call(nr::CHROOT, [place, 0]);
+            enter().or_else(|_| call(nr::UNSHARE, [CLONE_NEWUSER, 0]).and_then(|()| enter()))?;
+        }
         call(nr::PRCTL, [PR_SET_DUMPABLE, 1])
     }
 }
 
-/// A pattern may also name a path, a program (`|`) or a socket (`@`).
-fn is_in_working_directory(pattern: &str) -> bool {
-    !pattern.starts_with(['|', '@']) && !pattern.contains('/')
+/// Makes the directories of a pattern below its new root. The kernel finds none whose name has a specifier such as `%u`.
+fn make_directories(root: &OwnedFd, pattern: &str) -> io::Result<()> {
+    let (mut path, all) = (PathBuf::new(), Mode::from_raw_mode(0o777));
+    let directories = pattern.rsplit_once('/').map_or("", |it| it.0).split('/');
+    for name in directories.filter(|name| !["", ".", ".."].contains(name)) {
+        path.push(name);
+        mkdirat(root, &path, all)?;
+        chmodat(root, &path, all, AtFlags::empty())?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::is_in_working_directory;
+    use super::*;
 
     #[test]
-    fn only_a_plain_name_keeps_the_dump_unseen() {
-        assert!(is_in_working_directory("core.%p\n"));
-        for pattern in ["/var/crash/core", "../core", "|collect", "@socket"] {
-            assert!(!is_in_working_directory(pattern));
+    fn the_directories_of_a_pattern_are_made_for_all_users() {
+        for pattern in ["/var/crash/core.%p\n", "../var//crash/core"] {
+            let root = detached_mount("tmpfs").unwrap();
+            make_directories(&root, pattern).unwrap();
+            let made = rustix::fs::statat(&root, "var/crash", AtFlags::empty()).unwrap();
+            assert_eq!(made.st_mode, 0o40_777);
         }
     }
 }
