@@ -148,6 +148,24 @@ pub(crate) fn of_process(pid: i32) -> Option<PathBuf> {
     ours.then(|| Path::new(mount).join(below.trim_start_matches('/')))
 }
 
+/// The groups of version 1 that init has and a process lacks. The arguments are the texts of their `/proc/PID/cgroup`.
+pub(crate) fn missing_old(own: &str, inits: &str) -> io::Result<Vec<(Hierarchy, PathBuf)>> {
+    let lacking = inits
+        .lines()
+        .filter(|line| !line.starts_with("0::") && own.lines().all(|it| it != *line));
+    let lacking = Vec::from_iter(lacking.filter_map(|line| line.split_once(':')?.1.split_once(":/")));
+    if lacking.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mountinfo = std::fs::read_to_string("/proc/self/mountinfo")?;
+    let find = |(controllers, path): (&str, &str)| {
+        let hierarchy = Hierarchy::of(&mountinfo, controllers.split(',').next()?)?;
+        let group = hierarchy.mount().join(path);
+        Some((hierarchy, group))
+    };
+    Ok(lacking.into_iter().filter_map(find).collect())
+}
+
 /// Removes a node's empty cgroup and those that limit it, and then their parent directories up to `dunlin`, as far as
 /// they are empty too.
 pub fn remove(path: &Path) {

@@ -12,6 +12,7 @@ const PR_SET_MDWE: u64 = 65;
 const ARCH_GET_XCOMP_PERM: u64 = 0x1022;
 const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
 const PR_SPEC_PRCTL: i64 = 1;
+const PR_SPEC_FORCE_DISABLE: i64 = 8;
 /// The most NUMA nodes that a kernel can support.
 const MAX_NODES: u64 = 1024;
 const REGISTRATIONS: [i64; 4] = [4, 16, 64, 256];
@@ -240,6 +241,20 @@ impl Settings {
         }
     }
 
+    /// The name of a speculation control that is forced on a blank, although the thread could change it.
+    pub fn forced(&self, wanted: &[i64], has: &[i64]) -> Option<&'static str> {
+        let control = |value: i64| value.max(0) & (PR_SPEC_PRCTL | PR_SPEC_FORCE_DISABLE);
+        let mut all = self.0.iter().zip(wanted.iter().zip(has));
+        let found = all.find(|(setting, (wanted, has))| {
+            matches!(setting.give, Give::Speculation(_))
+                && control(**wanted) == PR_SPEC_PRCTL
+                && control(**has) == PR_SPEC_PRCTL | PR_SPEC_FORCE_DISABLE
+        });
+        found
+            .filter(|_| !is_forced_by_machine())
+            .map(|(setting, _)| setting.name)
+    }
+
     /// Whether a process with these values has a local descriptor table.
     pub fn has_segments(&self, values: &[i64]) -> bool {
         // The call returns its errors as positive numbers.
@@ -267,6 +282,12 @@ impl Settings {
         let lost = all.find(|(setting, (wanted, has))| !setting.is_kept(**wanted, **has));
         lost.map(|(setting, _)| setting.name)
     }
+}
+
+/// Whether this machine forces a speculation control on all tasks of the nest, or on those with seccomp filters.
+fn is_forced_by_machine() -> bool {
+    let has = |file, words| std::fs::read_to_string(file).is_ok_and(|text| text.contains(words));
+    has("/proc/self/status", "force disabled") || has("/proc/cmdline", "=seccomp")
 }
 
 impl Setting {

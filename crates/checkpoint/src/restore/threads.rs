@@ -149,6 +149,9 @@ fn give_settings(threads: &[(&Blank, i32, (&ThreadImage, &Essence))]) -> Result<
                 if let Some(name) = list.wrong(wanted, &has) {
                     return Err(not_given(blank.tracee.pid, thread.tid, name));
                 }
+                if let Some(name) = list.forced(wanted, &has) {
+                    return Err(attributes::forced(blank.tracee.pid, thread.tid, name));
+                }
                 differing.extend((has != *wanted).then_some((blank, thread, list, wanted, has)));
             }
             Ok(())

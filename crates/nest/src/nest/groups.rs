@@ -94,6 +94,26 @@ impl Nest {
             .try_for_each(|group| cgroup::enter(host, group))
     }
 
+    /// Takes an arriving process out of the groups that its task has from its maker, unless `grouping` replaces them.
+    pub fn leave_inherited(&self, host: i32, grouping: Grouping) -> io::Result<()> {
+        let _turn = lock(&self.0.regrouping);
+        if grouping == Grouping::default() && self.grouping_of(host)? != grouping {
+            cgroup::put(host, &self.fence(None)?)?;
+        }
+        let limited = grouping.quota.map(|quota| self.limited_group(quota)).transpose()?;
+        let [own, inits] = [host, self.init_pid()].map(|it| ProcDir::process(it).text("cgroup"));
+        for (hierarchy, group) in cgroup::missing_old(&own?, &inits?)? {
+            if !limited
+                .iter()
+                .flat_map(LimitedGroup::old)
+                .any(|it| it.starts_with(hierarchy.mount()))
+            {
+                cgroup::put(host, &group)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Makes the groups of a new program, and opens `cgroup.procs` of each.
     pub fn open_groups(&self, grouping: Grouping) -> io::Result<Vec<OwnedFd>> {
         let open = |group: &PathBuf| Ok(File::options().write(true).open(group.join("cgroup.procs"))?.into());

@@ -24,6 +24,16 @@ pub(super) fn not_given(pid: Pid, tid: Pid, name: &str) -> RestoreError {
     )])
 }
 
+pub(super) fn forced(pid: Pid, tid: Pid, name: &str) -> RestoreError {
+    RestoreError::Obstacles(vec![obstacle(
+        pid,
+        "family",
+        format_args!("thread {tid}"),
+        format!("on the destination, it would inherit PR_SPEC_FORCE_DISABLE for {name}, which Linux cannot undo"),
+        "move it to a node that has none of its relatives",
+    )])
+}
+
 /// Adds the calls for state that only the thread itself can set.
 pub(super) fn add_settings(script: &mut Script<'_>, pid: Pid, thread: &ThreadImage, essence: &Essence) {
     let name = script.text(&thread.comm);

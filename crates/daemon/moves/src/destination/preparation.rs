@@ -283,6 +283,12 @@ impl Site {
         findable: &mut Findable,
         ahead: &[(i64, i64); 2],
     ) -> Result<(), ArrivalError> {
+        let tasks = &self.destination.tasks;
+        // Only the surrogate at its home has the groups that the process itself has entered.
+        if tasks.hidden.kind(pid) != Some(HiddenKind::Departed) {
+            let left = tasks.nest.leave_inherited(task.host, process.grouping);
+            left.map_err(during("taking it out of its parent's control groups"))?;
+        }
         let waiting = forks.empty_tasks(self);
         let joined = self
             .destination
