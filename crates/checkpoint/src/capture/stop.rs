@@ -66,6 +66,7 @@ pub(crate) fn refuse_at_once(
     obstacles.extend(around.own_namespaces(dir, status)?);
     obstacles.extend(around.labelled(pid, host, dir.threads()?)?);
     obstacles.extend(around.partner(pid, host));
+    obstacles.extend(around.memory_reader(pid));
     obstacles.extend(around.shared_objects(pid)?);
     if obstacles.is_empty() {
         Ok(())

@@ -2,16 +2,18 @@
 
 use super::{CLOSES_WITHIN, Surroundings, TICK_MS, nest_pid};
 use crate::files::{identify, proc_fd};
+use crate::obstacle::obstacle;
 use crate::relaying::Relaying;
 use crate::terminal::numbers::{End, number_of};
 use crate::terminal::{OwnTerminal, PixelSize};
 use crate::waiting;
+use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::holders::{self, Access, Answer, Descriptor, Inquiry};
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, OFlags};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
@@ -67,6 +69,22 @@ impl Surroundings<'_> {
     /// Like [`Surroundings::opener`] for a named pipe, and for all processes of the machine.
     pub(crate) fn is_open_by_anybody(&self, fifo: BorrowedFd<'_>) -> io::Result<bool> {
         is_open_on_machine(fifo, &self.moving, |_| true)
+    }
+
+    /// Reports a process that stays, and has `/proc/PID/mem` of this one open. It would go on reading the old copy.
+    pub fn memory_reader(&self, pid: Pid) -> Option<Obstacle> {
+        let file = rustix::fs::statat(self.files.nests_root(), format!("proc/{pid}/mem"), AtFlags::empty()).ok()?;
+        let (reader, _) = self.descriptors_of((file.st_dev, file.st_ino)).next()?;
+        Some(obstacle(
+            pid,
+            "sharing",
+            format_args!("/proc/{pid}/mem"),
+            format!(
+                "process {} has it open, and would go on reading the old copy",
+                nest_pid(reader)
+            ),
+            "try again when that process has closed it",
+        ))
     }
 
     /// Whether a process was forked since the plan, and stays.
