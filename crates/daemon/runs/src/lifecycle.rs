@@ -93,6 +93,10 @@ impl Subsystem for RunsSubsystem {
         self.remains.serve_peers(handlers);
     }
 
+    fn start(&self) -> io::Result<()> {
+        signals::orphans::start(&self.signals)
+    }
+
     fn restore(&self) -> io::Result<()> {
         let first_processes = self.runs.restore()?;
         self.locator.adopt_runs(self.restored.get_or_init(|| first_processes))

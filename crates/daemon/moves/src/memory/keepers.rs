@@ -12,6 +12,7 @@ use crate::memory::shared::SharedPlace;
 use dunlin_nest::Record;
 use dunlin_peers::failure::log;
 use dunlin_process::error::CaptureError;
+use dunlin_process::surroundings::nest_pid;
 use dunlin_process::tracee::pause::Pause;
 use dunlin_proto::ids::{ImageId, MoveId, Pid};
 use dunlin_sys::foothold::syscall_instruction;
@@ -220,9 +221,14 @@ impl Keepers {
         }
         let process = rustix::process::Pid::from_raw(keeper).ok_or(io::ErrorKind::InvalidInput)?;
         let pidfd = rustix::process::pidfd_open(process, PidfdFlags::empty())?;
-        rustix::process::pidfd_send_signal(&pidfd, Signal::KILL)?;
-        let patience = Timespec { tv_sec: 2, tv_nsec: 0 };
-        rustix::event::poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], Some(&patience))?;
+        // Linux gives an exit signal to a child that it hands to another parent.
+        let is_inherited = ProcDir::process(keeper).stat().is_ok_and(|it| it.exit_signal != 0);
+        let is_program = |pid: Pid| pid.0 > 1 && self.tasks.hidden.kind(pid).is_none();
+        if is_inherited && status.inner_ids().is_none() && is_program(nest_pid(status.ppid)) {
+            let end = || reap_unseen(status.ppid, status.own_pid(), &pidfd);
+            return as_tracer(BRIEF_TRACER, end)?.map_err(io::Error::other);
+        }
+        kill(&pidfd)?;
         let parent = ProcDir::process(status.ppid).status().map_err(io::Error::other)?;
         let pid = Pid(parent.nest_pid());
         match self.tasks.hidden.acts_as(pid) {
@@ -236,7 +242,10 @@ impl Keepers {
                 // The surrogate does not reap if it is becoming the process at this moment.
                 until_reaped(&pidfd)
             }
-            None => as_tracer(BRIEF_TRACER, || reap(status.ppid, status.own_pid()))?.map_err(io::Error::other),
+            None => as_tracer(BRIEF_TRACER, || {
+                reap(Pause::begin(status.ppid)?, status.ppid, status.own_pid())
+            })?
+            .map_err(io::Error::other),
         }
     }
 }
@@ -259,10 +268,29 @@ fn until_reaped(pidfd: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes a program reap a child that wait(2) returns only with `__WALL`.
-fn reap(program: i32, child: i32) -> Result<(), CaptureError> {
+/// Kills a keeper, and waits up to 2 s for its end.
+fn kill(pidfd: &OwnedFd) -> io::Result<()> {
+    rustix::process::pidfd_send_signal(pidfd, Signal::KILL)?;
+    let patience = Timespec { tv_sec: 2, tv_nsec: 0 };
+    rustix::event::poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&patience))?;
+    Ok(())
+}
+
+/// Ends a keeper that a subreaper has inherited. Any wait(2) would return it, so no thread may run meanwhile.
+fn reap_unseen(program: i32, child: i32, pidfd: &OwnedFd) -> Result<(), CaptureError> {
+    let others = Pause::of_other_threads(program, Some(program))?;
+    let reaped = Pause::begin(program).and_then(|first| {
+        let killed = kill(pidfd);
+        reap(first, program, child).and(killed.map_err(CaptureError::from))
+    });
+    let ends = Vec::from_iter(others.into_iter().map(Pause::end));
+    ends.into_iter().collect::<Result<(), _>>()?;
+    reaped
+}
+
+/// Makes a program reap a child that wait(2) may return only with `__WALL`.
+fn reap(mut pause: Pause, program: i32, child: i32) -> Result<(), CaptureError> {
     const WALL_NOHANG: u64 = 0x4000_0001;
-    let mut pause = Pause::begin(program)?;
     let at = syscall_instruction(&ProcDir::process(program))?;
     pause.ready_for_calls()?;
     pause.inject(at, nr::WAIT4, [child as u64, 0, WALL_NOHANG, 0, 0, 0])?;

@@ -231,9 +231,9 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
             tracing::debug!(%ended, %error, "the end of a process may overtake its signals");
         }
         node.runs.signals.senders.forget(ended);
-        reapers
-            .into_iter()
-            .for_each(|reaper| orphans::announce(&node.runs.signals, reaper));
+        for reaper in reapers {
+            orphans::announce(&node.runs.signals, reaper);
+        }
         if output.is_some_and(|has_arrived| !has_arrived()) {
             tracing::warn!(%ended, "the end of a process may overtake its output");
         }

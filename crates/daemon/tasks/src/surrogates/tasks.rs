@@ -117,7 +117,10 @@ impl Surrogates {
             None if self.hidden.shows_end(relative.pid) => Err(io::ErrorKind::AlreadyExists.into()),
             None => {
                 // An abort kills blanks and their children. The end of an inner PID 1 would take the surrogates of living processes along.
-                let is_surrogate = relatives.has_pid_namespace;
+                // A subreaper would inherit the children, and see their ends.
+                let is_program =
+                    |pid: &Pid| self.hidden.kind(*pid).is_none() && matches!(self.nest.host_pid(*pid), Ok(Some(_)));
+                let is_surrogate = relatives.has_pid_namespace || lineage.reapers.iter().any(is_program);
                 self.hidden.insert(
                     relative.pid,
                     if is_surrogate {
