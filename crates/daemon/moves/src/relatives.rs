@@ -243,12 +243,14 @@ impl Relatives {
 
     /// The same for a process of this user that has ended before `ended_at`. The filter shows neither a signal by a pidfd, nor one to
     /// a process whose home is this node. So all surrogates of the user count, beside those that it has `signalled`.
+    /// Those of other users count for a short time, because a user who floods a surrogate must not hold up the ends of others.
     pub fn pass_on_last(
         &self,
         (user, ended_at): (Option<u32>, Instant),
         mut signalled: Vec<Pid>,
         patience: Duration,
     ) -> io::Result<()> {
+        const FOR_OTHER_USERS: Duration = Duration::from_millis(500);
         signalled.retain(|pid| self.stands(*pid));
         let (mut survey, mut all) = (lock(&self.survey), signalled.clone());
         if user.is_some() && survey.began.is_none_or(|began| began <= ended_at) {
@@ -256,12 +258,18 @@ impl Relatives {
             let look = |pid| self.status(pid).map(|it| (pid, it.uids[0], is_quiet(&it)));
             survey.surrogates = self.standing().into_iter().filter_map(look).collect();
         }
-        for (pid, _, was_quiet) in survey.surrogates.iter().filter(|it| Some(it.1) == user) {
+        let (mut busy_others, mut others) = (Vec::new(), Vec::new());
+        for (pid, owner, was_quiet) in survey.surrogates.iter().filter(|_| user.is_some()) {
+            let (busy, all) = match Some(*owner) == user {
+                true => (&mut signalled, &mut all),
+                false => (&mut busy_others, &mut others),
+            };
             all.push(*pid);
-            signalled.extend((!was_quiet).then_some(*pid));
+            busy.extend((!was_quiet).then_some(*pid));
         }
         drop(survey);
-        self.pass_on_after(signalled, &all, patience)
+        let passed_on = self.pass_on_after(signalled, &all, patience);
+        passed_on.and(self.pass_on_after(busy_others, &others, FOR_OTHER_USERS))
     }
 
     /// Waits until each of the `busy` surrogates has been quiet once, and then for the reports of `all`.
