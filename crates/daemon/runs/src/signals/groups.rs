@@ -10,6 +10,7 @@ use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::siginfo;
 use dunlin_tasks::calls::{Call, fail};
 use dunlin_tasks::processes::census;
@@ -163,9 +164,7 @@ pub(super) fn receivers_of_terminal(
     let (mut receivers, here) = (vec![surrogate], is_first.then(|| tasks(signals, Some(group))));
     let members = listing.get_or_init(|| members_elsewhere(signals, Some(group)));
     if let Some(here) = here {
-        // A surrogate passes a hang-up on only at the home of its process.
-        let passes_on =
-            |pid: Pid| signal != number::HUP || signals.modulus.home(pid) == Some(signals.tasks.peers.own());
+        let passes_on = |pid: Pid| signal != number::HUP || follows_terminal(signals, pid);
         receivers.extend(
             parents_first(members)
                 .into_iter()
@@ -182,6 +181,23 @@ pub(super) fn receivers_of_terminal(
         (pid, listed)
     };
     Some(receivers.into_iter().map(listed).collect())
+}
+
+/// Whether a surrogate passes on the hang-ups and changes of its terminal.
+///
+/// Away from its home, a process has a terminal only while it is there, and that the terminal is closed afterwards is no news.
+/// But the end of its session's leader is.
+pub(super) fn follows_terminal(signals: &Signals, surrogate: Pid) -> bool {
+    let host_of = |pid| signals.tasks.nest.host_pid(pid).ok().flatten();
+    let has_ended_here = |leader: Pid| {
+        signals.tasks.hidden.kind(leader).is_none()
+            && signals.tasks.residents.get(leader).is_some()
+            && host_of(leader).is_none_or(|host| ProcDir::process(host).is_ending())
+    };
+    signals.modulus.home(surrogate) == Some(signals.tasks.peers.own())
+        || host_of(surrogate)
+            .and_then(task)
+            .is_some_and(|it| has_ended_here(it.session))
 }
 
 /// This node's tasks in a group, surrogates included.

@@ -95,9 +95,7 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
     if of_terminal && is_led_elsewhere(signals, pid) {
         return;
     }
-    // Away from its home, a process has a terminal only while it is there. That the terminal is closed afterwards is no
-    // news.
-    if of_terminal && signals.modulus.home(pid) != Some(signals.tasks.peers.own()) {
+    if of_terminal && !groups::follows_terminal(signals, pid) {
         return;
     }
     if signal != number::CONT {
