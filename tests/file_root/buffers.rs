@@ -11,13 +11,26 @@ const READER: [&str; 3] = [
     "wrong = lambda read, turns: sum(read(n % 8 * size) != size or bytes(view) != blocks[n % 8] for n in turns)",
 ];
 
+/// `aio` reads by io_submit(2), after another request. `pread32` is pread64(2) by `int 0x80`.
+const RAW_READS: [&str; 7] = [
+    "libc, words = ctypes.CDLL(None), lambda *all: (ctypes.c_ulong * 8)(*all)",
+    "address, spare = ctypes.addressof(ctypes.c_char.from_buffer(view)), words()",
+    "context, events = ctypes.c_ulong(), words(); libc.syscall(206, 2, ctypes.byref(context))",
+    "def submit(*all): libc.syscall(209, context, len(all), words(*map(ctypes.addressof, all))); libc.syscall(208, context, 2, 2, events, None)",
+    "aio = lambda at: submit(words(0, 0, fd << 32, ctypes.addressof(spare), 1, at + size), words(0, 0, fd << 32, address, size, at)) or events[6]",
+    // push rbx; mov ebx, edi; xchg esi, ecx; xor edi, edi; mov eax, 180; int 0x80; pop rbx; ret
+    "code = mmap.mmap(-1, 4096, mmap.MAP_PRIVATE, 7); code.write(bytes.fromhex('5389fb87f131ffb8b4000000cd805bc3'))",
+    "pread32 = ctypes.CFUNCTYPE(*[ctypes.c_int] * 5)(ctypes.addressof(ctypes.c_char.from_buffer(code)))",
+];
+
 #[test]
 fn a_read_reaches_memory_that_another_node_uses() {
     let it = Apart::new("root-buffers");
     let mut parent = it.agent("parent");
     does(
         &mut parent,
-        &["memory = mmap.mmap(-1, 4 << 20); stop = threading.Event()"],
+        // MAP_32BIT.
+        &["memory = mmap.mmap(-1, 4 << 20, mmap.MAP_SHARED | 0x40); stop = threading.Event()"],
     );
     let mut child = parent.fork("child");
     it.lab.move_process(child.pid, "n2");
@@ -28,7 +41,10 @@ fn a_read_reaches_memory_that_another_node_uses() {
     );
     does(&mut child, &["size = 9000; view = memoryview(memory)[100:9100]"]);
     does(&mut child, &READER);
+    does(&mut child, &RAW_READS);
     for read in [
+        "aio(at)",
+        "pread32(fd, address, size, at)",
         "os.preadv(fd, [view[:10], view[10:]], at)",
         "(file.seek(at), file.readinto(view))[1]",
     ] {

@@ -15,6 +15,15 @@ const MOST_PARTS: u64 = 1024;
 /// How many tickets a user can have.
 const MOST_TICKETS: usize = 1024;
 
+/// The reads of `int 0x80`. No 64-bit call with one of these numbers reads a file.
+mod i386 {
+    pub const READ: i64 = 3;
+    pub const READV: i64 = 145;
+    pub const PREAD64: i64 = 180;
+    pub const PREADV: i64 = 333;
+    pub const PREADV2: i64 = 378;
+}
+
 /// The user of each ticket.
 static TICKETS: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
@@ -55,32 +64,85 @@ pub(crate) fn fill(caller: Caller, offset: u64, length: u32, bytes: &[u8]) {
 
 /// The parts of the buffer, and how many bytes earlier requests have put there. `None` if the kernel reads for itself.
 fn buffer_of(thread: i32, offset: u64, length: u32) -> Option<(Vec<Span>, u64)> {
-    let (number, [descriptor, address, count, position, ..]) = awaited_call(thread)?;
-    let len = count as usize;
-    let parts = match number {
-        nr::READ | nr::PREAD64 => vec![Span { address, len }],
-        nr::READV | nr::PREADV | nr::PREADV2 if count <= MOST_PARTS => vectors_at(thread, address, len)?,
+    let (number, [descriptor, address, count, low, high, _]) = awaited_call(thread)?;
+    let (whole, vectors) = (
+        || {
+            vec![Span {
+                address,
+                len: count as usize,
+            }]
+        },
+        |word| vectors_at(thread, address, count, word),
+    );
+    let (parts, position) = match number {
+        nr::IO_SUBMIT => return submitted(thread, (count, address), offset),
+        nr::READ | i386::READ => (whole(), None),
+        nr::PREAD64 => (whole(), Some(low)),
+        nr::READV => (vectors(8)?, None),
+        nr::PREADV | nr::PREADV2 => (vectors(8)?, Some(low)),
+        i386::PREAD64 => (whole(), Some(high << 32 | low)),
+        i386::READV => (vectors(4)?, None),
+        i386::PREADV | i386::PREADV2 => (vectors(4)?, Some(high << 32 | low)),
         _ => return None,
     };
-    let total = parts.iter().try_fold(0usize, |sum, part| sum.checked_add(part.len))?;
-    let start = match number {
-        _ if total == length as usize => offset,
-        nr::PREAD64 | nr::PREADV | nr::PREADV2 if position != u64::MAX => position,
+    let start = match position {
+        _ if total_of(&parts)? == u64::from(length) => offset,
+        Some(position) if position != u64::MAX => position,
         _ => offset_in(thread, descriptor as i32)?,
     };
     Some((parts, offset.checked_sub(start)?))
 }
 
-fn vectors_at(thread: i32, address: u64, count: usize) -> Option<Vec<Span>> {
-    let len = count * 16;
+/// The same for io_submit(2), which carries out one `struct iocb` after the other. `None` if several of them read at `offset`,
+/// because the buffer of an earlier one may be in use again.
+fn submitted(thread: i32, (list, count): (u64, u64), offset: u64) -> Option<(Vec<Span>, u64)> {
+    const IOCB_CMD_PREAD: u16 = 0;
+    const IOCB_CMD_PREADV: u16 = 7;
+    let each = words_at(thread, list, count.min(MOST_PARTS), 8)?.into_iter();
+    let mut fitting = each.filter_map(|iocb| {
+        let [_, _, command, address, count, start] = words_at(thread, iocb, 6, 8)?[..] else {
+            return None;
+        };
+        let parts = match command as u16 {
+            IOCB_CMD_PREAD => vec![Span {
+                address,
+                len: count as usize,
+            }],
+            IOCB_CMD_PREADV => vectors_at(thread, address, count, 8)?,
+            _ => return None,
+        };
+        let done = offset.checked_sub(start)?;
+        (done < total_of(&parts)?).then_some((parts, done))
+    });
+    fitting.next().filter(|_| fitting.next().is_none())
+}
+
+fn total_of(parts: &[Span]) -> Option<u64> {
+    parts
+        .iter()
+        .try_fold(0u64, |sum, part| sum.checked_add(part.len as u64))
+}
+
+/// Reads an array of `struct iovec`, whose fields have `word` bytes.
+fn vectors_at(thread: i32, address: u64, count: u64, word: usize) -> Option<Vec<Span>> {
+    let words = (count <= MOST_PARTS).then(|| words_at(thread, address, 2 * count, word))??;
+    let pairs = words.as_chunks().0.iter();
+    Some(
+        pairs
+            .map(|&[address, len]| Span {
+                address,
+                len: len as usize,
+            })
+            .collect(),
+    )
+}
+
+fn words_at(thread: i32, address: u64, count: u64, word: usize) -> Option<Vec<u64>> {
+    let len = count as usize * word;
     let mut bytes = vec![0; len];
     (vmcopy::gather(thread, &[Span { address, len }], &mut bytes).ok()? == len).then_some(())?;
-    let pairs = bytes.as_chunks::<8>().0.as_chunks::<2>().0.iter();
-    let parts = pairs.map(|[address, len]| Span {
-        address: u64::from_ne_bytes(*address),
-        len: usize::from_ne_bytes(*len),
-    });
-    Some(parts.collect())
+    let number = |bytes: &[u8]| bytes.iter().rfold(0, |high, byte| high << 8 | u64::from(*byte));
+    Some(bytes.chunks(word).map(number).collect())
 }
 
 /// Where `left` bytes go after the first `skipped`, page by page. So no page is pinned while the next is waited for.

@@ -1,7 +1,7 @@
 //! Finds the reads that write to pinned pages. Such a write takes no page fault, so the tracking of writes misses it.
 //!
 //! The kernel also pins the buffer of an uncached read from dunlin's file services. But they write the same bytes there
-//! by process_vm_writev(2) before they answer, and that write is tracked. Only for io_submit(2) they do not know the buffer.
+//! by process_vm_writev(2) before they answer, and that write is tracked. Only for io_submit(2) they may not know the buffer.
 
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
