@@ -13,7 +13,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::stall::unless_stalled;
 use rustix::io::{Errno, Result};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,6 +27,8 @@ const LAST_PATIENCE: Duration = Duration::from_secs(2);
 const WISH_EVERY: Duration = Duration::from_secs(1);
 /// The pause between two calls for recalls while the server's node is dead.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How long the kernel keeps the pages that it has read without a lease, an oplock or a mapping.
+const PAGES_LAST: Duration = Duration::from_millis(250);
 /// How the paths of *lock tables* end, in SQLite and in LMDB. A program first locks such a file, and then maps it.
 const LOCK_TABLES: [&[u8]; 3] = [b"-shm", b"/lock.mdb", b".mdb-lock"];
 
@@ -36,6 +38,8 @@ pub(super) struct OpenFiles {
     /// How many handles each has without O_RDWR, and with it.
     handles: HashMap<u64, [usize; 2]>,
     mapped: HashMap<u64, Arc<Pages>>,
+    /// Those whose pages are about to be dropped.
+    expiring: HashSet<u64>,
     /// Whether a thread asks the server for recalls.
     listens: bool,
     wished_at: Option<Instant>,
@@ -60,7 +64,15 @@ impl View {
     ) -> Result<Option<PageRead>> {
         let is_uncached = || self.state().handles.get(&handle).is_some_and(|it| it.is_uncached);
         let may_change = || is_uncached() || self.caches.has_changed(node);
-        let new = || (may_change() && has_mapped(caller, node)).then(|| self.count_as_mapped(node));
+        let new = || match may_change().then(|| mapping_of(caller, node))? {
+            Mapped::Shared => Some(self.count_as_mapped(node)),
+            // The daemon reads the private mappings of other processes.
+            Mapped::Not if !self.daemon.is_ours(caller.process()) => {
+                self.expire_pages(node);
+                None
+            }
+            Mapped::Not | Mapped::Privately => None,
+        };
         let read = self
             .pages(node)
             .or_else(new)
@@ -77,11 +89,25 @@ impl View {
         read.transpose()
     }
 
+    /// sendfile(2) and splice(2) use the page cache even through an uncached handle, and make no request while it has the pages.
+    fn expire_pages(self: &Arc<Self>, node: u64) {
+        if !lock(&self.files).expiring.insert(node) {
+            return;
+        }
+        let view = self.clone();
+        crate::reactor::after(PAGES_LAST, "pages", move || {
+            lock(&view.files).expiring.remove(&node);
+            if view.pages(node).is_none() {
+                view.caches.drop_pages(node, 0, 0);
+            }
+        });
+    }
+
     /// For an exclusive record lock. It waits until a lock table has a lockout. Otherwise the holder of the lock could wait for a
     /// process on the file's node, which waits for the lock. A process that arrives with its lock has the mapping already.
     pub(super) fn await_lockout(self: &Arc<Self>, caller: Caller, node: u64, handle: u64) -> Result<()> {
         let has_lockout = self.pages(node).is_some_and(|it| it.has_lockout());
-        if has_lockout || !self.is_lock_table(caller, node, handle) || has_mapped(caller, node) {
+        if has_lockout || !self.is_lock_table(caller, node, handle) || mapping_of(caller, node) == Mapped::Shared {
             return Ok(());
         }
         self.take_oplock(&self.count_as_mapped(node), caller, (node, handle), None)
@@ -321,12 +347,23 @@ impl View {
     }
 }
 
+#[derive(PartialEq, Eq)]
+enum Mapped {
+    Not,
+    Privately,
+    Shared,
+}
+
 /// sendfile(2), posix_fadvise(2) and private mappings fill the page cache too, and need no oplock.
-fn has_mapped(caller: Caller, node: u64) -> bool {
+fn mapping_of(caller: Caller, node: u64) -> Mapped {
     let thread = caller.thread as i32;
     let look = move || {
         let all = maps::parse(&ProcDir::process(thread).bytes("maps").ok()?).ok()?;
-        Some(all.iter().any(|it| it.shared && it.inode == node))
+        all.iter().filter(|it| it.inode == node).map(|it| it.shared).max()
     };
-    unless_stalled(thread, look).is_none_or(|found| found == Some(true))
+    match unless_stalled(thread, look) {
+        Some(None) => Mapped::Not,
+        Some(Some(false)) => Mapped::Privately,
+        Some(Some(true)) | None => Mapped::Shared,
+    }
 }
