@@ -19,6 +19,7 @@ mod locks;
 mod mounts;
 mod movable;
 mod names;
+mod natives;
 mod nodes;
 mod offsets;
 mod oplocks;
@@ -388,6 +389,10 @@ impl CallContext<'_> {
                 wants_sizes,
             } => {
                 let opening = table.held_opening(holder, opening)?;
+                // The programs of a volume's owner take turns. An older client never says that it has closed the file.
+                if wants_sizes && self.movable.is_none() {
+                    self.oplocks.watch(table, (holder, opening.node), &opening.file)?;
+                }
                 self.oplocks
                     .take(table, (holder, opening.node), &opening.file, writes)?;
                 if wants_sizes {

@@ -3,7 +3,7 @@
 //! Block a file first, and then ask for its [holders](dunlin_sys::holders). So a process is either found or held up.
 
 use crate::daemon::Daemon;
-use dunlin_files::local::{awaited_call, link_of};
+use dunlin_files::local::{Inode, awaited_call, link_of, stat_at};
 use dunlin_sys::fanotify::{AccessWatch, FileAccess};
 use dunlin_sys::holders::{Access, Descriptor, FileId};
 use dunlin_sys::mutex::lock;
@@ -46,6 +46,7 @@ struct State {
     /// The threads that were let through, and may not show their descriptors yet.
     admitted: Vec<(FileId, i32, Instant)>,
     ends_at: Option<Instant>,
+    before_others: Option<Arc<dyn Fn(Inode) + Send + Sync>>,
     /// Whether the waiting calls fail at the end.
     refuses: bool,
 }
@@ -78,6 +79,11 @@ impl OpenBlocker {
             shared: shared.clone(),
         };
         dunlin_sys::threads::spawn("open blocker", move || shared.run(&group)).map(|_| blocker)
+    }
+
+    /// The calls that ask for another access will wait until `work` has returned.
+    pub fn before_others(&self, work: Arc<dyn Fn(Inode) + Send + Sync>) {
+        lock(&self.shared.state).before_others = Some(work);
     }
 
     /// Fails if the kernel lacks fanotify's permission events.
@@ -167,7 +173,7 @@ impl Drop for OpenBlocker {
 }
 
 impl Shared {
-    fn run(&self, group: &AccessWatch) {
+    fn run(&self, group: &Arc<AccessWatch>) {
         let (mut next_look, mut is_logged) = (None::<Instant>, false);
         loop {
             let (mut state, now) = (lock(&self.state), Instant::now());
@@ -213,14 +219,21 @@ impl Shared {
         waiting.drain(..).for_each(|(_, event)| group.answer(&event, !*refuses));
     }
 
-    fn decide(&self, group: &AccessWatch, event: FileAccess) {
+    fn decide(&self, group: &Arc<AccessWatch>, event: FileAccess) {
         let is_ours = ProcDir::process(event.tid)
             .status()
             .is_ok_and(|it| self.daemon.is_ours(it.tgid));
         let is_meant =
             || self.access == Access::Any || awaited_call(event.tid).is_some_and(|it| asks_for(self.access, it));
         let Some(file) = identify(&event.file).ok().filter(|_| !is_ours && is_meant()) else {
-            return group.answer(&event, true);
+            let Some(work) = lock(&self.state).before_others.clone().filter(|_| !is_ours) else {
+                return group.answer(&event, true);
+            };
+            let group = group.clone();
+            return crate::reactor::now("opener", move || {
+                stat_at(&event.file, b"").iter().for_each(|it| work(Inode::of(it)));
+                group.answer(&event, true);
+            });
         };
         let mut state = lock(&self.state);
         match state.has_directories || state.files.contains(&file) {

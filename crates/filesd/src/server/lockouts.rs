@@ -2,7 +2,8 @@
 //!
 //! A client joins the file's *lockout* before its first oplock for writing. That is refused while a process here can map the file
 //! for writing. While the lockout lasts, an open(2) here with O_RDWR waits. For a program, the daemon ends
-//! that wait with a descriptor of a view, through which it takes turns too.
+//! that wait with a descriptor of a view, through which it takes turns too. Any other open(2) only waits until the clients have
+//! written their pages back.
 
 use super::blocker::{OpenBlocker, identify, locate};
 use super::link_of;
@@ -11,6 +12,7 @@ use super::turns::ClientInode;
 use crate::daemon::Daemon;
 use dunlin_files::control::Wish;
 use dunlin_files::errno;
+use dunlin_files::local::Inode;
 use dunlin_sys::holders::{self, Access, Answer, FileId, Inquiry, Others};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{self, ProcDir};
@@ -32,6 +34,8 @@ const WISH_AFTER: (Duration, Duration) = (Duration::from_millis(20), Duration::f
 pub(super) struct Lockouts {
     this: Weak<Lockouts>,
     daemon: Arc<Daemon>,
+    /// Has the clients write back their pages of a file.
+    write_back: Arc<dyn Fn(Inode) + Send + Sync>,
     blocker: OnceLock<io::Result<OpenBlocker>>,
     lockouts: Mutex<HashMap<FileId, Lockout>>,
     /// The process that was last in the way of a lockout. A client asks again and again.
@@ -50,10 +54,11 @@ struct Lockout {
 }
 
 impl Lockouts {
-    pub fn new(daemon: Arc<Daemon>) -> Arc<Lockouts> {
+    pub fn new(daemon: Arc<Daemon>, write_back: impl Fn(Inode) + Send + Sync + 'static) -> Arc<Lockouts> {
         Arc::new_cyclic(|this| Lockouts {
             this: this.clone(),
             daemon,
+            write_back: Arc::new(write_back),
             blocker: OnceLock::new(),
             lockouts: Mutex::default(),
             suspect: AtomicI32::new(0),
@@ -209,7 +214,11 @@ impl Lockouts {
     fn blocker(&self) -> Option<&OpenBlocker> {
         let this = self.this.clone();
         let on_wait = move |_, thread| Lockouts::wish_later(this.clone(), thread, WISH_AFTER.0);
-        let start = || OpenBlocker::start_with(Access::ReadWrite, self.daemon.clone(), on_wait);
+        let start = || {
+            let blocker = OpenBlocker::start_with(Access::ReadWrite, self.daemon.clone(), on_wait)?;
+            blocker.before_others(self.write_back.clone());
+            Ok(blocker)
+        };
         self.blocker.get_or_init(start).as_ref().ok()
     }
 }

@@ -4,6 +4,7 @@
 //! changing its owner. Its client asks again.
 
 use super::lockouts::Lockouts;
+use super::natives::NativeWrites;
 use super::sizes::Sizes;
 use super::table::{Table, stat_of};
 use super::turns::{ClientInode, Turn, Turns};
@@ -15,19 +16,22 @@ use dunlin_sys::mutex::{IgnorePoison, lock, lock_after};
 use rustix::io::{Errno, Result};
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// How long one call waits for its turn.
 const PATIENCE: Duration = Duration::from_millis(20);
 /// How long one call waits for a recall.
 const LISTENS_FOR: Duration = Duration::from_secs(2);
-/// How long a frozen process waits for its pages to come home.
+/// How long a process of this node waits for its pages to come home.
 const HOME_WITHIN: Duration = Duration::from_secs(3);
+/// The party that stands for the processes of this node. No client has the node 0.
+const NATIVE: ClientInode = (0, 0);
 
 /// The oplocks of a node's file root and of its volumes.
 pub(super) struct Oplocks {
     pub lockouts: Arc<Lockouts>,
+    natives: Arc<NativeWrites>,
     files: Mutex<HashMap<Inode, Turns>>,
     /// It may be locked after `files`.
     sizes: Mutex<Sizes>,
@@ -41,8 +45,12 @@ pub(super) struct CallTurn<'a>(&'a Oplocks, Inode, Turn);
 
 impl Oplocks {
     pub fn new(daemon: Arc<Daemon>) -> Arc<Oplocks> {
-        Arc::new(Oplocks {
-            lockouts: Lockouts::new(daemon),
+        let on_open = |this: Weak<Oplocks>| move |file| this.upgrade().iter().for_each(|it| _ = it.recall(file, false));
+        let on_write =
+            |this: Weak<Oplocks>| move |file, size| this.upgrade().iter().for_each(|it| it.follow(file, size));
+        Arc::new_cyclic(|this| Oplocks {
+            lockouts: Lockouts::new(daemon, on_open(this.clone())),
+            natives: NativeWrites::new(on_write(this.clone())),
             files: Mutex::default(),
             sizes: Mutex::default(),
             has_sizes: Condvar::new(),
@@ -69,6 +77,14 @@ impl Oplocks {
             self.give_back(|it| it == party, true);
         }
         taken
+    }
+
+    /// A party is about to map a file. From now on, it hears of what the processes of this node write to that.
+    pub fn watch(&self, table: &Table, party: ClientInode, opened: &OwnedFd) -> Result<()> {
+        if let Err(error) = self.natives.watch(table.any_node(party.1)?.key.inode(), party, opened) {
+            tracing::warn!(%error, "without an inotify watch, another node's mapping misses the writes of this node");
+        }
+        Ok(())
     }
 
     /// Waits until no other client has pages that a call would miss or outdate. `None` if it uses no content.
@@ -133,8 +149,9 @@ impl Oplocks {
         lock(&self.sizes).add(file, party);
     }
 
-    /// Ends that.
+    /// Ends that, and the [watch](Oplocks::watch).
     pub fn end_sizes(&self, is_one: impl Fn(ClientInode) -> bool) {
+        self.natives.leave(&is_one);
         lock(&self.sizes).remove(is_one);
         self.has_sizes.notify_all();
     }
@@ -178,12 +195,26 @@ impl Oplocks {
 
     /// See [`Order::TakeHome`](dunlin_files::control::Order::TakeHome). `from` is the holder of the node that the process leaves.
     pub fn take_home(&self, table: &Table, node: u64, from: Option<u64>) -> Result<()> {
-        let (node, deadline) = (table.any_node(node)?, Instant::now() + HOME_WITHIN);
-        if !self.lockouts.doubt(&node.file, from)? {
-            return Ok(());
+        let node = table.any_node(node)?;
+        match self.lockouts.doubt(&node.file, from)? {
+            true => self.recall(node.key.inode(), true),
+            false => Ok(()),
         }
-        // No client has the node 0.
-        while self.call_turn(node.key.inode(), (0, 0), true).is_err() {
+    }
+
+    /// A process of this node has written a file.
+    fn follow(&self, file: Inode, size: u64) {
+        lock(&self.sizes).change(file, NATIVE, 0, size);
+        // A listener looks at the sizes under this lock.
+        drop(lock(&self.files));
+        self.has_recalls.notify_all();
+        let _ = self.recall(file, true);
+    }
+
+    /// Ends the oplocks that are in the way of a reader or a writer of this node.
+    fn recall(&self, file: Inode, writes: bool) -> Result<()> {
+        let deadline = Instant::now() + HOME_WITHIN;
+        while self.call_turn(file, NATIVE, writes).is_err() {
             if Instant::now() > deadline {
                 return Err(Errno::TIMEDOUT);
             }
@@ -196,7 +227,11 @@ impl CallTurn<'_> {
     /// Carries out the call. If that adds pages, this returns when the clients that have mapped the file know of them.
     pub fn take<T>(self, table: &Table, call: impl FnOnce() -> T) -> T {
         let (oplocks, file, own) = (self.0, self.1, self.2.party);
-        if !self.2.writes || !lock(&oplocks.sizes).has_others(file, own) {
+        if !self.2.writes {
+            return call();
+        }
+        let call = || oplocks.natives.overlook(file, call);
+        if !lock(&oplocks.sizes).has_others(file, own) {
             return call();
         }
         let size = || Some(stat_of(&table.any_node(own.1).ok()?.file).ok()?.stx_size);
