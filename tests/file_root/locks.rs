@@ -215,6 +215,23 @@ fn a_lock_that_only_a_mapping_keeps_is_refused() {
         format!("{moved:?}").contains("a lock whose descriptor is closed"),
         "{moved:?}"
     );
+    // The kernel's help ends at 16 locks.
+    does(
+        &mut other,
+        &["[fcntl.lockf(file, fcntl.LOCK_SH, 1, 2 * n) for n in range(20)]"],
+    );
+    does(&mut holder, &["libc.munmap(ctypes.c_void_p(start), 4096)"]);
+    does(
+        &mut holder,
+        &[
+            "import struct; file = open(named.name)",
+            "fcntl.fcntl(file, fcntl.F_OFD_SETLK, struct.pack('hhqqq', fcntl.F_RDLCK, 0, 100, 1, 0))",
+            MAPS,
+            "file.close()",
+        ],
+    );
+    let found = format!("{:?}", it.lab.can_move(holder.pid, Some("n2")));
+    assert!(found.contains("a lock whose descriptor is closed"), "{found}");
     does(&mut holder, &["named.close()"]);
 
     let mut moved = it.agent("moved");
@@ -224,7 +241,8 @@ fn a_lock_that_only_a_mapping_keeps_is_refused() {
         &mut moved,
         &[
             "file = open('data'); fcntl.flock(file, fcntl.LOCK_SH)",
-            "ctypes.CDLL(None).mmap(None, 4096, mmap.PROT_READ, mmap.MAP_PRIVATE, file.fileno(), None)",
+            "libc = ctypes.CDLL(None)",
+            MAPS,
         ],
     );
     assert_eq!(it.lab.can_move(moved.pid, None), []);

@@ -4,13 +4,13 @@ use dunlin_process::obstacle;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::description_locks::served;
+use dunlin_sys::description_locks::served::{self, LOCKED_HANDLES, LOCKED_NODES};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::{self, LockedMapping};
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, parse_held};
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use dunlin_sys::procfs::{self, ProcDir};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
 
@@ -23,11 +23,10 @@ pub(super) fn look(
     listing: &[(Mapping, VmFlags)],
     around: &Surroundings<'_>,
 ) -> io::Result<Option<Obstacle>> {
-    let locked = holders::locked_mappings(host);
-    let mut found = find_unshown(host, locked.as_deref().unwrap_or_default(), listing, around);
-    if found.is_none() && locked.is_none_or(|all| all.iter().any(|it| !it.is_certain)) {
-        found = search(host, listing, around)?;
-    }
+    let found = match holders::locked_mappings(host) {
+        Some(locked) => find_native(host, &locked, listing, around)?,
+        None => search(host, data_mappings(listing), around)?,
+    };
     let found = found.or_else(|| find_in_views(host, listing, around));
     Ok(found.map(|mapping| refused(pid, mapping)))
 }
@@ -37,8 +36,24 @@ pub(super) fn look_again(
     (pid, host): (Pid, i32),
     listing: &[(Mapping, VmFlags)],
     around: &Surroundings<'_>,
-) -> Option<Obstacle> {
-    find_unshown(host, &holders::locked_mappings(host)?, listing, around).map(|mapping| refused(pid, mapping))
+) -> io::Result<Option<Obstacle>> {
+    let locked = holders::locked_mappings(host).unwrap_or_default();
+    let found = find_native(host, &locked, listing, around)?.or_else(|| find_in_views(host, listing, around));
+    Ok(found.map(|mapping| refused(pid, mapping)))
+}
+
+/// Searches only for the files that have too many locks for the kernel's help.
+fn find_native<'a>(
+    host: i32,
+    locked: &[LockedMapping],
+    listing: &'a [(Mapping, VmFlags)],
+    around: &Surroundings<'_>,
+) -> io::Result<Option<&'a Mapping>> {
+    if let found @ Some(_) = find_unshown(host, locked, listing, around) {
+        return Ok(found);
+    }
+    let uncertain = BTreeSet::from_iter(locked.iter().filter(|it| !it.is_certain).map(|it| it.start));
+    search(host, files_of(listing, |it| uncertain.contains(&it.start)), around)
 }
 
 /// A locked mapping whose description is in no descriptor table of the nest.
@@ -70,13 +85,20 @@ fn find_in_views<'a>(host: i32, listing: &'a [(Mapping, VmFlags)], around: &Surr
         .files
         .file_root()
         .filter(|it| it.view().is_some() || it.has_volumes())?;
-    data_mappings(listing).find(|mapping| {
+    let mut locked_nodes = BTreeMap::new();
+    files_of(listing, |_| true).find(|mapping| {
         let file = (rustix::fs::makedev(mapping.device.0, mapping.device.1), mapping.inode);
         if !root.is_view(file.0) && root.volume_of(file.0, &mapping.name).is_none() {
             return false;
         }
         let link = ProcDir::process(host).path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
-        let mut hidden = served::locked_handles(&link);
+        let of_view = locked_nodes
+            .entry(file.0)
+            .or_insert_with(|| served::numbers(&link, LOCKED_NODES));
+        if of_view.as_ref().is_some_and(|all| !all.contains(&file.1)) {
+            return false;
+        }
+        let mut hidden = served::numbers(&link, LOCKED_HANDLES).unwrap_or_default();
         if !hidden.is_empty() {
             let processes = [&[host][..], &around.moving, &around.openers(file)].concat();
             let copies = holders::descriptors_of(processes, file).flat_map(|it| take_descriptor(it.process, it.number));
@@ -90,26 +112,25 @@ fn find_in_views<'a>(host: i32, listing: &'a [(Mapping, VmFlags)], around: &Surr
 
 /// One mapping of each file that is neither code nor in a [usual](USUAL) place.
 fn data_mappings(listing: &[(Mapping, VmFlags)]) -> impl Iterator<Item = &Mapping> {
-    let all = || listing.iter().map(|(mapping, _)| mapping);
-    let (code, mut seen) = (
-        BTreeSet::from_iter(all().filter(|it| it.execute).map(|it| it.inode)),
-        BTreeSet::new(),
-    );
-    all().filter(move |it| {
-        it.inode != 0
-            && !code.contains(&it.inode)
-            && !USUAL.iter().any(|top| it.name.starts_with(top))
-            && seen.insert((it.device, it.inode))
+    let code = BTreeSet::from_iter(listing.iter().filter(|it| it.0.execute).map(|it| it.0.inode));
+    files_of(listing, move |it| {
+        !code.contains(&it.inode) && !USUAL.iter().any(|top| it.name.starts_with(top))
     })
+}
+
+/// One wanted mapping of each file.
+fn files_of(listing: &[(Mapping, VmFlags)], is_wanted: impl Fn(&Mapping) -> bool) -> impl Iterator<Item = &Mapping> {
+    let (all, mut seen) = (listing.iter().map(|(mapping, _)| mapping), BTreeSet::new());
+    all.filter(move |it| it.inode != 0 && is_wanted(it) && seen.insert((it.device, it.inode)))
 }
 
 /// Without the kernel's help: a mapping whose file has a lock that no descriptor of the machine shows.
 fn search<'a>(
     host: i32,
-    listing: &'a [(Mapping, VmFlags)],
+    suspects: impl Iterator<Item = &'a Mapping>,
     around: &Surroundings<'_>,
 ) -> io::Result<Option<&'a Mapping>> {
-    for mapping in data_mappings(listing) {
+    for mapping in suspects {
         let file = LockedFile::mapped(mapping.device, mapping.inode);
         let mut hidden = Vec::from_iter(
             around

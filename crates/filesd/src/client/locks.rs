@@ -335,10 +335,15 @@ impl View {
 
 impl Locks {
     /// See [`LOCKED_HANDLES`](dunlin_sys::description_locks::served::LOCKED_HANDLES).
-    pub fn locked_handles(&self, node: u64) -> Vec<u8> {
+    pub fn locked_handles(&self, node: u64) -> Vec<u64> {
         let state = lock(&self.state);
         let all = state.locked.range((node, 0, false)..=(node, u64::MAX, true));
-        all.flat_map(|it| it.1.to_ne_bytes()).collect()
+        all.map(|it| it.1).collect()
+    }
+
+    /// See [`LOCKED_NODES`](dunlin_sys::description_locks::served::LOCKED_NODES).
+    pub fn locked_nodes(&self) -> Vec<u64> {
+        lock(&self.state).locked.iter().map(|it| it.0).collect()
     }
 
     pub fn has_waiters(&self) -> bool {

@@ -179,6 +179,13 @@ impl View {
         all.filter(|(_, recalls)| *recalls > 0).collect()
     }
 
+    /// See [`MAPPED_NODES`](dunlin_sys::description_locks::served::MAPPED_NODES).
+    pub(super) fn mapped_for_writing(&self) -> Vec<u64> {
+        let files = lock(&self.files);
+        let all = files.mapped.iter().filter(|(_, pages)| pages.has_lockout());
+        all.map(|(node, _)| *node).collect()
+    }
+
     fn pages(&self, node: u64) -> Option<Arc<Pages>> {
         lock(&self.files).mapped.get(&node).cloned()
     }

@@ -5,6 +5,7 @@ use crate::foothold::take_descriptor;
 use crate::procfs::ProcDir;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{fgetxattr, getxattr};
+use rustix::io::Errno;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
@@ -17,6 +18,10 @@ pub const IS_LOCKED: &str = "trusted.dunlin.locked";
 pub const LINES_OF: &str = "trusted.dunlin.locks.";
 /// This attribute of a file in a view has the handles that have taken locks of descriptions, in 8 bytes each.
 pub const LOCKED_HANDLES: &str = "trusted.dunlin.locked-handles";
+/// This one has the nodes of the whole view that have such handles.
+pub const LOCKED_NODES: &str = "trusted.dunlin.locked-nodes";
+/// This one has the nodes of the whole view that may be mapped for writing.
+pub const MAPPED_NODES: &str = "trusted.dunlin.mapped-nodes";
 /// XATTR_SIZE_MAX.
 const MAX_BYTES: usize = 64 << 10;
 
@@ -39,11 +44,14 @@ pub fn lines(dir: &ProcDir, number: i32, link: &Path) -> io::Result<String> {
     String::from_utf8(text).map_err(io::Error::other)
 }
 
-/// See [`LOCKED_HANDLES`]. Empty for a file that is in no view.
-pub fn locked_handles(file: &Path) -> Vec<u64> {
+/// Reads [`LOCKED_HANDLES`], [`LOCKED_NODES`] or [`MAPPED_NODES`]. Empty for a file that is in no view. `None` if there
+/// are too many, or if the file is gone.
+pub fn numbers(file: &Path, attribute: &str) -> Option<Vec<u64>> {
     let mut bytes = Vec::<u8>::with_capacity(MAX_BYTES);
-    let _ = getxattr(file, LOCKED_HANDLES, spare_capacity(&mut bytes));
-    bytes.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect()
+    match getxattr(file, attribute, spare_capacity(&mut bytes)) {
+        Err(Errno::TOOBIG | Errno::RANGE | Errno::NOENT) => None,
+        _ => Some(bytes.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect()),
+    }
 }
 
 /// The number by which its server knows an open file.

@@ -5,7 +5,7 @@ use crate::client::boundaries::WALK_PATIENCE;
 use crate::client::callers::Caller;
 use crate::client::{replies, sockets};
 use dunlin_files::wire::{FIRST_SCAFFOLD, FileAnswer, FileCall};
-use dunlin_sys::description_locks::served::LOCKED_HANDLES;
+use dunlin_sys::description_locks::served::{LOCKED_HANDLES, LOCKED_NODES, MAPPED_NODES};
 use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyXattr, Request};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -36,8 +36,11 @@ impl Kernel {
             node,
             name: Some(name.as_bytes().to_vec()),
         };
+        let bytes = |all: Vec<u64>| Vec::from_iter(all.into_iter().flat_map(u64::to_ne_bytes));
         match name.as_bytes() {
-            _ if name == LOCKED_HANDLES => replies::sized(&self.0.locks.locked_handles(node), size, reply),
+            _ if name == LOCKED_HANDLES => replies::sized(&bytes(self.0.locks.locked_handles(node)), size, reply),
+            _ if name == LOCKED_NODES => replies::sized(&bytes(self.0.locks.locked_nodes()), size, reply),
+            _ if name == MAPPED_NODES => replies::sized(&bytes(self.0.mapped_for_writing()), size, reply),
             b"system.posix_acl_access" if !self.0.state().with_acl.contains(&node) => reply.error(Errno::ENODATA),
             b"system.posix_acl_access" | b"security.capability" => {
                 self.unchecked(request, call, replies::extended(size, reply))
