@@ -218,6 +218,10 @@ pub enum Request {
     Confined,
     /// Asks whether a thread of this process has called PR_SET_PDEATHSIG. The answer is `DeathSignal`.
     DeathSignal(Pid),
+    /// Tells the death signals that a move has restored, by thread. The answer is `Done`.
+    SetDeathSignals(Vec<(Pid, i32)>),
+    /// Tells that the rules of Landlock which this thread is about to enforce leave signals alone. The answer is `Done`.
+    ClearScope(Pid),
     /// Asks how long ago a program has last called MADV_GUARD_INSTALL. The answer is `GuardPages`.
     GuardPages,
     /// Has init record what runs write, except at or below these paths. It may be repeated. The answer is

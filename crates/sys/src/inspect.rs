@@ -85,6 +85,18 @@ pub fn has_landlock() -> bool {
     check(unsafe { libc::syscall(nr::LANDLOCK_CREATE_RULESET, nothing, 0usize, VERSION) }).is_ok()
 }
 
+/// Whether a set of Landlock's rules confines signals. Linux does not show that, so a new thread enforces the rules, and asks
+/// whether it may signal `other`. That must be another process, which the caller may signal.
+pub fn confines_signals(rules: &std::os::fd::OwnedFd, other: i32) -> std::io::Result<bool> {
+    use std::os::fd::AsRawFd;
+    let other = rustix::process::Pid::from_raw(other).ok_or(std::io::ErrorKind::InvalidInput)?;
+    crate::threads::scoped("landlock probe", || {
+        // SAFETY: the call reads no memory, and confines only this thread.
+        check(unsafe { libc::syscall(nr::LANDLOCK_RESTRICT_SELF, rules.as_raw_fd(), 0u32) })?;
+        Ok(rustix::process::test_kill_process(other).is_err())
+    })
+}
+
 /// The address and the length of a thread's robust list head. See get_robust_list(2).
 pub fn robust_list(tid: i32) -> Result<[u64; 2], Errno> {
     let mut head = 0u64;

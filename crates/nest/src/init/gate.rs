@@ -134,21 +134,21 @@ impl Gate {
             }
             Route::NoteRules if call.args[1] <= SCOPES_AT => true,
             Route::NoteRules if self.queue(call) => return true,
-            Route::NoteRules => self.note(tid, Kind::ScopedRules),
+            Route::NoteRules => self.note(tid, Kind::UnreadRules),
             Route::NoteSession => {
                 self.founders.note(tid, |pid| self.groups.is_own(pid));
                 self.groups.is_unmoved(tid, 0, &self.movers)
             }
             Route::NoteFamily if call.args[0] as u32 == PR_SET_PDEATHSIG => {
                 self.death_signals.set(tid, call.args[1]);
-                true
+                call.args[1] == 0 || !self.movers.has_threaded_parent_of(tid)
             }
             Route::NoteFamily => {
                 self.reapers.set(tid, call.args[1] != 0);
                 !self.movers.may_descend_from(tid)
             }
             Route::NoteDomain if (call.args[0] as i32) < 0 => true,
-            Route::NoteDomain => self.note(tid, Kind::Domain),
+            Route::NoteDomain => self.users.note_domain(tid),
             Route::NoteSemaphores => self.note(tid, Kind::Semaphores),
             Route::NoteQueues => self.note(tid, Kind::Queue),
             Route::Steer | Route::Pass | Route::IfEscorted => false,
@@ -163,7 +163,7 @@ impl Gate {
     /// Returns whether the call goes on without the daemon.
     fn note(&self, tid: i32, kind: Kind) -> bool {
         self.users.note(tid, kind);
-        matches!(kind, Kind::ScopedRules | Kind::Domain)
+        matches!(kind, Kind::ScopedRules | Kind::UnreadRules)
     }
 
     fn queue(&self, call: &Notification) -> bool {
@@ -212,9 +212,15 @@ impl Gate {
 }
 
 fn is_signal(call: &Notification) -> bool {
-    Notified::at(call.arch, call.nr).is_some_and(|row| {
-        row.answerer == Answerer::Signals && ![nr::PIDFD_OPEN, nr::SETPGID, nr::SETSID, nr::PRCTL].contains(&row.number)
-    })
+    const OTHERS: [i64; 5] = [
+        nr::PIDFD_OPEN,
+        nr::SETPGID,
+        nr::SETSID,
+        nr::PRCTL,
+        nr::LANDLOCK_RESTRICT_SELF,
+    ];
+    Notified::at(call.arch, call.nr)
+        .is_some_and(|row| row.answerer == Answerer::Signals && !OTHERS.contains(&row.number))
 }
 
 /// Such a mapping need not wait for a daemon. A marked process may have a segment under another path.

@@ -36,6 +36,18 @@ impl Movers {
         false
     }
 
+    /// Whether the parent of a thread is one of them, and has several threads.
+    pub fn has_threaded_parent_of(&self, caller: i32) -> bool {
+        if lock(&self.0).is_empty() {
+            return false;
+        }
+        let status = |task| ProcDir::process(task).status().ok();
+        let parent = status(caller)
+            .map(|it| it.ppid)
+            .filter(|it| lock(&self.0).contains(&Pid(*it)));
+        parent.and_then(status).is_some_and(|it| it.threads > 1)
+    }
+
     /// Whether a thread names one of them, and not its own process.
     pub fn has(&self, caller: i32, other: i32) -> bool {
         if lock(&self.0).is_empty() {

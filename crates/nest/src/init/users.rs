@@ -9,6 +9,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -28,8 +29,8 @@ pub enum Kind {
     Rules,
     /// A set of rules with LANDLOCK_SCOPE_SIGNAL.
     ScopedRules,
-    /// A domain of Landlock, with any rules.
-    Domain,
+    /// A set of rules whose scopes were not read.
+    UnreadRules,
 }
 
 /// The kinds of objects that a process has asked for.
@@ -39,18 +40,23 @@ struct Asked {
     queue: bool,
     has_rules: bool,
     has_scoped_rules: bool,
-    is_scoped: bool,
+    /// How many sets of rules it has enforced that may confine signals.
+    scopes: u32,
     has_domain: bool,
     inherited_at: Option<Instant>,
 }
 
 /// The records by PID.
 #[derive(Debug, Default)]
-pub struct Users(Mutex<BTreeMap<i32, Asked>>);
+pub struct Users {
+    records: Mutex<BTreeMap<i32, Asked>>,
+    /// Whether any process may have made rules that confine signals, and may have passed them on.
+    may_have_scopes: AtomicBool,
+}
 
 impl Users {
     fn all(&self) -> MutexGuard<'_, BTreeMap<i32, Asked>> {
-        lock(&self.0)
+        lock(&self.records)
     }
 
     /// Records that a thread is about to make such a call.
@@ -68,18 +74,35 @@ impl Users {
             Kind::Queue => asked.queue = true,
             Kind::Rules => asked.has_rules = true,
             Kind::ScopedRules => asked.has_scoped_rules = true,
-            Kind::Domain => {
-                asked.has_domain = true;
-                // Linux does not show the scopes of rules that another process has passed on.
-                asked.is_scoped |= asked.has_scoped_rules || !asked.has_rules;
-            }
+            Kind::UnreadRules => {}
+        }
+        if matches!(kind, Kind::ScopedRules | Kind::UnreadRules) {
+            self.may_have_scopes.store(true, Ordering::SeqCst);
+        }
+    }
+
+    /// Records that a thread is about to enforce rules. Returns whether their scope is known. If not, they count as
+    /// confining signals until [`Users::clear_scope`].
+    pub fn note_domain(&self, tid: i32) -> bool {
+        let mut all = self.all();
+        let asked = all.entry(process_of(tid)).or_default();
+        let is_free = asked.has_rules && !self.may_have_scopes.load(Ordering::SeqCst);
+        asked.has_domain = true;
+        asked.scopes = asked.scopes.saturating_add((!is_free).into());
+        is_free || asked.has_scoped_rules
+    }
+
+    /// Records that the rules which a thread is about to enforce leave signals alone.
+    pub fn clear_scope(&self, tid: i32) {
+        if let Some(asked) = self.all().get_mut(&process_of(tid)) {
+            asked.scopes = asked.scopes.saturating_sub(1);
         }
     }
 
     /// Whether Landlock may confine the signals of a thread.
     pub fn is_scoped(&self, tid: i32) -> bool {
         let all = self.all();
-        !all.is_empty() && all.get(&process_of(tid)).is_some_and(|asked| asked.is_scoped)
+        !all.is_empty() && all.get(&process_of(tid)).is_some_and(|asked| asked.scopes > 0)
     }
 
     /// The processes that may be in a domain of Landlock.

@@ -29,6 +29,11 @@ impl Nest {
         }
     }
 
+    /// Records that the rules of Landlock which a thread is about to enforce leave signals alone.
+    pub fn clear_scope(&self, tid: Pid) -> io::Result<()> {
+        self.note(Request::ClearScope(tid))
+    }
+
     /// The processes and surrogates that have PR_SET_CHILD_SUBREAPER.
     pub fn reapers(&self) -> io::Result<Vec<Pid>> {
         match self.0.connection.ask(Request::Reapers, &[])?.answer {
@@ -42,7 +47,7 @@ impl Nest {
         self.note(Request::SetReaper(pid, reaps))
     }
 
-    /// A thread of a process that has called PR_SET_PDEATHSIG on this node, and its signal. Later threads are preferred.
+    /// A thread of a process that has called PR_SET_PDEATHSIG, and its signal. Later threads are preferred.
     /// A change of credentials may have cleared the signal since. An init of 0.2.0 knows of none.
     pub fn death_signal(&self, pid: Pid) -> io::Result<Option<(Pid, i32)>> {
         const SINCE_VERSION: u32 = 10;
@@ -52,6 +57,15 @@ impl Nest {
         match self.0.connection.ask(Request::DeathSignal(pid), &[])?.answer {
             Answer::DeathSignal(found) => Ok(found),
             other => Err(unexpected(other)),
+        }
+    }
+
+    /// Records the death signals that a move has restored, by thread.
+    pub fn set_death_signals(&self, all: Vec<(Pid, i32)>) -> io::Result<()> {
+        const SINCE_VERSION: u32 = 10;
+        match all.is_empty() || self.0.version < SINCE_VERSION {
+            true => Ok(()),
+            false => self.note(Request::SetDeathSignals(all)),
         }
     }
 

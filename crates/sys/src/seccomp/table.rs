@@ -96,12 +96,12 @@ pub enum Route {
     IfPaging,
     /// Notes whether the new rules of Landlock confine signals.
     NoteRules,
-    /// Notes that the caller enforces rules of Landlock.
+    /// Notes that the caller enforces rules of Landlock. Passes it on if it is not known whether they confine signals.
     NoteDomain,
     /// Notes from which run the new session stems. Passes it on if the caller may have a surrogate.
     NoteSession,
     /// Notes whether the caller adopts orphans, or has a death signal. Passes it on if a subreaper may have descendants on
-    /// other nodes.
+    /// other nodes, or if a move of the caller's parent may cause that signal.
     NoteFamily,
     /// Passes it on if it names another process, which may be moving or elsewhere.
     IfOtherMayMove,
@@ -194,7 +194,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_process_vm_readv,  Some(347), T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_process_vm_writev, Some(348), T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_landlock_create_ruleset, Some(444), T::NoCookie,      R::NoteRules,         A::Init),
-        row(libc::SYS_landlock_restrict_self,  Some(446), T::NoCookie,      R::NoteDomain,        A::Init),
+        row(libc::SYS_landlock_restrict_self,  Some(446), T::NoCookie,      R::NoteDomain,        A::Signals),
     ]
 };
 

@@ -203,7 +203,7 @@ fn each_call_has_one_row_and_only_clones_and_notes_stay_with_init() {
     for call in NOTIFIED {
         assert_eq!(NOTIFIED.iter().filter(|other| other.number == call.number).count(), 1);
         assert_eq!(
-            matches!(call.route, Route::Steer | Route::NoteRules | Route::NoteDomain),
+            matches!(call.route, Route::Steer | Route::NoteRules),
             call.answerer == Answerer::Init
         );
     }

@@ -276,6 +276,9 @@ fn make_children(
             .nest
             .set_reaper(pid, frozen.essence.traits.subreaper)?;
     }
+    let threads = frozen.essence.threads.iter().filter(|it| it.parent_death_signal != 0);
+    let death_signals = threads.map(|it| (it.tid, it.parent_death_signal)).collect();
+    destination.tasks.nest.set_death_signals(death_signals)?;
     let mut children = frozen.essence.lineage.children.clone();
     children.retain(|child| !child.along);
     if !children.is_empty() {

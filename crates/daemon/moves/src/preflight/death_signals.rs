@@ -39,7 +39,7 @@ impl Preflight {
     }
 }
 
-/// Init does not know a signal that a move has restored. `asks_all` finds that too, by a short stop of each child.
+/// An init of 0.2.0 knows of no signal. `asks_all` finds one nevertheless, by a short stop of each child.
 fn find(
     preflight: &Preflight,
     (pid, host): (Pid, i32),

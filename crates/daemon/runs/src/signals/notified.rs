@@ -7,7 +7,7 @@
 //!
 //! SIGKILL goes to the process and not to its surrogate. Otherwise wait(2) would return while the process still runs.
 
-use super::{Sent, Signals, send};
+use super::{Sent, Signals, death_signals, send};
 use dunlin_nest::Response;
 use dunlin_peers::timers;
 use dunlin_process::labels;
@@ -19,6 +19,7 @@ use dunlin_sys::seccomp::Answerer;
 use dunlin_sys::siginfo::{self, SIGINFO_BYTES};
 use dunlin_tasks::calls::{Call, Handler, fail};
 use rustix::io::Errno;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,7 +61,19 @@ fn take(signals: &Arc<Signals>, call: Call) {
     }
     if call.nr == nr::PRCTL {
         let signals = signals.clone();
-        return call.answer_by(Response::Continue, move |call| super::orphans::answer(&signals, call));
+        return call.answer_by(Response::Continue, move |call| match call.number(0) as u32 {
+            death_signals::PR_SET_PDEATHSIG => death_signals::answer(&signals, call).unwrap_or(Response::Continue),
+            _ => super::orphans::answer(&signals, call),
+        });
+    }
+    if call.nr == nr::LANDLOCK_RESTRICT_SELF {
+        let signals = signals.clone();
+        return call.answer_by(Response::Continue, move |call| {
+            if let Err(error) = probe_scope(&signals, call) {
+                tracing::debug!(tid = %call.tid(), %error, "its rules of Landlock count as confining signals");
+            }
+            Response::Continue
+        });
     }
     // If the caller cannot be read, it was killed, and nobody needs the answer.
     let Ok(Some(target)) = call.process(0) else {
@@ -101,6 +114,15 @@ fn take(signals: &Arc<Signals>, call: Call) {
         }
         carry_out(&signals, call, wanted).map_or_else(fail, |()| Response::Value(0))
     });
+}
+
+/// Init takes unknown rules of Landlock to confine signals, until it is told otherwise.
+fn probe_scope(signals: &Signals, call: &Call) -> io::Result<()> {
+    let nest = &signals.tasks.nest;
+    match dunlin_sys::inspect::confines_signals(&call.descriptor(0)?, nest.init_pid())? {
+        true => Ok(()),
+        false => nest.clear_scope(call.tid()),
+    }
 }
 
 /// Whether the surrogate of this process was killed here a moment ago. A program that killed it, and waited for its

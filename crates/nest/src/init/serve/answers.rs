@@ -152,6 +152,16 @@ impl Server {
             }
             Request::Confined => Answer::Confined(self.users.confined()).into(),
             Request::DeathSignal(pid) => Answer::DeathSignal(self.death_signals.of(pid)).into(),
+            Request::SetDeathSignals(all) => {
+                for (tid, signal) in all {
+                    self.death_signals.set(tid.0, signal as u64);
+                }
+                Answer::Done.into()
+            }
+            Request::ClearScope(tid) => {
+                self.users.clear_scope(tid.0);
+                Answer::Done.into()
+            }
             Request::GuardPages => {
                 let last = *dunlin_sys::mutex::lock(&self.guarded_at);
                 Answer::GuardPages(last.map(|at| at.elapsed().as_millis() as u64)).into()

@@ -1,0 +1,42 @@
+//! Holds up PR_SET_PDEATHSIG while the caller's parent is frozen.
+//!
+//! The freeze looks once for children with a death signal. A later one would come when the old copy's threads end.
+
+use super::Signals;
+use dunlin_nest::Response;
+use dunlin_nest::tasks::task;
+use dunlin_process::tracee::injection::ERESTARTNOINTR;
+use dunlin_sys::inspect::{Sharing, shares};
+use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::calls::Call;
+use dunlin_tasks::surrogates::registry::HiddenKind;
+use std::io;
+use std::time::Duration;
+
+pub(super) const PR_SET_PDEATHSIG: u32 = 1;
+const PAUSE: Duration = Duration::from_millis(1);
+
+pub(super) fn answer(signals: &Signals, call: &Call) -> io::Result<Response> {
+    let host = call.host()?;
+    let own = task(host).ok_or(io::ErrorKind::NotFound)?;
+    // A parent in vfork(2) cannot stop before this child goes on. Its freeze finds the signal then.
+    if shares((host, own.parent_host), Sharing::Memory).unwrap_or(false) {
+        return Ok(Response::Continue);
+    }
+    // An old copy without a keeper has its threads until its pages have left.
+    let is_old_copy = || {
+        matches!(
+            signals.tasks.hidden.acts_as(own.parent),
+            Some(HiddenKind::Departed | HiddenKind::Keeper)
+        ) && ProcDir::process(own.parent_host)
+            .status()
+            .is_ok_and(|it| it.threads > 1)
+    };
+    while signals.tasks.job_control.is_held(own.parent) || is_old_copy() {
+        if call.is_interrupted()? {
+            return Ok(Response::Errno(ERESTARTNOINTR));
+        }
+        std::thread::sleep(PAUSE);
+    }
+    Ok(Response::Continue)
+}
