@@ -236,3 +236,99 @@ fn a_process_leaves_its_group_on_all_nodes() {
     lab.move_process(daemon.pid, "n1");
     assert_eq!(daemon.ask("os.getsid(0)"), daemon.pid.to_string());
 }
+
+#[test]
+fn the_scope_of_landlock_is_that_of_the_enforced_rules() {
+    let (lab, workshop) = (
+        Lab::up("scope-probe", &Options::default()),
+        Workshop::new("scope-probe"),
+    );
+    let [mut leader, _, mut grandchild, _] = spread_group(&lab, &workshop);
+    let rules = |scopes| format!("rules = c.syscall(444, (ctypes.c_uint64 * 3)(0, 0, {scopes}), 24, 0)");
+    does(&mut leader, &["c = ctypes.CDLL(None); a, b = socket.socketpair()"]);
+    let [mut maker, mut confined, mut free] = ["maker", "confined", "free"].map(|name| leader.fork(name));
+    does(&mut confined, &[&rules(1)]);
+    for (receiver, scopes) in [(&mut confined, 2), (&mut free, 1)] {
+        does(
+            &mut maker,
+            &[&rules(scopes), "sent = socket.send_fds(a, [b'x'], [rules])"],
+        );
+        assert_eq!(receiver.ask("c.syscall(446, socket.recv_fds(b, 1, 1)[1][0], 0)"), "0");
+    }
+
+    // Two calls whose argument is a page that never comes keep the readers of init busy.
+    does(
+        &mut maker,
+        &[
+            "import fcntl, struct, threading; m = mmap.mmap(-1, 8192, mmap.MAP_PRIVATE)",
+            "at = ctypes.addressof(ctypes.c_char.from_buffer(m)); faults = c.syscall(323, 0)",
+            "done = fcntl.ioctl(faults, 0xc018aa3f, struct.pack('3Q', 0xaa, 0, 0))",
+            "done = fcntl.ioctl(faults, 0xc020aa00, struct.pack('4Q', at, 8192, 1, 0))",
+            "stall = lambda page: threading.Thread(target=c.syscall, args=(444, ctypes.c_ulong(page), 24, 0)).start()",
+            "done = [stall(page) or os.read(faults, 32) for page in (at, at + 4096)]",
+        ],
+    );
+    let mut unread = leader.fork("unread");
+    does(&mut unread, &[&rules(1)]);
+    assert_eq!(unread.ask("c.syscall(446, rules, 0)"), "0");
+    does(&mut maker, &["os.close(faults)"]);
+
+    let kill = format!("os.kill({}, 40)", grandchild.pid);
+    assert!(confined.ask(&kill).contains("Error"));
+    does(&mut free, &[&kill]);
+    does(&mut unread, &[&kill]);
+    assert_eq!(grandchild.ask(SENDERS), format!("[{}, {}]", free.pid, unread.pid));
+}
+
+#[test]
+fn the_end_of_a_moved_shell_hangs_up_its_job_on_a_third_node() {
+    let (lab, workshop) = (Lab::up("moved-hup", &Options::default()), Workshop::new("moved-hup"));
+    let run = lab.node("n1").run_as(RunSpec {
+        tty: Some(WindowSize { rows: 24, cols: 80 }),
+        ..agent_spec(&workshop, "shell")
+    });
+    let mut shell = Agent::attach(&workshop, "shell", run.pid);
+    let mut job = shell.fork("job");
+    does(
+        &mut job,
+        &[
+            "os.setpgid(0, 0)",
+            "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])",
+        ],
+    );
+    lab.move_process(job.pid, "n3");
+    lab.move_process(shell.pid, "n2");
+    let mut far = job.fork("far");
+    does(&mut shell, &[&format!("os.tcsetpgrp(0, {})", job.pid)]);
+    let has_it = "signal.SIGHUP in signal.sigpending()";
+    assert_eq!(job.ask(has_it), "False");
+    shell.send("os._exit(0)");
+    for member in [&mut job, &mut far] {
+        until("a member has the signal", || member.ask(has_it) == "True");
+    }
+}
+
+#[test]
+fn the_last_signal_to_another_user_comes_before_the_end() {
+    let (lab, workshop) = (Lab::up("last-other", &Options::default()), Workshop::new("last-other"));
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    does(&mut parent, &[BLOCKS]);
+    let mut target = parent.fork("target");
+    let mut senders = [0, 1, 2].map(|number| parent.fork(&format!("sender{number}")));
+    let answers = workshop.path("target.answers");
+    does(
+        &mut target,
+        &[&format!("os.chmod({answers:?}, 0o666), os.setuid(1234)")],
+    );
+    lab.move_process(target.pid, "n3");
+    lab.move_process(parent.pid, "n2");
+    for sender in &mut senders {
+        parent.send("os.wait()[0]");
+        sender.send(&format!(
+            "[os.kill({}, 40) for _ in range(10)], os._exit(0)",
+            target.pid
+        ));
+        assert_eq!(parent.answer(), sender.pid.to_string());
+        assert_eq!(target.ask(&format!("({SENDERS}).count({})", sender.pid)), "10");
+    }
+}

@@ -1,12 +1,13 @@
 //! Subreapers and death signals in a family that is on several nodes.
 
 use crate::file_root::{Apart, does};
-use crate::support::agent::Agent;
+use crate::support::agent::{Agent, STICK};
 use crate::support::{Workshop, until};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveMode, MoveRequest, WaitFor};
 use dunlin_proto::ids::Pid;
+use std::path::Path;
 
 const REAP: &str = "ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)";
 
@@ -148,12 +149,7 @@ fn a_subreaper_gets_an_orphan_whose_group_is_on_another_node() {
 
 #[test]
 fn a_late_subreaper_gets_an_orphan_and_no_keeper() {
-    let options = Options {
-        nodes: 2,
-        rate_bits: Some(100_000_000),
-        ..Options::default()
-    };
-    let (lab, workshop) = (Lab::up("late-reaper", &options), Workshop::new("late-reaper"));
+    let (lab, workshop) = slow_lab("late-reaper");
     let mut reaper = Agent::start_detached(&lab, &workshop, "reaper");
     let [mut child, mut large] = ["child", "large"].map(|name| reaper.fork(name));
     lab.move_process(child.pid, "n2");
@@ -256,12 +252,7 @@ fn no_move_of_their_parent_kills_workers_with_a_death_signal() {
 
 #[test]
 fn a_death_signal_that_is_set_during_a_move_does_not_come() {
-    let options = Options {
-        nodes: 2,
-        rate_bits: Some(100_000_000),
-        ..Options::default()
-    };
-    let (lab, workshop) = (Lab::up("late-death", &options), Workshop::new("late-death"));
+    let (lab, workshop) = slow_lab("late-death");
     let mut parent = Agent::start_detached(&lab, &workshop, "parent");
     let forks = "import threading; got = []; threading.Thread(target=lambda: (got.append(fork_agent('child')), time.sleep(999))).start()";
     does(
@@ -287,4 +278,186 @@ fn a_death_signal_that_is_set_during_a_move_does_not_come() {
         "{outcome:?}"
     );
     assert_eq!(child.ask("os.getppid()"), parent.pid.to_string());
+}
+
+/// Two nodes whose link is so slow that a test can act during a move.
+fn slow_lab(name: &str) -> (Lab, Workshop) {
+    let options = Options {
+        nodes: 2,
+        rate_bits: Some(100_000_000),
+        ..Options::default()
+    };
+    (Lab::up(name, &options), Workshop::new(name))
+}
+
+/// Forks an agent in a thread that lives on.
+fn fork_in_thread(parent: &mut Agent, workshop: &Workshop, name: &str) -> Agent {
+    let forks = format!(
+        "got = []; threading.Thread(target=lambda: (got.append(fork_agent('{name}')), time.sleep(999))).start()"
+    );
+    does(parent, &["import threading", &forks, "while not got: time.sleep(0.01)"]);
+    Agent::attach(workshop, name, Pid(parent.ask("got[0]").parse().unwrap()))
+}
+
+#[test]
+fn a_death_signal_that_is_set_during_a_freeze_does_not_come() {
+    let (lab, workshop) = slow_lab("frozen-death");
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    let mut child = fork_in_thread(&mut parent, &workshop, "child");
+    // Pages of a private file mapping that change after the plan travel in the freeze.
+    let dirty = "threading.Thread(target=lambda: [m.__setitem__(slice(None), os.urandom(len(m))) for _ in iter(int, 1)]).start()";
+    let maps = "import mmap; f = open(sys.executable, 'rb'); m = mmap.mmap(f.fileno(), 4 << 20, mmap.MAP_PRIVATE)";
+    does(&mut parent, &["import sys", maps, dirty]);
+    lab.until_children_are_old(parent.pid);
+    let is_stopped = format!(
+        "is_stopped = lambda: 'State:\\tt' in open('/proc/{}/status').read()",
+        parent.pid
+    );
+    let has_left = format!("has_left = lambda: len(os.listdir('/proc/{}/task')) == 1", parent.pid);
+    does(&mut child, &[&is_stopped, &has_left]);
+    child.send("while not has_left() and not all(time.sleep(0.01) or is_stopped() for _ in range(15)): pass");
+    child.send("ctypes.CDLL(None).prctl(1, 9, 0, 0, 0)");
+    let outcome = lab.move_as(request(parent.pid, "n2"));
+    // On a saturated machine, the call can come before the freeze has looked.
+    assert!(
+        outcome.is_ok() || format!("{outcome:?}").contains("signal 9"),
+        "{outcome:?}"
+    );
+    assert_eq!(child.ask("os.getppid()"), parent.pid.to_string());
+}
+
+#[test]
+fn a_death_signal_of_another_node_keeps_a_child_with_its_parent() {
+    let it = Apart::new("foreign-death");
+    let mut parent = it.agent("parent");
+    let mut child = fork_in_thread(&mut parent, &it.workshop, "child");
+    it.lab.move_process(child.pid, "n2");
+    let sets = "got = []; threading.Thread(target=lambda: (got.append(ctypes.CDLL(None).prctl(1, 9, 0, 0, 0)), time.sleep(999))).start()";
+    does(&mut child, &[sets, "while not got: time.sleep(0.01)"]);
+    it.lab.move_process(child.pid, "n1");
+    until("its parent is refused", || {
+        it.lab
+            .can_move(parent.pid, None)
+            .iter()
+            .any(|it| it.why.contains("signal 9"))
+    });
+}
+
+#[test]
+fn a_subreaper_gets_an_orphan_although_no_end_is_reported() {
+    let it = Apart::new("quiet-orphan");
+    let (mut reaper, mut child) = reaper_and_child(&it);
+    let mut parent = child.fork("parent");
+    let orphan = parent.fork("orphan").pid;
+    parent.send("os._exit(0)");
+    until("it is a child", || {
+        reaper.ask(&format!("os.waitpid({orphan}, os.WNOHANG)")) == "(0, 0)"
+    });
+}
+
+#[test]
+fn a_subreaper_inherits_nothing_from_a_failed_arrival() {
+    let (lab, workshop) = slow_lab("failed-visit");
+    let mut reaper = Agent::start_detached(&lab, &workshop, "reaper");
+    does(&mut reaper, &[REAP]);
+    let mut child = reaper.fork("child");
+    lab.move_process(child.pid, "n2");
+    let mut top = child.fork("top");
+    let mut leaf = top.fork("leaf");
+    does(&mut leaf, &["data = os.urandom(24 << 20)"]);
+    lab.until_children_are_old(top.pid);
+    let asked = MoveRequest {
+        mode: MoveMode::Precopy,
+        tree: true,
+        ..request(top.pid, "n1")
+    };
+    let before = lab.received_bytes("n1");
+    std::thread::scope(|scope| {
+        let moving = scope.spawn(|| lab.move_as(asked));
+        lab.until_received("n1", before + (4 << 20));
+        does(&mut leaf, &[STICK]);
+        // On a saturated machine, the move can be over before the call.
+        drop(moving.join().unwrap());
+    });
+    until("it has one child", || {
+        reaper.ask("open('/proc/thread-self/children').read().split()") == format!("['{}']", child.pid)
+    });
+    assert_eq!(reaper.ask("os.waitpid(-1, os.WNOHANG)"), "(0, 0)");
+}
+
+#[test]
+fn a_subreaper_does_not_see_the_end_of_a_keeper_that_it_has_inherited() {
+    let (lab, workshop) = slow_lab("inherited-keeper");
+    let mut reaper = Agent::start_detached(&lab, &workshop, "reaper");
+    does(&mut reaper, &[REAP]);
+    let mut large = reaper.fork("large");
+    does(&mut large, &["data = os.urandom(1 << 20) * 128"]);
+    let early = MoveRequest {
+        wait: WaitFor::Resumed,
+        mode: MoveMode::Demand,
+        ..request(large.pid, "n2")
+    };
+    lab.move_as(early).unwrap();
+    let mut heir = large.fork("heir");
+    large.send("os._exit(0)");
+    assert_eq!(reaper.ask("os.wait()"), format!("({}, 0)", large.pid));
+    heir.send("data.count(0), os._exit(3)");
+    assert_eq!(reaper.ask("os.wait()"), format!("({}, {})", heir.pid, 3 << 8));
+    let last = reaper.ask("os.wait()");
+    assert!(last.starts_with("ChildProcessError"), "{last}");
+}
+
+#[test]
+fn a_child_inherits_nothing_that_its_parent_has_chosen_since_the_fork() {
+    let it = Apart::new("late-heritage");
+    let mut parent = it.agent("parent");
+    it.lab.move_process(parent.pid, "n2");
+    let [mut first, mut second] = ["first", "second"].map(|name| parent.fork(name));
+    it.lab.move_process(parent.pid, "n1");
+    // Only the groups of version 1 lie outside the nest's.
+    let group = Path::new("/sys/fs/cgroup/pids").join(format!("late-heritage-{}", std::process::id()));
+    if group.with_file_name("tasks").exists() {
+        std::fs::create_dir(&group).unwrap();
+        let enter = |group: &Path| format!("open({:?}, 'wb', 0).write(b'0') and None", group.join("cgroup.procs"));
+        // The third gets its surrogate only when it arrives.
+        let mut third = first.fork("third");
+        does(&mut parent, &[&enter(&group)]);
+        it.lab.move_process(parent.pid, "n3");
+        it.lab.move_process(parent.pid, "n1");
+        let groups = [&mut first, &mut third].map(|child| {
+            it.lab.move_process(child.pid, "n1");
+            child.ask("open('/proc/self/cgroup').read()")
+        });
+        for host in std::fs::read_to_string(group.join("cgroup.procs")).unwrap().lines() {
+            std::fs::write(group.with_file_name("cgroup.procs"), host).unwrap();
+        }
+        std::fs::remove_dir(&group).unwrap();
+        assert!(groups.iter().all(|it| !it.contains("/late-heritage-")), "{groups:?}");
+    }
+
+    let control = "ctypes.CDLL(None).prctl(52, 0, 0, 0, 0)";
+    if second.ask(control) != "3" {
+        return println!("NOT RUN, PR_SPEC_FORCE_DISABLE: threads do not control speculation here");
+    }
+    assert_eq!(parent.ask("ctypes.CDLL(None).prctl(53, 0, 8, 0, 0)"), "0");
+    it.lab.move_process(parent.pid, "n3");
+    it.lab.move_process(parent.pid, "n1");
+    let outcome = it.lab.move_as(request(second.pid, "n1"));
+    assert!(format!("{outcome:?}").contains("PR_SPEC_FORCE_DISABLE"), "{outcome:?}");
+    assert_eq!(second.ask(control), "3");
+}
+
+#[test]
+fn a_process_stays_while_another_has_its_memory_open() {
+    let it = Apart::new("memory-reader");
+    let mut reader = it.agent("reader");
+    let child = reader.fork("child").pid;
+    does(&mut reader, &[&format!("memory = open('/proc/{child}/mem', 'rb')")]);
+    let obstacles = it.lab.can_move(child, None);
+    assert!(
+        obstacles.iter().any(|it| it.why.contains("reading the old copy")),
+        "{obstacles:?}"
+    );
+    does(&mut reader, &["memory.close()"]);
+    it.lab.move_process(child, "n2");
 }
