@@ -2,6 +2,8 @@
 
 use super::{Apart, OWN, does};
 use crate::support::agent::Agent;
+use crate::support::until;
+use dunlin_lab::harness::request;
 use std::time::Duration;
 
 /// Long enough for a command that need not wait.
@@ -68,6 +70,83 @@ fn a_mapping_reaches_what_another_node_has_added() {
         does(&mut writer, &[grow]);
         does(&mut mapper, &["pages[-1] += ord('x'); pages.flush()"]);
         assert_eq!(it.at_home("tail -c 1 pages"), "x", "{grow}");
+    }
+}
+
+#[test]
+fn a_mapping_and_the_calls_of_the_files_node_see_each_other() {
+    let (it, [mut home, mut away, mut reader]) = with_agents("root-oplocks-native", ["n1", "n2", "n3"]);
+    does(&mut away, &[MAPS, "pages[:2] = b'ab'"]);
+    assert_eq!(it.at_home("head -c 2 pages"), "ab");
+    // The stored page does not come back over the write.
+    does(&mut away, &["pages[:2] = b'cd'"]);
+    does(&mut home, &["fd = os.open('pages', os.O_WRONLY); os.write(fd, b'e')"]);
+    until("the mapping has the write", || away.ask("pages[:2]") == "b'ed'");
+
+    // No open(2) tells of these writes, and the mapping's node calls no fstat(2).
+    let maps = "pages = mmap.mmap(os.open('pages', 0), 0, prot=mmap.PROT_READ)";
+    does(&mut away, &[UNMAPS]);
+    does(&mut reader, &[maps, "pages[0]"]);
+    for byte in ["b'1'", "b'2'"] {
+        does(&mut home, &[&format!("os.pwrite(fd, {byte}, 0)")]);
+        until("the mapping has the write", || reader.ask("pages[:1]") == byte);
+    }
+    // A call gets EFAULT in place of SIGBUS.
+    let reaches = "ctypes.CDLL(None).write(os.pipe()[1], ctypes.c_void_p(start + (2 << 20) - 1), 1)";
+    does(
+        &mut reader,
+        &[
+            "libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p",
+            "start = libc.mmap(None, 2 << 20, mmap.PROT_READ, mmap.MAP_SHARED, os.open('pages', 0), None)",
+            "pages[0]",
+        ],
+    );
+    assert_eq!(reader.ask(reaches), "-1");
+    does(&mut home, &["os.ftruncate(fd, 2 << 20)"]);
+    until("the mapping has the new part", || reader.ask(reaches) == "1");
+}
+
+#[test]
+fn a_node_keeps_its_pages_over_its_own_writes() {
+    let (_it, [mut away]) = with_agents("root-oplocks-own", ["n2"]);
+    // cachestat(2).
+    let cached = "ctypes.CDLL(None).syscall(451, file.fileno(), bytes(16), out := (ctypes.c_long * 5)(), 0), out[0]";
+    does(&mut away, &[MAPS, "len(pages[:])"]);
+    for _ in 0..20 {
+        does(&mut away, &["pages[0] += 1; pages.flush()"]);
+        assert_eq!(away.ask(cached), "(0, 256)");
+    }
+}
+
+#[test]
+fn a_process_that_could_map_a_file_does_not_return_while_another_maps_it() {
+    let (it, [mut opener]) = with_agents("root-oplocks-return", ["n2"]);
+    let mut mapper = opener.fork("mapper");
+    does(&mut opener, &["file = open('pages', 'r+b')"]);
+    does(&mut mapper, &[MAPS]);
+    for node in ["n3", "n2"] {
+        let refused = format!("{:?}", it.lab.move_as(request(opener.pid, "n1")));
+        assert!(refused.contains("uses the mapped file too"), "{refused}");
+        it.lab.move_process(opener.pid, node);
+    }
+    // A mapping of its own that has ended is no obstacle.
+    does(&mut mapper, &[UNMAPS]);
+    does(&mut opener, &[MAPS, "pages.close()"]);
+    it.lab.move_process(opener.pid, "n1");
+    does(&mut opener, &[MAPS]);
+    assert_eq!(opener.ask("pages[0]"), "3");
+}
+
+#[test]
+fn sendfile_follows_the_writes_of_other_nodes() {
+    let (_it, [mut home, mut away]) = with_agents("root-sendfile", ["n1", "n2"]);
+    does(&mut home, &["fd = os.open('pages', os.O_WRONLY)"]);
+    does(&mut away, &["fd = os.open('pages', 0); pipe = os.pipe()"]);
+    for byte in ["b'1'", "b'2'", "b'3'"] {
+        does(&mut home, &[&format!("os.pwrite(fd, {byte}, 0)")]);
+        until("it sends the new byte", || {
+            away.ask("os.read(pipe[0], os.sendfile(pipe[1], fd, 0, 1))") == byte
+        });
     }
 }
 

@@ -105,7 +105,7 @@ pub enum Order {
     /// A handle uses the offset of its opening from now on. A process has the handle as a descriptor. With `true`, the opening
     /// first gets the handle's offset.
     ShareOffset(FileSet, u64, (i32, i32), bool),
-    /// A process has come from another node, and has mapped this node of our own files. The answer comes when that node has no
+    /// A process has come from another node, and can map this node of our own files. The answer comes when that node has no
     /// pages of it. It is EBUSY if a third one maps the file for writing.
     TakeHome(u64, Slot),
     /// The answer is how many microseconds the process with this PID on the machine has waited for other nodes, within so
@@ -135,6 +135,8 @@ pub enum Order {
     AwaitedFile(i32),
     /// Ends the call of that thread with EPERM.
     DenyOpen(i32),
+    /// The answer is 1 if another node may map any of our own files for writing, or else 0.
+    HasLockouts,
 }
 
 /// How many processes [`Fulfilled::Openers`] has at most.

@@ -162,6 +162,11 @@ impl Server {
         self.oplocks.take_home(&self.table, node, self.holder_of(from))
     }
 
+    /// See [`Order::HasLockouts`](dunlin_files::control::Order::HasLockouts).
+    pub fn has_lockouts(&self) -> bool {
+        self.oplocks.lockouts.has_any()
+    }
+
     /// See [`Order::AwaitedFile`](dunlin_files::control::Order::AwaitedFile).
     pub fn awaited_by(&self, thread: i32) -> Result<OwnedFd> {
         self.oplocks.lockouts.awaited_by(thread)

@@ -3,12 +3,14 @@
 //! Only a view can give its pages to another node. So a mapping outside a view must not leave behind a process that writes to
 //! the file, or that is to see what is written through the mapping.
 
+use dunlin_process::descriptors::Files;
 use dunlin_process::files::{FileRef, identify};
 use dunlin_process::obstacle;
 use dunlin_process::space::{MappingKind, Space};
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::description_locks::served::{self, MAPPED_NODES};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use std::collections::BTreeSet;
@@ -76,6 +78,23 @@ pub(super) fn look(
         obstacles.push(around.unless_new_child(obstacle::mapping(pid, range, &file.path, why, hint), None));
     }
     used_by_others
+}
+
+/// Returns the numbers of the files that a process in a view has open with O_RDWR, and that a staying process maps.
+pub(super) fn mapped_by_others(dir: &ProcDir, files: &Files, around: &Surroundings<'_>) -> Vec<u64> {
+    let Some(root) = around.files.file_root().filter(|it| it.view().is_some()) else {
+        return Vec::new();
+    };
+    // The view knows of the few files that are worth a search.
+    let mut of_view = None;
+    let each = files.mappable(root.node()).filter_map(|(descriptor, file)| {
+        let (number, link) = (file.served?, dir.path(&format!("fd/{descriptor}")));
+        let mapped = of_view.get_or_insert_with(|| served::numbers(&link, MAPPED_NODES));
+        let is_suspect = mapped.as_ref().is_none_or(|all| all.contains(&number));
+        let (device, inode) = is_suspect.then(|| identify(&link))??;
+        (around.maps_outside(device, inode) != Ok(None)).then_some(number)
+    });
+    each.collect()
 }
 
 /// A file of a volume has another device if it was opened before the volume was made.

@@ -45,7 +45,7 @@ pub(super) struct Lockouts {
 struct Lockout {
     /// Each with whether it has searched the processes of this node.
     parties: BTreeMap<ClientInode, bool>,
-    /// How many processes have come home with the file mapped.
+    /// How many processes have come home with the file mapped, or open with O_RDWR.
     arrivals: u64,
     directory: Option<PathBuf>,
     is_of_volume: bool,
@@ -89,7 +89,7 @@ impl Lockouts {
         Ok(())
     }
 
-    /// A process has come here with the file mapped, from the node of the holder `from`. That holder has to search again.
+    /// A process has come here that can map the file, from the node of the holder `from`. That holder has to search again.
     /// Returns whether there is a lockout. Fails with EBUSY if another holder has joined it.
     pub fn doubt(&self, file: &OwnedFd, from: Option<u64>) -> Result<bool> {
         let (identity, mut lockouts) = (identify(file)?, lock(&self.lockouts));
@@ -112,6 +112,10 @@ impl Lockouts {
         let lockouts = lock(&self.lockouts);
         let all = lockouts.values().flat_map(|it| it.parties.keys());
         all.filter(|party| party.0 == holder).map(|party| party.1).collect()
+    }
+
+    pub fn has_any(&self) -> bool {
+        lock(&self.lockouts).values().any(|it| !it.is_of_volume)
     }
 
     /// Whether a file in the same directory has a lockout.

@@ -10,9 +10,9 @@ use crate::descriptors::nameless::{Nameless, NamelessFile, Origin};
 use crate::descriptors::socket::Socket;
 use crate::descriptors::unix::SocketFile;
 use crate::descriptors::unix::make::{Open, Sockets};
-use crate::files::FileId;
+use crate::files::{FileId, FileRef};
 use crate::tracee::Tracee;
-use dunlin_proto::ids::{Pid, RunId};
+use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -63,6 +63,20 @@ impl Files {
         files.table.extend(self.table.iter().filter_map(placed));
         files.nameless.extend(self.nameless.iter().map(NamelessFile::outline));
         files
+    }
+
+    /// The files of the root of this node that are open with O_RDWR, which a writable mapping needs. Each comes after the
+    /// number of a descriptor.
+    pub fn mappable(&self, root: Option<Slot>) -> impl Iterator<Item = (i32, &FileRef)> {
+        self.table.iter().filter_map(move |descriptor| {
+            let description = self.descriptions.get(descriptor.description as usize)?;
+            let DescriptionKind::Served(served) = &description.kind else {
+                return None;
+            };
+            let is_of_root = served.file.volume.is_none() && served.shared_at.is_none_or(|it| Some(it) == root);
+            let can_map = OFlags::from_bits_retain(description.flags) & OFlags::ACCMODE == OFlags::RDWR;
+            (is_of_root && can_map).then_some((descriptor.number, &served.file))
+        })
     }
 
     /// The lowest descriptor number of each description. `None` for a description in flight.

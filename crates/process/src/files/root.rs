@@ -81,6 +81,8 @@ pub trait FileRoot: std::fmt::Debug {
     /// Outside a view: has the node `from` give back its pages of the file with this number. `false` if a third node maps the
     /// file for writing.
     fn take_home(&self, number: u64, from: Slot) -> io::Result<bool>;
+    /// Outside a view: whether another node may map any of its files for writing.
+    fn is_mapped_elsewhere(&self) -> io::Result<bool>;
     /// Where the offset of a description is. Its file need not be of this root.
     fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace>;
     /// The files of any node, for a description that it keeps.

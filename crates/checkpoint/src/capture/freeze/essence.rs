@@ -127,7 +127,7 @@ impl Frozen {
         obstacles.extend(around.labelled(self.source.pid, host, self.threads.iter().map(|t| t.thread.tid()))?);
         let (source, now) = (&self.source, space.as_ref().unwrap_or(&self.source.plan.image.space));
         shared::look(source.pid, now, around, &mut obstacles);
-        let used_by_others = mapped::look((source.pid, &source.dir), now, &source.listing, around, &mut obstacles);
+        let mut used_by_others = mapped::look((source.pid, &source.dir), now, &source.listing, around, &mut obstacles);
         steps::mark("mappings");
         // The process may have entered a sandbox since the plan.
         obstacles.extend(around.own_namespaces(&self.source.dir, &self.status)?);
@@ -141,6 +141,8 @@ impl Frozen {
         steps::mark("namespaces");
         let files = self.source.files_now(space.as_ref(), around, met, &mut obstacles)?;
         self.source.look_at_locks(around, &mut obstacles)?;
+        let table = &self.source.plan.image.files;
+        used_by_others.extend(mapped::mapped_by_others(&self.source.dir, table, around));
         obstacles.extend(
             files
                 .as_ref()

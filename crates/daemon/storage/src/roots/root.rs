@@ -297,6 +297,13 @@ impl FileRoot for Root {
         }
     }
 
+    fn is_mapped_elsewhere(&self) -> io::Result<bool> {
+        /// The first version of the file service that tells.
+        const SINCE_VERSION: u32 = 2;
+        Ok(self.roots.service()?.version < SINCE_VERSION
+            || self.link()?.ask(&Order::HasLockouts, None)?.0 != Fulfilled::Number(0))
+    }
+
     fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace> {
         let (peers, has_volumes) = (&self.roots.peers, self.has_volumes());
         let device = (has_volumes || !lock(&self.roots.views).is_empty())
