@@ -3,7 +3,7 @@
 use super::{DATA, agent, listed, move_with_volume, shell, sleeper, until_on};
 use crate::file_root::does;
 use crate::support::agent::Agent;
-use crate::support::commands::must;
+use crate::support::commands::{must, start};
 use crate::support::disks::Disks;
 use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
@@ -184,6 +184,28 @@ fn a_sandbox_returns_to_the_plain_directory_and_gathers_no_mounts() {
             shell(&lab, node, &format!("flock -n {DATA}/part/file true || echo locked")),
             "locked\n"
         );
+    }
+}
+
+#[test]
+fn a_program_of_the_volume_returns_with_its_executable() {
+    let lab = Lab::up("plain-exe", &Options::default());
+    let _disks = Disks::new(&lab, [32; 3]);
+    shell(&lab, "n1", &format!("mkdir {DATA}; cp /bin/sleep {DATA}"));
+    let all = ["", "setpriv --reuid 1234 --regid 1234 --clear-groups"].map(|user| format!("{user} ./sleep 1000 &"));
+    let pid = start(&lab, "n1", &["--volume", DATA, "--cwd", DATA], &(all.concat() + "wait"));
+    let script = format!(
+        "for it in $(cat /proc/{pid}/task/{pid}/children); do
+           echo $(readlink /proc/$it/exe) $(stat -Lfc %T /proc/$it/exe) $(cat /proc/$it/task/$it/children)
+         done; (: >>{DATA}/sleep) 2>&1 | grep -o 'Text file busy' || true"
+    );
+    let expected = format!("{DATA}/sleep ext2/ext3\n").repeat(2) + "Text file busy\n";
+    for node in ["n1", "n2", "n3", "n1"] {
+        if listed(&lab)["node"] != node {
+            must(&lab, &["move", "--tree", &pid.to_string(), node]);
+            until_on(&lab, node);
+        }
+        until("both execute the plain file", || shell(&lab, node, &script) == expected);
     }
 }
 

@@ -3,6 +3,8 @@
 //!
 //! Both kinds lead to the same files. So a process works after each single step, unless it lacks a record lock for a moment.
 
+mod executable;
+
 pub use crate::identities::live::{Places, Return, Ways};
 
 use crate::identities::live::{self, Shim};
@@ -50,6 +52,8 @@ pub struct Seats {
     pub mappings: Vec<(Mapping, VmFlags, OwnedFd)>,
     /// The working directory.
     pub directory: Option<OwnedFd>,
+    /// The file for [`Halted::replace_executable`].
+    pub executable: Option<OwnedFd>,
     /// Its record locks on those files. The caller keeps rivals away, because a close(2) releases them.
     pub locks: Locks,
     /// Each entry of an epoll set for one of those descriptors, with the descriptor of its set.
@@ -159,6 +163,15 @@ impl Halted {
             }
             replaced
         })?;
+        first.give_back()?;
+        self.first = Some(first);
+        done
+    }
+
+    /// Makes this file its executable, once no mapping has the old one. The caller has steered the PID of the next task.
+    pub fn replace_executable(&mut self, file: OwnedFd, installer: &Installer) -> Result<(), CaptureError> {
+        let first = self.first.take().ok_or(CaptureError::Gone)?;
+        let (mut first, done) = Injection::run_paused(first, self.pid, installer, |it| executable::replace(it, file))?;
         first.give_back()?;
         self.first = Some(first);
         done

@@ -81,7 +81,7 @@ impl Nest {
     }
 
     /// Steers one of the low PIDs that every nest has for itself, for a task that ends before the guard.
-    fn steer_own(&self) -> io::Result<SteerGuard<'_>> {
+    pub fn steer_own(&self) -> io::Result<SteerGuard<'_>> {
         // Surrogates and outsiders take them from both ends.
         let middle = LAST_OWN_PID / 2;
         for pid in (middle..=LAST_OWN_PID).chain(2..middle) {

@@ -149,7 +149,7 @@ pub fn read(
 }
 
 /// See [`Space::layout`].
-fn borders(l: Layout, brk: u64) -> [u64; 11] {
+pub fn borders(l: Layout, brk: u64) -> [u64; 11] {
     [
         l.start_code,
         l.end_code,

@@ -69,6 +69,8 @@ pub(super) struct User {
     pub descriptors: Vec<(Descriptor, FdInfo, Held)>,
     pub mappings: Vec<(Mapping, VmFlags, Held)>,
     pub directory: Option<Held>,
+    /// On the view, unless it is of a container's own files.
+    pub executable: Option<Held>,
     /// On the view: its listeners, each with the number of its file, and its inotify instances that watch a file there.
     pub listeners: Vec<(Descriptor, u64)>,
     pub instances: Vec<Descriptor>,
@@ -88,6 +90,7 @@ impl User {
             .map(|it| &it.2)
             .chain(mapped)
             .chain(&self.directory)
+            .chain(&self.executable)
     }
 
     /// The numbers of the files that it can write.
@@ -261,17 +264,11 @@ impl<'a> Search<'a> {
         !self.members.is_empty() && line.any(|it| self.members.contains(&it))
     }
 
-    /// Only a process on the view is asked this. One that stays on the plain directory [keeps the volume there](super::to_view).
-    fn stays_on_view(&self, host: i32) -> Option<&'static str> {
-        let (dir, is_of_view) = (ProcDir::process(host), |file: holders::FileId| file.0 == self.device);
-        let is_lost = |link: PathBuf| holders::identify(&link).is_some_and(is_of_view) && self.held(link).is_none();
-        if !self.volume.is_layer && holders::identify(dir.path("exe")).is_some_and(is_of_view) {
-            Some("executes a file there")
-        } else if is_lost(dir.path("cwd")) {
-            Some(LOST)
-        } else {
-            None
-        }
+    /// Whether a link leads to a file of the view whose mount is in no namespace.
+    fn is_lost(&self, link: PathBuf) -> bool {
+        self.side == Side::View
+            && holders::identify(&link).is_some_and(|it| it.0 == self.device)
+            && self.held(link).is_none()
     }
 
     /// A socket that callers can find in the volume, with the number of its file. An accepted one only shows its listener's name.
@@ -324,7 +321,7 @@ impl<'a> Search<'a> {
         let (namespace, open) = (dir.link("ns/mnt").ok()?, Vec::from_iter(holders::descriptors(host)));
         let (all, mut obstacle) = (
             &self.namespaces.get(&namespace)?.1,
-            is_view.then(|| self.stays_on_view(host)).flatten(),
+            self.is_lost(dir.path("cwd")).then_some(LOST),
         );
         let (mut descriptors, mut listeners, mut instances) = (Vec::new(), Vec::new(), Vec::new());
         for it in open {
@@ -346,10 +343,7 @@ impl<'a> Search<'a> {
                     obstacle = Some("has a lease of a file there");
                 }
                 descriptors.push((it, info, file));
-            } else if is_view
-                && it.file.0 == self.device
-                && holders::identify(it.link()).is_some_and(|it| it.0 == self.device)
-            {
+            } else if it.file.0 == self.device && self.is_lost(it.link()) {
                 obstacle = Some(LOST);
             }
         }
@@ -400,6 +394,7 @@ impl<'a> Search<'a> {
         }
         let mounts = Vec::from_iter(shown.into_iter().map(|it| self.shown(&namespace, it)));
         let directory = self.held(dir.path("cwd"));
+        let executable = (is_view && !is_container).then(|| self.held(dir.path("exe"))).flatten();
         if descriptors.is_empty()
             && mappings.is_empty()
             && directory.is_none()
@@ -428,6 +423,7 @@ impl<'a> Search<'a> {
             descriptors,
             mappings,
             directory,
+            executable,
             listeners,
             instances,
             namespace,

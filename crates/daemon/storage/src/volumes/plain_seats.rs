@@ -210,6 +210,9 @@ impl<'a> Reopener<'a> {
         if let Some(directory) = &user.directory {
             seats.directory = Some(reopen(&self.find(directory, search, &mut places)?, OFlags::DIRECTORY)?);
         }
+        if let Some(executable) = &user.executable {
+            seats.executable = Some(reopen(&self.find(executable, search, &mut places)?, OFlags::RDONLY)?);
+        }
         Ok((seats, places))
     }
 

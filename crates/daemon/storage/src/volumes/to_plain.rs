@@ -5,14 +5,16 @@ use super::natives::is_watched_for_relay;
 use super::plain_seats::Reopener;
 use super::renewals::Renewals;
 use super::switch::{Refusal, Switch};
-use dunlin_checkpoint::reseat::{Numbering, Return};
+use dunlin_checkpoint::reseat::{Halted, Numbering, Return};
 use dunlin_files::control::{Order, VolumeOrder};
 use dunlin_files::link::Link;
+use dunlin_process::error::CaptureError;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::stat_shim::renumbering::Renumbering;
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
@@ -53,6 +55,11 @@ impl Switch<'_> {
         }
     }
 
+    fn replace_executable(&self, halted: &mut Halted, file: OwnedFd) -> Result<(), CaptureError> {
+        let _steered = self.of.tasks.nest.steer_own()?;
+        halted.replace_executable(file, &self.of.tasks.installer)
+    }
+
     pub(super) fn go_to_plain(&mut self, stage: &mut Stage) -> Result<(), Refusal> {
         self.check_return()?;
         *stage = Stage::Stopping;
@@ -86,7 +93,7 @@ impl Switch<'_> {
         reopener.pass_locks();
         let (processes, mut failure) = (all.len(), Ok(()));
         // None runs before all have their locks again.
-        for ((halted, user), (seats, places)) in all.iter_mut().zip(seats) {
+        for ((halted, user), (mut seats, places)) in all.iter_mut().zip(seats) {
             if numbers.keeps_numbers()
                 && user.files().next().is_none()
                 && seats.descriptors.is_empty()
@@ -94,7 +101,14 @@ impl Switch<'_> {
             {
                 continue;
             }
+            let executable = seats.executable.take();
             let done = halted.reseat(seats, Numbering::Plain(&mut numbers, places), &self.of.tasks.installer);
+            if let Some(Err(why)) = executable
+                .filter(|_| done.is_ok())
+                .map(|it| self.replace_executable(halted, it))
+            {
+                tracing::warn!(pid = %user.pid, %why, "the executable of a process is not protected from writers");
+            }
             if let Some(why) = done.err().filter(|_| !ProcDir::process(user.host).is_ending()) {
                 failure = Err(self.unfit(user.pid, format!("cannot change: {why}")));
             }
