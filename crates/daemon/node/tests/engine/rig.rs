@@ -122,7 +122,7 @@ impl Node {
         let relays = RelaysSubsystem::new(&tasks, &runs, &storage, queues.clone()).unwrap();
         let shm = ShmSubsystem::new(&tasks, &exe, relays.relays.barriers()).unwrap();
         let ipc = IpcSubsystem::new(&tasks, &runs, queues, Box::new(|_| Default::default()));
-        let network = NetworkSubsystem::new(&tasks, Datapath::none(), Arc::new(|_, _| ())).unwrap();
+        let network = NetworkSubsystem::new(&tasks, Datapath::none(), Arc::new(|_| ())).unwrap();
         let moves = MovesSubsystem::new(&tasks, &runs, &storage, &relays, &shm, &ipc, &network);
         let (mover, destination, router) = (moves.mover.clone(), moves.destination.clone(), moves.router.clone());
         let _ = late.set((moves.ends.clone(), router.clone()));
