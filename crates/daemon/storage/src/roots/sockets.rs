@@ -105,9 +105,10 @@ impl FileRoots {
         call()
     }
 
-    /// Whether the programs of this node use a volume without its view.
+    /// Whether the programs of this node use a volume without its view, or are stopped for that.
     pub fn is_plain(&self, id: VolumeId) -> bool {
-        self.volume(id).is_ok_and(|it| it.is_plain())
+        self.volume(id)
+            .is_ok_and(|it| it.listeners.turn.try_read().is_err() || it.is_plain())
     }
 
     /// Opens a file of this node that a view has (O_PATH).
