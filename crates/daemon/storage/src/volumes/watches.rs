@@ -35,6 +35,10 @@ impl Volumes {
 
     fn repeat(&self, id: VolumeId, all: &[Echo]) -> io::Result<bool> {
         let volume = self.roots.volume(id)?;
+        // Watches of the plain directory see the changes themselves, and a lookup here would bring the view back.
+        if volume.is_plain() {
+            return Ok(false);
+        }
         // The answer to a mere question may stop the programs of the owner.
         if all.is_empty() || lock(&self.watched).get(&id).is_none_or(|at| at.elapsed() > WATCHED_FOR) {
             let device = volume.mounted.device;
