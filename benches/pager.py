@@ -129,7 +129,9 @@ def text(lab: Lab, quick: bool) -> Iterator[Row]:
         sent = slow.sent_bytes() - before
         if slow.call("run", "--", "redis-cli", "debug", "digest", node="n2") != digest:
             raise Broken("redis has other data after its move")
-        peer = lz4_bytes(next(tasks(f"--dir\0{slow.work}")), slow.work / "memory.lz4")
+        # Its surrogate has the same command line.
+        moved = max(tasks(f"--dir\0{slow.work}"), key=lambda task: int((task / "statm").read_text().split()[1]))
+        peer = lz4_bytes(moved, slow.work / "memory.lz4")
     yield row("text", f"sent for redis, {mebibytes} MiB", "MiB", [sent / 2**20], **goal("lz4 -1, MiB", peer / 2**20, 1.2))
     plain_ms = (report["pages_faulted"] + report["pages_pushed"]) * 4096 / LINK_BYTES_PER_MS
     yield row("text", "its move", "ms", [report["drained_ms"]], against="the link, uncompressed, ms", reference=plain_ms)
