@@ -18,6 +18,7 @@ mod seats;
 mod switch;
 mod to_plain;
 mod to_view;
+mod usage;
 mod watches;
 
 pub use ahead::CopiesAhead;

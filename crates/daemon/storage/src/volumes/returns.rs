@@ -2,9 +2,10 @@
 
 use super::Volumes;
 use super::ahead::LEADS_SINCE;
-use super::natives::{Side, is_view_in_use, is_watched_for_relay};
+use super::natives::Side;
 use super::switch::Refusal;
 use super::to_plain::Stage;
+use super::usage::{is_view_in_use, is_watched_for_relay};
 use crate::roots::VolumeMount;
 use dunlin_cluster::services::is_open;
 use dunlin_files::control::{Fulfilled, Order, VolumeOrder};
@@ -111,7 +112,7 @@ impl Volumes {
         }
     }
 
-    /// A container without a layer has a copy of its image from release 0.2.0, and stays on the view.
+    /// A container without a layer has a copy of its image, and stays on the view.
     fn is_on_view(&self, id: VolumeId) -> bool {
         let is_native = |pid| matches!(self.tasks.nest.host_pid(pid), Ok(Some(it)) if self.roots.has_native_root(it));
         let has_view = |it: Arc<VolumeMount>| match it.is_layer {

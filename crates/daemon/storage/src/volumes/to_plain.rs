@@ -1,10 +1,10 @@
 //! Takes the programs of this node from the view of a volume to its plain directory. See docs/design/volumes.md.
 
 use super::Volumes;
-use super::natives::is_watched_for_relay;
 use super::plain_seats::Reopener;
 use super::renewals::Renewals;
 use super::switch::{Refusal, Switch};
+use super::usage::is_watched_for_relay;
 use dunlin_checkpoint::reseat::{Halted, Numbering, Return};
 use dunlin_files::control::{Order, VolumeOrder};
 use dunlin_files::link::Link;

@@ -1,7 +1,7 @@
 //! Brings the changes of a volume to the inotify(7) watches of the other nodes. See docs/design/volumes.md.
 
 use super::Volumes;
-use super::natives::{has_watch, is_watched_for_relay};
+use super::usage::{has_watch, is_watched_for_relay};
 use dunlin_files::control::{Echo, Fulfilled, VolumeOrder};
 use dunlin_peers::failure::log;
 use dunlin_peers::timers::Next;
