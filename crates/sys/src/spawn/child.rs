@@ -159,8 +159,15 @@ unsafe fn bind(bounds: &Bounds<'_>, cookie: u64) -> Option<i32> {
     unsafe {
         let errno = || *libc::__errno_location();
         for (number, soft, hard) in bounds.limits {
-            let limit = [*soft, *hard];
-            if libc::syscall(libc::SYS_prlimit64, 0, *number, limit.as_ptr(), 0usize, 0, cookie) < 0 {
+            let set =
+                |it: [u64; 2]| libc::syscall(libc::SYS_prlimit64, 0, *number, it.as_ptr(), 0usize, 0, cookie) == 0;
+            // The limits of a service may be from a machine that allows more than this one.
+            let set_closest = || {
+                let mut own = [0u64; 2];
+                libc::syscall(libc::SYS_prlimit64, 0, *number, 0usize, own.as_mut_ptr(), 0, cookie) == 0
+                    && set([*soft, *hard].map(|it| it.min(own[1])))
+            };
+            if !(set([*soft, *hard]) || errno() == libc::EPERM && set_closest()) {
                 return Some(errno());
             }
         }

@@ -51,6 +51,15 @@ fn run(change: impl Fn(&mut Child<'_>), script: &str) -> (String, i32) {
 }
 
 #[test]
+fn a_limit_that_the_machine_cannot_grant_becomes_the_present_one() {
+    // No `fs.nr_open` is so high.
+    let limits = &[(libc::RLIMIT_NOFILE, 99, 1 << 40)];
+    let (output, status) = run(|it| it.bounds.limits = limits, "ulimit -Sn; ulimit -Hn");
+    let own = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    assert_eq!((output, status), (format!("99\n{}\n", own.maximum.unwrap()), 0));
+}
+
+#[test]
 fn a_child_has_the_requested_properties() {
     let (output, status) = run(
         |_| {},
