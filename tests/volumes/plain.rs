@@ -126,7 +126,7 @@ fn a_program_takes_all_that_it_holds_from_node_to_node() {
             "times = lambda: [(os.lstat(it)[1:3], os.lstat(it).st_ctime_ns) for it in ['text', 'below', 'below/link', *made]]",
             "made = []; agree = lambda: all(it.inode() == it.stat().st_ino for it in os.scandir())",
             "distinct = lambda: len({it.stat()[1:3] for it in os.scandir()} | {os.stat('.')[1:3]}) - len(os.listdir())",
-            "outer = os.stat('/etc/passwd')[1:3]",
+            "outer = os.stat('/etc/passwd')[1:3]; unnamed = os.open('.', os.O_TMPFILE | os.O_WRONLY)",
         ],
     );
     let numbers = it.ask("numbers()");
@@ -148,6 +148,8 @@ fn a_program_takes_all_that_it_holds_from_node_to_node() {
     let changes =
         "(before := os.stat('text').st_ctime_ns, os.chmod('text', 0o600), os.stat('text').st_ctime_ns > before)[2]";
     assert_eq!(it.ask(changes), "True");
+    let links = "libc.linkat(-100, f'/proc/self/fd/{unnamed}'.encode(), -100, b'named', 0x400)";
+    assert_eq!(it.ask(links), "0");
     assert_goes_on(&mut it);
 }
 

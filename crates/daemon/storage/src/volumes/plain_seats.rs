@@ -15,6 +15,7 @@ use dunlin_process::files::{identify, mount_of, proc_fd, reopen};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::handle;
 use dunlin_sys::holders::Descriptor;
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::procfs::ProcDir;
@@ -236,7 +237,8 @@ impl<'a> Reopener<'a> {
         })
     }
 
-    /// The same under any name, because another node may have renamed it. A deleted file is a copy, or on the server's mount.
+    /// The same under any name, because another node may have renamed it. A deleted file is a copy, or found by its handle,
+    /// or on the server's mount.
     fn find(&mut self, file: &Held, search: &Search<'_>, places: &mut Places) -> io::Result<OwnedFd> {
         let (own, mut found) = (
             self.nodes[&file.inode].try_clone()?,
@@ -250,6 +252,12 @@ impl<'a> Reopener<'a> {
         if found.is_none() && self.deleted.needs_copy(file.inode) {
             let top = self.top_of(&file.mount, search)?.try_clone()?;
             found = Some(self.deleted.copy(file.inode, &own, &top)?);
+        } else if found.is_none() && !search.is_sandbox(&file.mount.namespace) {
+            // linkat(2) gives a file of O_TMPFILE a name only on its own mount.
+            let top = reopen(self.top_of(&file.mount, search)?, OFlags::DIRECTORY)?;
+            found = handle::of(own.as_fd())
+                .and_then(|it| handle::open(top.as_fd(), &it))
+                .ok();
         }
         if let Some(found) = found {
             places.mounts.insert(mount_of(&found)?);
