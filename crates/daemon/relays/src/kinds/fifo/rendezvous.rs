@@ -1,7 +1,7 @@
 //! A *rendezvous* stands at the origin for the users of a named pipe in one view. Its far end is the pipe's file (O_PATH).
 //!
 //! The pipe has at most one relay at a time. It brings bytes in if the view has a reader, and otherwise takes them out.
-//! A view that has both can have a [spill](super::spill) too.
+//! A view that has both can have a [spill] too.
 
 use super::origin::{FifoPartner, Leaving, MeetAtFifo};
 use super::spill::{self, Spill};
