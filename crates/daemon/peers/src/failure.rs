@@ -41,12 +41,14 @@ pub fn named_node(peers: &Peers, name: &str) -> Result<Slot, Failure> {
 pub fn unreachable(error: &PeerError) -> Failure {
     let hint = match error {
         PeerError::Failed(failure) => return failure.clone(),
-        PeerError::Away(_) => Some("start its `dunlin node`, or remove it by `dunlin cluster remove`"),
-        PeerError::Unreachable { .. } => Some("is its `dunlin node` running?"),
-        PeerError::NotUnderstood { .. } => Some("install this version of dunlin there, too"),
-        PeerError::Unknown(_) | PeerError::Refused { .. } | PeerError::Lost { .. } => None,
+        PeerError::Away(_) => "start its `dunlin node`, or remove it by `dunlin cluster remove`",
+        PeerError::Unreachable { .. } => "is its `dunlin node` running?",
+        PeerError::Lost { .. } => "`dunlin status` tells whether it runs; look at the result before you ask again",
+        PeerError::Refused { .. } => "run `dunlin doctor` on both nodes",
+        PeerError::NotUnderstood { .. } => "install this version of dunlin there, too",
+        PeerError::Unknown(_) => "`dunlin nodes` lists the nodes",
     };
-    failure(FailureKind::Unreachable, error.to_string(), hint)
+    failure(FailureKind::Unreachable, error.to_string(), Some(hint))
 }
 
 /// An operation on the nest failed.
