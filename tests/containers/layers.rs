@@ -3,6 +3,7 @@
 use super::{Confined, Dock, has, said};
 use crate::support::commands::{must, rows};
 use crate::support::{program, until};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 
 const KIND: &str = "grep -m1 ' / ' /proc/mounts | cut -d' ' -f3";
 
@@ -84,6 +85,23 @@ fn containers_share_their_image_and_keep_it_until_the_last_one_is_removed() {
     must(&it.lab, &["images", "prune"]);
     assert_eq!(["n1", "n2"].map(|node| taken(&it, node, "images") > 16), [true, false]);
     assert_eq!(["n1", "n2"].map(|node| changes(&it, node)), [0, 0]);
+}
+
+#[test]
+fn a_start_does_not_list_the_image() {
+    let it = Dock::new("box-unlisted", "shell");
+    it.sh("mkdir unused; tar cf layer unused; umoci raw add-layer --image layout:shell layer");
+    must(&it.lab, &["--node", "n1", "images", "pull", &it.image]);
+    let store = it.lab.layout().disk_dir().join("n1.disk/images");
+    let directory = it.sh(&format!("find {} -name unused", store.display()));
+    let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).unwrap();
+    inotify::add_watch(&events, directory.trim(), WatchFlags::ACCESS).unwrap();
+    let is_listed_by = |command: &[&str]| {
+        said(&it.run(&[&["--rm", "--"], command].concat()), 0);
+        rustix::io::read(&events, &mut [0; 4096]).is_ok()
+    };
+    assert!(!is_listed_by(&["sh", "-c", ":"]));
+    assert!(is_listed_by(&["ls", "/unused"]));
 }
 
 #[test]

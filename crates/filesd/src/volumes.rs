@@ -123,7 +123,8 @@ impl Volume {
         directory: &OwnedFd,
         (daemon, root): (Arc<Daemon>, Arc<Server>),
     ) -> io::Result<Volume> {
-        if setup.is_new {
+        // Nobody has a file of a new overlay open, and its listing would make a container's start grow with its image.
+        if setup.is_new && !setup.is_layer {
             let deadline = Instant::now() + MEASURE_WITHIN;
             let files = Tree {
                 top: directory,
