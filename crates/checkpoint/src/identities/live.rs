@@ -90,7 +90,7 @@ pub struct Return {
     /// What the view has shown.
     renumbering: Renumbering,
     /// What a process gets that had these rules for the view, and this renumbering.
-    made: HashMap<(Vec<Rule>, Renumbering), Vec<u8>>,
+    made: HashMap<(Vec<Rule>, Renumbering), Renumbering>,
 }
 
 impl Return {
@@ -162,18 +162,20 @@ impl Shim {
         let whole = of_view.iter().find(|it| it.mask == 0);
         let whole = whole.copied().unwrap_or(Rule::of_device(ways.view, ways.view));
         let earlier = Renumbering::read(|length| fetch(host, whole.renumbering, length));
-        let room = earlier.as_ref().map(|it| (whole.renumbering, room_for(it.bytes())));
+        let room = earlier
+            .as_ref()
+            .map(|it| (whole.renumbering, room_for(it.bytes().len())));
         of_view.iter_mut().for_each(|it| it.renumbering = 0);
         // A user can give each process another large one.
         if all.made.len() > MOST_MADE {
             all.made.clear();
         }
         let entry = all.made.entry((of_view, earlier.unwrap_or_default()));
-        let bytes = entry.or_insert_with_key(|(of_view, earlier)| {
+        let made = entry.or_insert_with_key(|(of_view, earlier)| {
             let between = |inode| shown(of_view, (ways.view, inode)).1;
-            all.renumbering.before(between, earlier).write()
+            all.renumbering.before(between, earlier)
         });
-        let renumbering = self.place(thread, bytes, room)?;
+        let renumbering = self.place(thread, made.bytes(), room)?;
         let like = Rule {
             renumbering,
             magic: whole.magic,
@@ -197,18 +199,14 @@ impl Shim {
     /// Returns the address of a renumbering. The room of the last one stays mapped, because a thread may be reading it.
     fn place(&self, thread: &Injection<'_>, bytes: &[u8], last: Option<(u64, u64)>) -> Result<u64, CaptureError> {
         let room = room_for(bytes.len());
-        let at = match last {
-            Some((at, has)) if has >= room => at,
-            _ => {
-                last.map_or(Ok(()), |(at, has)| thread.drop_pages(&[(at, at + has)]))?;
-                let how = MapFlags::PRIVATE.bits() | MAP_ANONYMOUS;
-                thread.call(
-                    nr::MMAP,
-                    &[0, room, ProtFlags::READ.bits().into(), how.into(), u64::MAX, 0],
-                )?
-            }
-        };
-        self.write(thread.host, at, bytes)?;
+        match last {
+            Some((at, has)) if has >= room => return Ok(self.write(thread.host, at, bytes).map(|()| at)?),
+            Some((at, has)) => thread.drop_pages(&[(at, at + has)])?,
+            None => {}
+        }
+        let (protection, how) = (ProtFlags::READ.bits(), MapFlags::PRIVATE.bits() | MAP_ANONYMOUS);
+        let at = thread.call(nr::MMAP, &[0, room, protection.into(), how.into(), u64::MAX, 0])?;
+        vmcopy::write(&self.memory, at, bytes)?;
         Ok(at)
     }
 

@@ -55,6 +55,7 @@ impl Volume {
         } else if !self.disk.is_layer {
             self.disk.check_fold()?;
         }
+        server.table.prepare_renumbering();
         Ok((server.table.count_renumbered() * renumbering::ROW_BYTES) as u64)
     }
 
@@ -89,7 +90,7 @@ impl Volume {
     /// See [`VolumeOrder::Renumber`](dunlin_files::control::VolumeOrder::Renumber).
     pub fn renumber(&self) -> io::Result<OwnedFd> {
         let mut file = File::from(memfd_create("dunlin-numbers", MemfdFlags::CLOEXEC)?);
-        file.write_all(&self.server(Duration::ZERO)?.table.renumber().write())?;
+        file.write_all(self.server(Duration::ZERO)?.table.renumber().bytes())?;
         Ok(file.into())
     }
 

@@ -149,5 +149,5 @@ pub fn read(fetch: impl Fn(usize) -> Option<Vec<u8>>) -> Option<Table> {
 }
 
 pub(super) fn word(bytes: &[u8], index: usize) -> u64 {
-    u64::from_le_bytes(std::array::from_fn(|i| bytes[8 * index + i]))
+    u64::from_le_bytes(bytes.as_chunks().0[index])
 }

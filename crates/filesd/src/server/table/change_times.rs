@@ -5,25 +5,32 @@ use super::Table;
 use dunlin_files::local::Inode;
 use dunlin_files::wire::FileTime;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::stat_shim::renumbering::OldTime;
+use dunlin_sys::stat_shim::renumbering::{OldTime, Renumbered};
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The longest tick of the clock by which Linux stamps files is 10 ms.
 const MAX_WAIT_MS: usize = 20;
 const SECOND: u64 = 1_000_000_000;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct ChangeTimes {
     /// The ctime of each file when it was copied, and that of its original.
-    copied: HashMap<Inode, (FileTime, FileTime)>,
+    copied: Arc<HashMap<Inode, (FileTime, FileTime)>>,
     /// When the copy was in its place. The links and renames until then are no changes.
     settled: Option<FileTime>,
 }
 
 impl ChangeTimes {
-    pub fn old_time(&self, file: Inode) -> Option<OldTime> {
+    /// The row of a file whose inode number is `shown`.
+    pub fn row(&self, file: Inode, shown: u64) -> Renumbered {
+        let (own, time) = (file.1, self.old_time(file));
+        Renumbered { own, shown, time }
+    }
+
+    fn old_time(&self, file: Inode) -> Option<OldTime> {
         let &(copied, original) = self.copied.get(&file)?;
         let last = self.settled.map_or(copied, |it| it.max(copied));
         // A file system that counts whole seconds would hide the first changes.
@@ -56,7 +63,7 @@ fn now(clock: ClockId) -> FileTime {
 
 impl Table {
     pub fn inherit_change_time(&self, file: Inode, own: FileTime, original: FileTime) {
-        lock(&self.inner).change_times.copied.insert(file, (own, original));
+        Arc::make_mut(&mut lock(&self.inner).change_times.copied).insert(file, (own, original));
     }
 
     /// Returns when each change gives a later ctime than the copy has. `meanwhile` must change no file of it.

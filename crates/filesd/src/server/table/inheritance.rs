@@ -1,10 +1,11 @@
 //! The entries and the inode numbers that the table of a volume has from its last owner.
 
+use super::change_times::ChangeTimes;
 use super::{Entry, Inner, InodeEntry, Key, OpenFile, Records, RecordsOf, Table};
 use dunlin_files::local::Inode;
 use dunlin_files::wire::ROOT;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::stat_shim::renumbering::{Renumbered, Renumbering};
+use dunlin_sys::stat_shim::renumbering::Renumbering;
 use rustix::io::{Errno, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -25,7 +26,9 @@ impl Holds {
 /// The inode numbers that programs see.
 #[derive(Default)]
 pub(super) struct Numbering {
-    inherited: HashMap<Inode, u64>,
+    inherited: Arc<HashMap<Inode, u64>>,
+    /// The inherited files, sorted before any program is stopped.
+    prepared: Option<Renumbering>,
     /// It keeps the numbers of new files apart from the inherited ones.
     epoch: u64,
 }
@@ -40,6 +43,13 @@ impl Numbering {
 
     fn offset(&self) -> u64 {
         self.epoch << 40
+    }
+
+    /// The directory in which the copy has arrived was the top then. `top` is it now.
+    fn sorted(&self, top: Inode, times: &ChangeTimes) -> Renumbering {
+        let others = self.inherited.iter().filter(|it| *it.1 != ROOT);
+        let each = [(&top, &ROOT)].into_iter().chain(others);
+        Renumbering::new(each.map(|it| times.row(*it.0, *it.1)).collect(), self.offset())
     }
 }
 
@@ -102,7 +112,11 @@ impl Table {
     }
 
     pub fn inherit_numbers(&self, inherited: HashMap<Inode, u64>, epoch: u64) {
-        lock(&self.inner).numbering = Numbering { inherited, epoch };
+        lock(&self.inner).numbering = Numbering {
+            inherited: inherited.into(),
+            prepared: None,
+            epoch,
+        };
     }
 
     /// Whether programs see other numbers or ctimes than the disk has.
@@ -116,29 +130,47 @@ impl Table {
         1 + inner.numbering.inherited.len().max(inner.numbers.len())
     }
 
+    /// Does the slow part of [`Table::renumber`], while calls go on.
+    pub fn prepare_renumbering(&self) {
+        let inner = lock(&self.inner);
+        let Numbering {
+            inherited,
+            prepared: None,
+            epoch,
+        } = &inner.numbering
+        else {
+            return;
+        };
+        let (inherited, epoch, times) = (inherited.clone(), *epoch, inner.change_times.clone());
+        drop(inner);
+        let mut next = Numbering {
+            inherited,
+            prepared: None,
+            epoch,
+        };
+        next.prepared = Some(next.sorted(self.root.key.file, &times));
+        let numbering = &mut lock(&self.inner).numbering;
+        if Arc::ptr_eq(&numbering.inherited, &next.inherited) {
+            *numbering = next;
+        }
+    }
+
     /// Shows the numbers and ctimes of the disk from now on, and returns the former ones. The present nodes *retire*: they serve
     /// their holders, but no lookup finds them.
     pub fn renumber(&self) -> Renumbering {
         let mut inner = lock(&self.inner);
-        let (numbering, times) = (
+        let (mut numbering, times) = (
             std::mem::take(&mut inner.numbering),
             std::mem::take(&mut inner.change_times),
         );
         let held = Vec::from_iter(inner.numbers.extract_if(|key, number| key.file.1 != *number));
-        let tagged = held.into_iter().map(|(key, number)| (key.file, number));
         drop(inner);
-        // The directory in which the copy has arrived was the top then.
-        let inherited = numbering.inherited.iter().map(|(file, number)| (*file, *number));
-        let others = tagged.chain(inherited).filter(|it| it.1 != ROOT);
-        let each = [(self.root.key.file, ROOT)]
-            .into_iter()
-            .chain(others)
-            .map(|(file, shown)| Renumbered {
-                own: file.1,
-                shown,
-                time: times.old_time(file),
-            });
-        Renumbering::new(each.collect(), numbering.offset())
+        let (top, prepared) = (self.root.key.file, numbering.prepared.take());
+        let held = held.into_iter().map(|(key, number)| (key.file, number));
+        // The ctime of the top changes with `.dunlin-volume`.
+        let newer = held.filter(|it| it.0 != top && it.1 != ROOT).chain([(top, ROOT)]);
+        let all = prepared.unwrap_or_else(|| numbering.sorted(top, &times));
+        all.with(newer.map(|(file, shown)| times.row(file, shown)).collect())
     }
 
     pub fn is_retired(&self, number: u64, key: Key) -> bool {
