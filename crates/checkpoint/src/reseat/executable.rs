@@ -4,7 +4,7 @@
 //! namespace of its own makes the call for an ordinary user.
 
 use dunlin_process::error::CaptureError;
-use dunlin_process::memory::space::borders;
+use dunlin_process::memory::space::{add_description, borders};
 use dunlin_process::tracee::injection::Injection;
 use dunlin_sys::foothold::Foothold;
 use dunlin_sys::nr;
@@ -26,15 +26,13 @@ pub(super) fn replace(thread: &mut Injection<'_>, file: OwnedFd) -> Result<(), C
     let (dir, number) = (ProcDir::process(thread.host), thread.install(file)?);
     let replace = |thread: &mut Injection<'_>| {
         let words = borders(dir.stat()?.layout, thread.call(nr::BRK, &[0])?);
-        // The auxiliary vector stays, because its length is 0.
-        let map = [
-            words.map(u64::to_le_bytes).as_flattened(),
-            &[0; 12],
-            &(number as u32).to_le_bytes(),
-        ]
-        .concat();
+        let set_map = |thread: &Stopped, foothold: &Foothold| {
+            let mut script = Script::new(&foothold.arena);
+            add_description(&mut script, words, &[], Some(number as i32));
+            Ok(script.run(thread).map(drop)?)
+        };
         let (first, foothold) = thread.parts();
-        if set_map(first, foothold, &map).is_ok() {
+        if set_map(first, foothold).is_ok() {
             return Ok(());
         } else if !first.suspend_filters()? {
             return Err(io::Error::other("its seccomp filters cannot be suspended").into());
@@ -45,7 +43,7 @@ pub(super) fn replace(thread: &mut Injection<'_>, file: OwnedFd) -> Result<(), C
         let is_it = |it: &i32| ProcDir::process(*it).status().is_ok_and(|it| it.own_pid() == child);
         let host = dir.children_of_thread(first.tid())?.into_iter().find(is_it);
         let host = host.and_then(Pid::from_raw).ok_or(CaptureError::Gone)?;
-        let done = set_map_in(host.as_raw_nonzero().get(), foothold, &map);
+        let done = in_child(host.as_raw_nonzero().get(), |it| set_map(it, foothold));
         kill_process(host, Signal::KILL).map_err(io::Error::from)?;
         thread.call(nr::WAIT4, &[child as u64, 0, WALL, 0]).and(done)
     };
@@ -53,19 +51,10 @@ pub(super) fn replace(thread: &mut Injection<'_>, file: OwnedFd) -> Result<(), C
     thread.call(nr::CLOSE, &[number]).and(done)
 }
 
-fn set_map_in(child: i32, foothold: &Foothold, map: &[u8]) -> Result<(), CaptureError> {
+fn in_child(child: i32, act: impl FnOnce(&Stopped) -> Result<(), CaptureError>) -> Result<(), CaptureError> {
     let (child, _) = Running::seize(child, Options::default())?.stop(Instant::now() + STOPS_WITHIN)?;
     child.suspend_filters()?;
-    let done = set_map(&child, foothold, map);
+    let done = act(&child);
     child.detach(0)?;
     done
-}
-
-fn set_map(thread: &Stopped, foothold: &Foothold, map: &[u8]) -> Result<(), CaptureError> {
-    const PR_SET_MM: u64 = 35;
-    const PR_SET_MM_MAP: u64 = 14;
-    let mut script = Script::new(&foothold.arena);
-    let arguments = [PR_SET_MM, PR_SET_MM_MAP, script.bytes(map).address, map.len() as u64, 0];
-    script.call("prctl", nr::PRCTL, &arguments);
-    Ok(script.run(thread).map(drop)?)
 }

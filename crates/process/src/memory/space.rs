@@ -13,9 +13,11 @@ use crate::space::{KernelMapping, Mapping, MappingKind, Space};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_sys::foothold::Foothold;
+use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::{self, VmFlags};
 use dunlin_sys::procfs::stat::Layout;
+use dunlin_sys::script::Script;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags};
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -163,6 +165,25 @@ pub fn borders(l: Layout, brk: u64) -> [u64; 11] {
         l.env_start,
         l.env_end,
     ]
+}
+
+/// Adds the call that gives a process these [`borders`]. It keeps its auxiliary vector if `auxv` is empty, and its executable
+/// without `exe`. See PR_SET_MM_MAP in prctl(2).
+pub fn add_description(script: &mut Script<'_>, borders: [u64; 11], auxv: &[u8], exe: Option<i32>) {
+    const PR_SET_MM: u64 = 35;
+    const PR_SET_MM_MAP: u64 = 14;
+    let mut map = borders.map(u64::to_le_bytes).concat();
+    map.extend(script.bytes(auxv).address.to_le_bytes());
+    map.extend((auxv.len() as u32).to_le_bytes());
+    map.extend(exe.unwrap_or(-1).to_le_bytes());
+    let arguments = [
+        PR_SET_MM,
+        PR_SET_MM_MAP,
+        script.bytes(&map).address,
+        map.len() as u64,
+        0,
+    ];
+    script.call("prctl", nr::PRCTL, &arguments);
 }
 
 fn exe(dir: &ProcDir, nest: &NestFiles<'_>) -> io::Result<FileRef> {

@@ -3,6 +3,7 @@
 use super::MLOCK_ONFAULT;
 use crate::restore::Blank;
 use dunlin_process::error::RestoreError;
+use dunlin_process::memory::space;
 use dunlin_process::space::Space;
 use dunlin_sys::script::Script;
 use dunlin_sys::{PAGE, nr};
@@ -23,20 +24,7 @@ pub fn describe(blank: &Blank, space: &Space, exe: Option<i32>) -> Result<(), Re
 
 /// Adds the call of [`describe`].
 pub(super) fn add_description(script: &mut Script<'_>, space: &Space, exe: Option<i32>) {
-    const PR_SET_MM: u64 = 35;
-    const PR_SET_MM_MAP: u64 = 14;
-    let auxv = script.bytes(&space.auxv);
-    let mut map: Vec<u8> = space.layout.iter().flat_map(|word| word.to_le_bytes()).collect();
-    map.extend(auxv.address.to_le_bytes());
-    map.extend((space.auxv.len() as u32).to_le_bytes());
-    map.extend(exe.unwrap_or(-1).to_le_bytes());
-    let map_length = map.len() as u64;
-    let map = script.bytes(&map);
-    script.call(
-        "prctl",
-        nr::PRCTL,
-        &[PR_SET_MM, PR_SET_MM_MAP, map.address, map_length, 0],
-    );
+    space::add_description(script, space.layout, &space.auxv, exe);
 }
 
 /// Makes guard pages (first address, number of pages), whatever these pages hold.
