@@ -130,3 +130,34 @@ fn a_return_waits_until_a_watched_file_is_closed() {
     does(&mut it, &["log = open('log'); os.read(fd, 99)"]);
     until_plain(&mut it);
 }
+
+#[test]
+fn a_return_waits_until_a_listener_in_flight_has_arrived() {
+    let (lab, workshop) = (
+        Lab::up("plain-flight", &Options::default()),
+        Workshop::new("plain-flight"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = resident(&lab, &workshop);
+    does(&mut it, &["pin()"]);
+    move_with_volume(&lab, it.pid, "n2");
+    does(
+        &mut it,
+        &[
+            "s = socket.socket(socket.AF_UNIX); s.bind('socket'); s.listen()",
+            "a, b = socket.socketpair(); socket.send_fds(a, [b'x'], [s.fileno()]); unpin()",
+        ],
+    );
+    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
+    until("the return is put off", || log().contains("is in flight"));
+    does(
+        &mut it,
+        &["passed = socket.socket(fileno=socket.recv_fds(b, 1, 1)[1][0])"],
+    );
+    until_plain(&mut it);
+    does(
+        &mut it,
+        &["c = socket.socket(socket.AF_UNIX); c.connect('socket'); c.send(b'ping'); passed.settimeout(20)"],
+    );
+    assert_eq!(it.ask("passed.accept()[0].recv(9)"), "b'ping'");
+}

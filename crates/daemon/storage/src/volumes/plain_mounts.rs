@@ -1,10 +1,10 @@
 //! Puts the plain directory of a volume in the place of its view, in the mount namespaces of its stopped users.
 
-use super::natives::{Search, Shown, User};
+use super::natives::{Search, Shown};
 use super::plain_seats::Reopener;
 use super::renewals::Renewals;
-use super::switch::{Refusal, Switch, in_sandboxes, place_of};
-use dunlin_checkpoint::reseat::{Halted, Places, Seats};
+use super::switch::{Refusal, Switch, Users, in_sandboxes, place_of};
+use dunlin_checkpoint::reseat::{Places, Seats};
 use dunlin_files::mount::{replace, replace_root, stack, take_off};
 use dunlin_process::files::sandbox::{mount_of, mounts_of};
 use dunlin_process::files::{identify, proc_fd};
@@ -13,8 +13,6 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-
-type Users = [(Halted, User)];
 
 impl Switch<'_> {
     /// The top of a mount of the view (O_PATH), and its node.

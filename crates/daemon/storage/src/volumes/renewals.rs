@@ -3,14 +3,14 @@
 
 use super::natives::{Search, User, has_queue};
 use super::plain_seats::Reopener;
-use super::switch::{Refusal, Switch};
+use super::switch::{Refusal, Switch, Users};
 use crate::roots::VolumeMount;
-use dunlin_checkpoint::reseat::{Halted, Seat, Seats, rights_of};
+use dunlin_checkpoint::reseat::{Seat, Seats, rights_of};
 use dunlin_process::descriptors::inotify::rewatch;
 use dunlin_process::descriptors::unix::Rebound;
 use dunlin_process::files::proc_fd;
 use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::holders::{self, Descriptor};
+use dunlin_sys::holders::{self, Access, Descriptor};
 use dunlin_sys::inspect::{is_watched_by, same_description};
 use dunlin_sys::procfs::{ProcDir, special};
 use rustix::fs::inotify::WatchFlags;
@@ -20,8 +20,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
-
-type Users = [(Halted, User)];
 
 /// Each description that is replaced.
 pub(super) struct Renewals(Vec<Renewal>);
@@ -161,6 +159,9 @@ impl Renewal {
 
     fn check(&self, switch: &Switch<'_>, all: &Users, reopener: &Reopener<'_>) -> io::Result<()> {
         self.check_queue()?;
+        if holders::count(self.old.as_fd(), Access::Any, &self.all).is_some_and(|it| it.references > 0) {
+            return Err(io::Error::other("a descriptor of it is in flight, or outside the nest"));
+        }
         if let Some(node) = self.node {
             let within = reopener.within(&reopener.node(node)?)?;
             return match all.iter().flat_map(|it| &it.1.mounts).any(|it| it.part == within) {

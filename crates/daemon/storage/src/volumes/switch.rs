@@ -30,6 +30,9 @@ const MAX_SEARCHES: usize = 8;
 /// How long a server may take to accept its last callers.
 const ACCEPTED_WITHIN: Duration = Duration::from_millis(200);
 
+/// The stopped users of a volume.
+pub(super) type Users = [(Halted, User)];
+
 /// Why programs have not changed.
 pub(super) enum Refusal {
     Passing(String),
@@ -215,7 +218,7 @@ impl<'a> Switch<'a> {
 }
 
 /// The mounts by which the sandboxes of these users show the volume.
-pub(super) fn in_sandboxes(all: &[(Halted, User)]) -> impl Iterator<Item = &Shown> {
+pub(super) fn in_sandboxes(all: &Users) -> impl Iterator<Item = &Shown> {
     let mut seen = BTreeSet::new();
     all.iter()
         .filter(move |it| seen.insert(&it.1.namespace))
