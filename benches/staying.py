@@ -62,9 +62,10 @@ def in_traveller(lab: Lab, pid: int, job: str) -> str:
     """The milliseconds of a job in the process that has moved with the volume."""
     done = len(lab.call("logs", str(pid)).split())
     lab.call("run", "--cwd", VOLUME, "--", "sh", "-ec", f"printf {job} >job; kill -USR1 {pid}")
-    while len(times := lab.call("logs", str(pid)).split()) == done:
-        time.sleep(0.5)
-    return str(times[-1])
+    while True:
+        time.sleep(1)  # A question would take a CPU from the job.
+        if len(times := lab.call("logs", str(pid)).split()) > done:
+            return str(times[-1])
 
 
 def volume(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -117,9 +118,13 @@ def queues(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 def pipelines(lab: Lab, quick: bool) -> Iterator[Row]:
-    """Each pipeline has two processes, one of which executes cat."""
+    """Each pipeline has two processes, one of which executes cat. The floor needs bash, whose forks no SIGCHLD ends."""
     own, plain = take_turns(quick, partial(in_nest, lab, "pipelines"), partial(outside, "pipelines"))
     yield compared("pipelines", "300 pipelines of a shell", own, "outside", plain, 1.2)
+    job = "bash_pipelines"
+    own, bare, plain = take_turns(quick, partial(in_nest, lab, job), partial(outside, job, f"{lab.work}/bare_listener"), partial(outside, job))
+    yield compared("pipelines", "the same with bash", own, "outside", plain, 1.2)
+    yield row("pipelines", "floor: bash under a bare listener", "ms", bare, against="ms outside", reference=median(plain))
 
 
 def records(lab: Lab, quick: bool) -> Iterator[Row]:

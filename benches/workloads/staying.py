@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 
 Work = Callable[[], object]
 GIT = ["git", "-c", "user.name=bench", "-c", "user.email=bench@localhost"]
+PIPELINES = "for n in $(seq 300); do echo $n | cat >/dev/null; done"
 
 
 def commits() -> Iterator[Work]:
@@ -76,7 +77,11 @@ def queues() -> Iterator[Work]:
 
 
 def pipelines() -> Iterator[Work]:
-    yield lambda: subprocess.run(["sh", "-c", "for n in $(seq 300); do echo $n | cat >/dev/null; done"], check=True)
+    yield lambda: subprocess.run(["sh", "-c", PIPELINES], check=True)
+
+
+def bash_pipelines() -> Iterator[Work]:
+    yield lambda: subprocess.run(["bash", "-c", PIPELINES], check=True)
 
 
 def calls() -> Iterator[Work]:
@@ -113,6 +118,7 @@ def reads() -> Iterator[Work]:
 def on_signal(directory: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     while signal.sigwait([signal.SIGUSR1]):
+        time.sleep(0.2)  # The sender's run ends, and would take a CPU from the job.
         with open(f"{directory}/job") as job:
             main(job.read(), directory)
 
@@ -121,7 +127,7 @@ def main(name: str, directory: str = "/") -> None:
     os.chdir(directory)
     if name == "on_signal":
         return on_signal(directory)
-    jobs = {job.__name__: job for job in (commits, small_files, cached_reads, git_status, queues, pipelines, calls, opens, reads)}
+    jobs = {job.__name__: job for job in (commits, small_files, cached_reads, git_status, queues, pipelines, bash_pipelines, calls, opens, reads)}
     with contextlib.contextmanager(jobs[name])() as work:
         began = time.perf_counter()
         work()
