@@ -47,10 +47,13 @@ fn a_busy_server_returns_and_loses_no_caller() {
         ],
     );
     let state = server.ask("state()");
-    for node in ["n2", "n3"] {
+    for (round, (node, callers)) in [("n2", "n2"), ("n3", "n3"), ("n2", "n1"), ("n3", "n2")]
+        .into_iter()
+        .enumerate()
+    {
         does(&mut server, &["pin()"]);
         move_with_volume(&lab, server.pid, node);
-        let (mut client, _run) = Agent::start_on(&lab, node, &workshop, node);
+        let (mut client, _run) = Agent::start_on(&lab, callers, &workshop, &format!("callers-{round}"));
         does(
             &mut client,
             &[
@@ -72,7 +75,9 @@ fn a_busy_server_returns_and_loses_no_caller() {
             client.ask("{it if type(it) is int else it[1] for it in answers}"),
             "{b'PING'}"
         );
-        assert_eq!(client.ask("call()"), format!("(4, b'PING', {})", server.pid));
+        if callers == node {
+            assert_eq!(client.ask("call()"), format!("(4, b'PING', {})", server.pid));
+        }
         assert_eq!(server.ask("state()"), state, "{node}");
     }
 }

@@ -7,38 +7,36 @@ use dunlin_files::mount::Mounted;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::{IgnorePoison, lock};
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, RwLock, RwLockWriteGuard};
-use std::time::{Duration, Instant};
-
-/// How long a caller on another node may take from the lookup of a socket file to its connect(2).
-const CALLED_WITHIN: Duration = Duration::from_secs(10);
 
 /// What the callers of other nodes need while the listeners of a volume get new files.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
-    turn: RwLock<()>,
-    /// The number of each former file, with the path of the new one from the top of the volume.
-    renewed: Mutex<Vec<(u64, PathBuf, Instant)>>,
+    /// A return to the plain directory has it for writing.
+    returning: RwLock<()>,
+    /// The path of each new file from the top of the volume, with the number of the former one. A caller may wait for any time
+    /// between its lookup and its connection.
+    renewed: Mutex<BTreeMap<PathBuf, u64>>,
 }
 
 impl Listeners {
     /// Those callers wait while this lasts.
     pub fn hold_callers(&self) -> RwLockWriteGuard<'_, ()> {
-        self.turn.write().ignore_poison()
+        self.returning.write().ignore_poison()
     }
 
     pub fn note_renewed(&self, number: u64, within: PathBuf) {
-        lock(&self.renewed).push((number, within, Instant::now()));
+        lock(&self.renewed).insert(within, number);
     }
 
     fn renewed(&self, number: u64) -> Option<PathBuf> {
-        let mut all = lock(&self.renewed);
-        all.retain(|it| it.2.elapsed() < CALLED_WITHIN);
-        all.iter().rfind(|it| it.0 == number).map(|it| it.1.clone())
+        let all = lock(&self.renewed);
+        all.iter().find(|it| *it.1 == number).map(|it| it.0.clone())
     }
 }
 
@@ -82,13 +80,12 @@ impl FileRoots {
         let own = self
             .link()
             .and_then(|it| it.reclaim(&Order::Volume(id, VolumeOrder::ReclaimNode(number))));
+        // A file that has a name has got the number since.
+        let is_former = own.as_ref().is_ok_and(|it| fstat(it).is_ok_and(|it| it.st_nlink == 0));
         let viewed = std::iter::once_with(move || self.file_in_volume(id, number));
         let renewed = std::iter::once_with(move || {
-            let within = self
-                .volume(id)?
-                .listeners
-                .renewed(number)
-                .ok_or(io::ErrorKind::NotFound)?;
+            let within = self.volume(id)?.listeners.renewed(number).filter(|_| is_former);
+            let within = within.ok_or(io::ErrorKind::NotFound)?;
             let (how, resolve) = (
                 OFlags::PATH | OFlags::CLOEXEC,
                 ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
@@ -101,14 +98,14 @@ impl FileRoots {
     /// Calls `call` for a caller on another node, while no listener of this volume is replaced.
     pub fn calling<T>(&self, id: VolumeId, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let volume = self.volume(id)?;
-        let _turn = volume.listeners.turn.read().ignore_poison();
+        let _turn = volume.listeners.returning.read().ignore_poison();
         call()
     }
 
     /// Whether the programs of this node use a volume without its view, or are stopped for that.
     pub fn is_plain(&self, id: VolumeId) -> bool {
         self.volume(id)
-            .is_ok_and(|it| it.listeners.turn.try_read().is_err() || it.is_plain())
+            .is_ok_and(|it| it.listeners.returning.try_read().is_err() || it.is_plain())
     }
 
     /// Opens a file of this node that a view has (O_PATH).
