@@ -173,7 +173,8 @@ fn a_moved_container_returns_to_its_overlay_and_is_the_same() {
             .does("import socket, select, tempfile; gone = tempfile.TemporaryFile(buffering=0); gone.write(b'gone')");
         program.does("server = socket.socket(socket.AF_UNIX); server.bind('/tmp/socket'); server.listen()");
         program.does("def calls(): it = socket.socket(socket.AF_UNIX); it.connect('socket'); server.accept()[0].send(b'hello'); return it.recv(9)");
-        let state = "calls(), os.pread(gone.fileno(), 9, 0), os.fstat(gone.fileno())[1:4], numbers(), os.getcwd(), os.readlink('/proc/1/exe'), os.access('/', os.W_OK), read('/proc/1/comm')";
+        program.does("os.mkfifo('control'); control = os.open('control', os.O_RDONLY | os.O_NONBLOCK); keeper = open('control', 'wb')");
+        let state = "write('control', 'up'), os.read(control, 9), calls(), os.pread(gone.fileno(), 9, 0), os.fstat(gone.fileno())[1:4], numbers(), os.getcwd(), os.readlink('/proc/1/exe'), os.access('/', os.W_OK), read('/proc/1/comm')";
         let before = program.ask(state);
         for node in ["n2", "n3", "n1", "n2"] {
             must(&it.lab, &["move", "box", node]);

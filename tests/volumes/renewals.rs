@@ -166,3 +166,48 @@ fn a_return_waits_until_a_listener_in_flight_has_arrived() {
     );
     assert_eq!(it.ask("passed.accept()[0].recv(9)"), "b'ping'");
 }
+
+#[test]
+fn named_pipes_return_with_the_state_of_each_end() {
+    let (lab, workshop) = (
+        Lab::up("plain-pipes", &Options::default()),
+        Workshop::new("plain-pipes"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = resident(&lab, &workshop);
+    does(&mut it, &["pin()"]);
+    move_with_volume(&lab, it.pid, "n2");
+    does(
+        &mut it,
+        &[
+            "import fcntl; end = lambda name, how: os.open(name, how | os.O_NONBLOCK); [os.mkfifo(it) for it in 'abcd']",
+            "read, write = end('a', os.O_RDONLY), os.open('a', os.O_WRONLY); fcntl.fcntl(read, fcntl.F_SETPIPE_SZ, 4096)",
+            "ended = end('b', os.O_RDONLY); os.close(end('b', os.O_WRONLY)); fresh = end('b', os.O_RDONLY)",
+            "both = os.open('c', os.O_RDWR); gone = end('d', os.O_RDONLY); broken = end('d', os.O_WRONLY); os.close(gone)",
+            "ends = [read, write, ended, fresh, both, broken]; events = select.epoll(); [events.register(it) for it in ends]",
+            "look = lambda it: (fcntl.fcntl(it, fcntl.F_GETFL), fcntl.fcntl(it, fcntl.F_GETPIPE_SZ), os.fstat(it)[:3], os.readlink(f'/proc/self/fd/{it}'))",
+            "state = lambda: (sorted(events.poll(0)), [look(it) for it in ends])",
+        ],
+    );
+    let state = it.ask("state()");
+    does(&mut it, &["os.write(both, b'waits'); unpin()"]);
+    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
+    until("the return is put off", || {
+        log().contains("has a named pipe there that cannot change: its queue is not empty")
+    });
+    assert_eq!(it.ask("os.read(both, 9)"), "b'waits'");
+    until_plain(&mut it);
+    assert_eq!(it.ask("state()"), state);
+    does(&mut it, &["os.close(broken); os.close(ended); os.close(fresh)"]);
+    for node in ["n2", "n3"] {
+        if node != "n2" {
+            move_with_volume(&lab, it.pid, node);
+            until_plain(&mut it);
+        }
+        shell(&lab, node, &format!("printf outer >{DATA}/a"));
+        assert_eq!(
+            it.ask("os.write(write, b' own'), os.read(read, 99)"),
+            "(4, b'outer own')"
+        );
+    }
+}

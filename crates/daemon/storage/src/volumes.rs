@@ -10,6 +10,7 @@ mod handover;
 mod images;
 mod natives;
 mod paths;
+mod pipe_ends;
 mod plain_mounts;
 mod plain_seats;
 mod renewals;

@@ -25,6 +25,8 @@ use std::time::{Duration, Instant};
 
 /// The pause before the daemon is asked again, and between looks whether the caller is being killed.
 const PAUSE: Duration = Duration::from_millis(20);
+/// A held lookup can have the lock of the directory on which the return wants to mount.
+const HELD_AT_MOST: Duration = Duration::from_secs(10);
 /// The place and the size of `sun_path`.
 const PATH_AT: u64 = 2;
 const PATH_BYTES: usize = 108;
@@ -73,7 +75,9 @@ impl View {
             return Ok(answer);
         }
         // The daemon cannot stop a thread that waits here.
-        while is_held() && !caller.is_killed() && caller.dir().status().is_ok_and(|it| it.tracer == 0) {
+        let is_untraced = || caller.dir().status().is_ok_and(|it| it.tracer == 0);
+        let deadline = Instant::now() + HELD_AT_MOST;
+        while is_held() && Instant::now() < deadline && !caller.is_killed() && is_untraced() {
             std::thread::sleep(PAUSE / 4);
         }
         if !self.lanes.own_volume().is_some_and(|it| it.is_plain()) {

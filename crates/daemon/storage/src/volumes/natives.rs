@@ -93,6 +93,12 @@ impl User {
             .chain(&self.executable)
     }
 
+    /// Its ends of named pipes, each with the number of its file.
+    pub fn pipes(&self) -> impl Iterator<Item = (Descriptor, u64)> {
+        let ends = self.descriptors.iter().filter(|it| is_pipe_end(&it.0, &it.1));
+        ends.map(|it| (it.0, it.2.inode))
+    }
+
     /// The numbers of the files that it can write.
     pub fn written(&self) -> impl Iterator<Item = u64> {
         let open = self
@@ -337,7 +343,7 @@ impl<'a> Search<'a> {
             } else if it.file.0 == self.device
                 && let Some((file, info)) = self.held(it.link()).zip(it.info())
             {
-                if it.kind == FileType::Fifo {
+                if it.kind == FileType::Fifo && !(is_view && info.locks.is_empty()) {
                     obstacle = Some("has a named pipe open there");
                 } else if info.locks.iter().any(|it| it.kind == LockKind::Lease) {
                     obstacle = Some("has a lease of a file there");
@@ -431,6 +437,10 @@ impl<'a> Search<'a> {
             obstacle,
         })
     }
+}
+
+pub(super) fn is_pipe_end(it: &Descriptor, info: &FdInfo) -> bool {
+    it.kind == FileType::Fifo && info.flags & OFlags::PATH.bits() == 0
 }
 
 /// Whether a caller or an event waits in a listener or an inotify instance. Neither can be put into another queue.

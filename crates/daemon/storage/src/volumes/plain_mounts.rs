@@ -87,13 +87,15 @@ impl Switch<'_> {
 fn seats_of(
     (all, search): (&Users, &Search<'_>),
     reopener: &mut Reopener<'_>,
-    renewals: &Renewals,
+    renewals: &mut Renewals,
 ) -> io::Result<Vec<(Seats, Places)>> {
-    let each = all.iter().map(|(_, user)| {
-        let (mut seats, places) = reopener.seats(user, search)?;
-        renewals.seat(user.host, &mut seats).map(|()| (seats, places))
-    });
-    each.collect()
+    let each = all.iter().map(|(_, user)| reopener.seats(user, search));
+    let mut seats = each.collect::<io::Result<Vec<_>>>()?;
+    renewals.open_pipes(reopener)?;
+    for ((_, user), (seats, _)) in all.iter().zip(&mut seats) {
+        renewals.seat(user.host, seats)?;
+    }
+    Ok(seats)
 }
 
 /// The points of the visible mounts that lie directly in the root's.

@@ -1,7 +1,7 @@
 //! Opens the files in the plain directory that replace those which stopped processes have of the view.
 
 use super::deleted::DeletedFiles;
-use super::natives::{Held, Search, Shown, User, is_deleted};
+use super::natives::{Held, Search, Shown, User, is_deleted, is_pipe_end};
 use super::seats::access_for;
 use super::switch::place_of;
 use crate::roots::VolumeMount;
@@ -47,6 +47,8 @@ pub(super) struct Reopener<'a> {
     /// The top of each new mount, by its namespace and its point.
     tops: BTreeMap<(PathBuf, PathBuf), OwnedFd>,
     pub deleted: DeletedFiles,
+    /// The file of each end of a named pipe on its new mount (O_PATH), by the PID on the machine and the number of its descriptor.
+    pub pipes: BTreeMap<(i32, i32), OwnedFd>,
 }
 
 struct Description {
@@ -57,7 +59,7 @@ struct Description {
 
 impl<'a> Reopener<'a> {
     pub fn new(id: VolumeId, volume: &'a VolumeMount, top: &'a OwnedFd, link: Link) -> Reopener<'a> {
-        let (nodes, synced, descriptions, descriptors, tops, deleted) = Default::default();
+        let (nodes, synced, descriptions, descriptors, tops, deleted, pipes) = Default::default();
         Reopener {
             id,
             volume,
@@ -69,6 +71,7 @@ impl<'a> Reopener<'a> {
             descriptors,
             tops,
             deleted,
+            pipes,
         }
     }
 
@@ -120,9 +123,11 @@ impl<'a> Reopener<'a> {
         }
         for (it, info, file) in &user.descriptors {
             match info.flags & OFlags::PATH.bits() {
-                0 => self.examine_description(user, it, info)?,
+                0 if it.kind != FileType::Fifo => self.examine_description(user, it, info)?,
                 _ if is_deleted(&proc_fd(&self.nodes[&file.inode])) => {
-                    return Err(io::Error::other("names a deleted file there"));
+                    return Err(io::Error::other(
+                        "names a deleted file there, or has a deleted pipe open",
+                    ));
                 }
                 _ => {}
             }
@@ -187,6 +192,10 @@ impl<'a> Reopener<'a> {
                 OFlags::from_bits_retain(info.flags),
                 self.find(file, search, &mut places)?,
             );
+            if is_pipe_end(it, info) {
+                self.pipes.insert((it.process, it.number), found);
+                continue;
+            }
             let seat = match self.descriptors.get(&(user.host, it.number)).cloned() {
                 // The process opens it by its path, which another node may have given to another file.
                 None if self.at_path(file, &file.within, search)?.is_none() => {

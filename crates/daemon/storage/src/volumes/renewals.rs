@@ -1,7 +1,8 @@
-//! Makes new listeners and inotify instances for the plain directory, because both keep the inodes of the view.
+//! Makes new listeners, inotify instances and ends of named pipes for the plain directory, because those keep the inodes of the view.
 //! See docs/design/volumes.md.
 
 use super::natives::{Search, User, has_queue};
+use super::pipe_ends;
 use super::plain_seats::Reopener;
 use super::switch::{Refusal, Switch, Users};
 use crate::roots::VolumeMount;
@@ -10,11 +11,12 @@ use dunlin_process::descriptors::inotify::rewatch;
 use dunlin_process::descriptors::unix::Rebound;
 use dunlin_process::files::proc_fd;
 use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::holders::{self, Access, Descriptor};
+use dunlin_sys::holders::{self, Access, Descriptor, Others};
 use dunlin_sys::inspect::{is_watched_by, same_description};
 use dunlin_sys::procfs::{ProcDir, special};
 use rustix::fs::inotify::WatchFlags;
-use rustix::fs::{FileType, OFlags, major};
+use rustix::fs::{FileType, OFlags, fcntl_getfl, major};
+use rustix::io::ioctl_fionread;
 use rustix::net::sockopt::socket_peercred;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,15 +30,23 @@ struct Renewal {
     old: OwnedFd,
     /// The descriptors of the users.
     all: Vec<Descriptor>,
-    /// The number of a listener's file in the view.
-    node: Option<u64>,
+    kind: Kind,
     new: Option<New>,
+}
+
+/// Two have the number of their file in the view. The instances come last, so they do not report how the others are made.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Listener(u64),
+    PipeEnd(u64),
+    Instance,
 }
 
 enum New {
     /// With the path of its file from the top of the volume.
     Listener(Rebound, PathBuf),
-    Instance(OwnedFd),
+    /// For a named pipe, it only stands in until [`Renewals::open_pipes`].
+    Open(OwnedFd),
 }
 
 impl Renewals {
@@ -44,8 +54,10 @@ impl Renewals {
     pub fn examine(switch: &Switch<'_>, all: &Users, reopener: &Reopener<'_>) -> Result<Renewals, Refusal> {
         let mut found = Vec::<Renewal>::new();
         for (_, user) in all {
-            let listeners = user.listeners.iter().map(|it| (it.0, Some(it.1)));
-            for (it, node) in listeners.chain(user.instances.iter().map(|it| (*it, None))) {
+            let listeners = user.listeners.iter().map(|it| (it.0, Kind::Listener(it.1)));
+            let pipes = user.pipes().map(|it| (it.0, Kind::PipeEnd(it.1)));
+            let instances = user.instances.iter().map(|it| (*it, Kind::Instance));
+            for (it, kind) in listeners.chain(pipes).chain(instances) {
                 let is_it = |known: &Descriptor| {
                     known.file == it.file
                         && same_description((known.thread, it.thread), (known.number, it.number)) == Ok(true)
@@ -55,14 +67,15 @@ impl Renewals {
                     None => found.push(Renewal {
                         old: take_descriptor(it.process, it.number)?,
                         all: vec![it],
-                        node,
+                        kind,
                         new: None,
                     }),
                 }
             }
         }
         for it in &found {
-            it.check(switch, all, reopener)
+            it.check_holders(&found)
+                .and_then(|()| it.check(switch, all, reopener))
                 .map_err(|why| it.refuse(switch, all, &why))?;
         }
         Ok(Renewals(found))
@@ -75,8 +88,7 @@ impl Renewals {
         (all, search): (&Users, &Search<'_>),
         reopener: &mut Reopener<'_>,
     ) -> Result<(), Refusal> {
-        // The watches come last, so they do not report the new socket files.
-        self.0.sort_by_key(|it| it.node.is_none());
+        self.0.sort_by_key(|it| it.kind);
         for it in &mut self.0 {
             let made = it.make(switch, (all, search), reopener);
             it.new = Some(made.map_err(|why| it.refuse(switch, all, &why))?);
@@ -87,11 +99,25 @@ impl Renewals {
             .try_for_each(|it| it.check_queue().map_err(|why| it.refuse(switch, all, &why)))
     }
 
+    /// The `reopener` must have [found](Reopener::seats) their files, and no process can open those of the view any more.
+    pub fn open_pipes(&mut self, reopener: &Reopener<'_>) -> io::Result<()> {
+        let mut ends = Vec::from_iter(self.0.iter_mut().filter(|it| matches!(it.kind, Kind::PipeEnd(_))));
+        ends.sort_by_key(|it| pipe_ends::turn_of(&it.old));
+        let mut stand_ins = Vec::new();
+        for it in ends {
+            it.check_queue()?;
+            let file = reopener.pipes.get(&(it.all[0].process, it.all[0].number));
+            let new = pipe_ends::like(file.ok_or(io::ErrorKind::NotFound)?, &it.old)?;
+            stand_ins.push(it.new.replace(New::Open(new)));
+        }
+        Ok(())
+    }
+
     /// Adds what this process gets.
     pub fn seat(&self, host: i32, seats: &mut Seats) -> io::Result<()> {
         for it in self.0.iter().filter(|it| it.of(host).next().is_some()) {
             let new = match it.new.as_ref().ok_or(io::ErrorKind::NotFound)? {
-                New::Instance(new) => new,
+                New::Open(new) => new,
                 New::Listener(new, _) => {
                     let first = it.listener().filter(|it| it.process == host);
                     seats.listens.extend(first.map(|it| (it.number, new.backlog)));
@@ -113,7 +139,7 @@ impl Renewals {
     /// The processes are about to get their seats. Without this, the old listeners get their names back.
     pub fn commit(self, volume: &VolumeMount) {
         for it in self.0 {
-            if let (Some(node), Some(New::Listener(mut new, within))) = (it.node, it.new) {
+            if let (Kind::Listener(node), Some(New::Listener(mut new, within))) = (it.kind, it.new) {
                 new.keep();
                 volume.listeners.note_renewed(node, within);
             }
@@ -137,13 +163,17 @@ impl Renewal {
     }
 
     fn holder<'a>(&self, all: &'a Users) -> &'a User {
-        let host = self.node.and_then(|_| self.listener()).unwrap_or(&self.all[0]).process;
+        let host = self.listener().unwrap_or(&self.all[0]).process;
         let found = all.iter().find(|it| it.1.host == host);
         &found.expect("only users have descriptors here").1
     }
 
     fn refuse(&self, switch: &Switch<'_>, all: &Users, why: &io::Error) -> Refusal {
-        let what = self.node.map_or("an inotify instance", |_| "a unix socket");
+        let what = match self.kind {
+            Kind::Listener(_) => "a unix socket",
+            Kind::PipeEnd(_) => "a named pipe",
+            Kind::Instance => "an inotify instance",
+        };
         switch.unfit(
             self.holder(all).pid,
             format!("has {what} there that cannot change: {why}"),
@@ -151,18 +181,34 @@ impl Renewal {
     }
 
     fn check_queue(&self) -> io::Result<()> {
-        match has_queue(&self.old) {
+        // The writing end of a pipe is never readable.
+        let is_filled = match self.kind {
+            Kind::PipeEnd(_) => ioctl_fionread(&self.old) != Ok(0),
+            Kind::Listener(_) | Kind::Instance => has_queue(&self.old),
+        };
+        match is_filled {
             true => Err(io::Error::other("its queue is not empty")),
             false => Ok(()),
         }
     }
 
+    /// Those that do not change would keep the file of the view.
+    fn check_holders(&self, all: &[Renewal]) -> io::Result<()> {
+        let of_file = all.iter().filter(|it| it.kind == self.kind);
+        let known = Vec::from_iter(of_file.flat_map(|it| it.all.iter().copied().chain(Descriptor::own(&it.old))));
+        match holders::count(self.old.as_fd(), Access::Any, &known) {
+            None | Some(Others::NONE) => Ok(()),
+            Some(_) => Err(io::Error::other("a descriptor of it is in flight, or outside the nest")),
+        }
+    }
+
     fn check(&self, switch: &Switch<'_>, all: &Users, reopener: &Reopener<'_>) -> io::Result<()> {
         self.check_queue()?;
-        if holders::count(self.old.as_fd(), Access::Any, &self.all).is_some_and(|it| it.references > 0) {
-            return Err(io::Error::other("a descriptor of it is in flight, or outside the nest"));
-        }
-        if let Some(node) = self.node {
+        if fcntl_getfl(&self.old)?.contains(OFlags::ASYNC) {
+            return Err(io::Error::other("it sends signals"));
+        } else if let Kind::PipeEnd(_) = self.kind {
+            return Ok(());
+        } else if let Kind::Listener(node) = self.kind {
             let within = reopener.within(&reopener.node(node)?)?;
             return match all.iter().flat_map(|it| &it.1.mounts).any(|it| it.part == within) {
                 true => Err(io::Error::other("a sandbox has mounted its file")),
@@ -201,12 +247,14 @@ impl Renewal {
     ) -> io::Result<New> {
         let (user, old) = (self.holder(all), self.old.as_fd());
         let rights = rights_of(user.host)?;
-        let Some(node) = self.node else {
-            let (process, device) = (ProcDir::process(user.host), switch.volume.mounted.device);
-            let new = rewatch((old, &self.marks()?), (&process, &rights), device, |it| {
-                reopener.node(it)
-            });
-            return new.map(New::Instance);
+        let node = match self.kind {
+            Kind::Listener(node) => node,
+            Kind::PipeEnd(node) => return pipe_ends::first_reader(&reopener.node(node)?, &self.old).map(New::Open),
+            Kind::Instance => {
+                let (process, device) = (ProcDir::process(user.host), switch.volume.mounted.device);
+                let find = |it| reopener.node(it);
+                return rewatch((old, &self.marks()?), (&process, &rights), device, find).map(New::Open);
+            }
         };
         let file = reopener.node(node)?;
         let (within, (directory, name)) = (reopener.within(&file)?, reopener.place_for(user, &file, search)?);

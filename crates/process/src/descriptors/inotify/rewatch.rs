@@ -20,9 +20,6 @@ pub fn rewatch(
     find: impl Fn(u64) -> io::Result<OwnedFd>,
 ) -> io::Result<OwnedFd> {
     let flags = fcntl_getfl(old)?;
-    if flags.contains(OFlags::ASYNC) {
-        return Err(io::Error::other("it sends signals"));
-    }
     // It counts for the limits of the user.
     let new = rights.run(|| Ok(inotify::init(CreateFlags::CLOEXEC)?))?;
     fcntl_setfl(&new, flags & OFlags::NONBLOCK)?;
