@@ -115,7 +115,11 @@ fn advice_of_the_last_moment_moves_along() {
     ] {
         assert!(!agent.ask(line).contains("Error"), "{line}");
     }
-    for megabytes in [1, 260] {
+    // Only `smaps` and `numa_maps` tell all about a process that has called mbind(2), here with MPOL_LOCAL.
+    let binds = "bound = mmap.mmap(-1, 4096, mmap.MAP_PRIVATE); \
+                 libc.syscall(237, ctypes.byref(ctypes.c_char.from_buffer(bound)), 4096, 4, 0, 0, 0)";
+    for (megabytes, first) in [(1, "pass"), (260, "pass"), (260, binds)] {
+        assert_eq!(agent.ask(first), "done");
         agent.ask(&format!("memory = b'x' * ({megabytes} << 20)"));
         for (node, mode) in [("n2", MoveMode::Precopy), ("n1", MoveMode::Demand)] {
             let asked = MoveRequest {

@@ -1,7 +1,7 @@
 //! Finds out how the address space has changed since the plan.
 
 use super::{MAX_LISTED_BYTES, Source};
-use dunlin_process::memory::listing::Listing;
+use dunlin_process::memory::listing::{self, Listing};
 use dunlin_process::memory::space::{self, Update};
 use dunlin_process::space::Space;
 use dunlin_process::surroundings::Surroundings;
@@ -55,16 +55,17 @@ impl Source {
 
     /// Lists the mappings of the stopped process, whose `maps` has this text.
     pub(super) fn list_stopped(&mut self, text: &[u8]) -> io::Result<()> {
-        let has_new_flags = self.lister.has_new_flags(self.host);
+        // `smaps` is too slow for each freeze of a large process.
+        let is_small = self.plan.resident_bytes <= MAX_LISTED_BYTES;
+        let has_new_flags = self.lister.has_new_flags(self.host).unwrap_or(is_small);
         if has_new_flags || self.relisted.as_ref().is_none_or(|it| it.text.as_deref() != Some(text)) {
             let now = maps::parse(text)?;
             if has_new_flags || !are_listed(&now, self.latest_listing()) {
-                // `smaps` is too slow for each freeze of a large process. A new mapping then gets the flags of the old one at its place.
-                let listing = if self.plan.resident_bytes <= MAX_LISTED_BYTES {
+                let listing = if is_small {
                     self.lister.list(self.host, &now)?
                 } else {
                     let known = self.lister.list_by_numbers(self.host, &now)?;
-                    known.unwrap_or_else(|| space::relisting(now, self.latest_listing()))
+                    known.unwrap_or_else(|| listing::relist(self.host, now, self.latest_listing()))
                 };
                 self.relisted = Some(Relisted {
                     update: self.compare(&listing),

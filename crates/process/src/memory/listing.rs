@@ -77,10 +77,11 @@ impl Lister {
         }
     }
 
-    /// Whether a process is known to have other flags than in its last list. `maps` does not show advice for a whole mapping.
-    pub fn has_new_flags(&self, host: i32) -> bool {
-        let now = raw_mappings(host).map(|raw| numbers(&raw));
-        now.is_ok_and(|now| lock(&self.listed).get(&host).is_some_and(|then| *then != now))
+    /// Whether a process has other flags than in its last list. `maps` does not show advice for a whole mapping.
+    /// `None` if the kernel gives no numbers.
+    pub fn has_new_flags(&self, host: i32) -> Option<bool> {
+        let now = numbers(&raw_mappings(host).ok()?);
+        Some(lock(&self.listed).get(&host).is_some_and(|then| *then != now))
     }
 
     fn name(&self, now: &[Mapping], raw: &[RawMapping]) -> Option<Listing> {
@@ -115,6 +116,24 @@ impl Lister {
         }
         lock(&self.names).extend(found);
     }
+}
+
+/// Lists the mappings of a stopped process without `smaps`. Their advice comes from the numbers, and other flags from an `earlier` list.
+pub fn relist(host: i32, now: Vec<Mapping>, earlier: &Listing) -> Listing {
+    let (mut all, raw) = (space::relisting(now, earlier), raw_mappings(host).unwrap_or_default());
+    for (mapping, flags) in &mut all {
+        let Ok(at) = raw.binary_search_by_key(&mapping.start, |it| it.start) else {
+            continue;
+        };
+        for (name, bit) in REVERSIBLE {
+            match (flags.contains(name), raw[at].flags >> bit & 1 == 1) {
+                (false, true) => flags.push(*name),
+                (true, false) => flags.retain(|it| it != name),
+                (true, true) | (false, false) => {}
+            }
+        }
+    }
+    all
 }
 
 fn numbers(raw: &[RawMapping]) -> Vec<u64> {
@@ -196,13 +215,16 @@ mod tests {
             child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
             let now = maps::parse(&ProcDir::process(host).bytes("maps").unwrap()).unwrap();
             let known = || lister.name(&now, &raw_mappings(host).unwrap());
-            assert_eq!((known(), lister.has_new_flags(host)), (None, is_advised));
+            assert_eq!((known(), lister.has_new_flags(host)), (None, Some(is_advised)));
             let all = real(lister.list(host, &now).unwrap());
             assert_eq!(
                 all.iter().any(|it| it.0.name.is_empty() && it.1.contains(b"dc")),
                 is_advised
             );
-            assert_eq!((known().map(real), lister.has_new_flags(host)), (Some(all), false));
+            assert_eq!(
+                (known().map(real), lister.has_new_flags(host)),
+                (Some(all), Some(false))
+            );
             child.stdin.as_mut().unwrap().write_all(b".").unwrap();
         }
         child.wait().unwrap();
