@@ -38,8 +38,9 @@ pub use libc::{
     SYS_shmctl as SHMCTL, SYS_shmdt as SHMDT, SYS_sigaltstack as SIGALTSTACK, SYS_socketpair as SOCKETPAIR,
     SYS_splice as SPLICE, SYS_syncfs as SYNCFS, SYS_tgkill as TGKILL, SYS_timer_create as TIMER_CREATE,
     SYS_timer_delete as TIMER_DELETE, SYS_timer_getoverrun as TIMER_GETOVERRUN, SYS_timer_gettime as TIMER_GETTIME,
-    SYS_timer_settime as TIMER_SETTIME, SYS_tkill as TKILL, SYS_umask as UMASK, SYS_unshare as UNSHARE,
-    SYS_userfaultfd as USERFAULTFD, SYS_wait4 as WAIT4, SYS_waitid as WAITID, SYS_write as WRITE, SYS_writev as WRITEV,
+    SYS_timer_settime as TIMER_SETTIME, SYS_tkill as TKILL, SYS_umask as UMASK, SYS_uname as UNAME,
+    SYS_unshare as UNSHARE, SYS_userfaultfd as USERFAULTFD, SYS_wait4 as WAIT4, SYS_waitid as WAITID,
+    SYS_write as WRITE, SYS_writev as WRITEV,
 };
 
 /// cachestat(2), which the `libc` crate does not have.

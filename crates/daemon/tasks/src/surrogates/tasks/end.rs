@@ -93,7 +93,7 @@ impl Surrogates {
             }
             ExitStatus::Signal { signal, core } => {
                 let dumps = core && {
-                    let arranged = self.arrange_dump(pid, &thread, at, options);
+                    let arranged = self.arrange_dump((pid, signal), &thread, at, options);
                     let log =
                         |error: &io::Error| tracing::debug!(%pid, %error, "its parent is not told of its core dump");
                     arranged.inspect_err(log).is_ok()
