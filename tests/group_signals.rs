@@ -5,6 +5,8 @@ use crate::support::agent::{Agent, agent_spec};
 use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{RunSpec, WindowSize};
+use std::process::Command;
+use std::time::Duration;
 
 const SIGCONT: i32 = 18;
 const SIGSTOP: i32 = 19;
@@ -331,4 +333,109 @@ fn the_last_signal_to_another_user_comes_before_the_end() {
         assert_eq!(parent.answer(), sender.pid.to_string());
         assert_eq!(target.ask(&format!("({SENDERS}).count({})", sender.pid)), "10");
     }
+}
+
+#[test]
+fn the_end_of_an_unmoved_shell_hangs_up_a_member_of_another_home() {
+    let (lab, workshop) = (Lab::up("home-hup", &Options::default()), Workshop::new("home-hup"));
+    let run = lab.node("n1").run_as(RunSpec {
+        tty: Some(WindowSize { rows: 24, cols: 80 }),
+        ..agent_spec(&workshop, "shell")
+    });
+    let mut shell = Agent::attach(&workshop, "shell", run.pid);
+    let mut job = shell.fork("job");
+    does(
+        &mut job,
+        &[
+            "os.setpgid(0, 0)",
+            "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])",
+        ],
+    );
+    lab.move_process(job.pid, "n2");
+    let mut far = job.fork("far");
+    lab.move_process(job.pid, "n1");
+    does(&mut shell, &[&format!("os.tcsetpgrp(0, {})", job.pid)]);
+    let has_it = "signal.SIGHUP in signal.sigpending()";
+    assert_eq!(far.ask(has_it), "False");
+    shell.send("os._exit(0)");
+    until("the member has the signal", || far.ask(has_it) == "True");
+}
+
+#[test]
+fn a_process_that_blocks_all_signals_leaves_its_group_on_all_nodes() {
+    let (lab, workshop) = (
+        Lab::up("group-blocked", &Options::default()),
+        Workshop::new("group-blocked"),
+    );
+    let [mut leader, job, _, daemon] = spread_group(&lab, &workshop);
+    let blocks_all = "ctypes.CDLL(None).syscall(14, 0, ctypes.byref(ctypes.c_long(-1)), None, 8)";
+    for (mut child, call) in [(job, "os.setpgid(0, 0)"), (daemon, "os.setsid()")] {
+        assert_eq!(child.ask(blocks_all), "0");
+        does(&mut child, &[call]);
+        assert_eq!(
+            leader.ask(&format!("os.getpgid({})", child.pid)),
+            child.pid.to_string(),
+            "{call}"
+        );
+    }
+}
+
+#[test]
+fn the_end_of_a_sender_waits_for_a_slow_signal_to_another_user() {
+    let (lab, workshop) = (Lab::up("last-slow", &Options::default()), Workshop::new("last-slow"));
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    does(&mut parent, &[BLOCKS]);
+    let [mut target, mut sender] = ["target", "sender"].map(|name| parent.fork(name));
+    let answers = workshop.path("target.answers");
+    does(
+        &mut target,
+        &[&format!("os.chmod({answers:?}, 0o666), os.setuid(1234)")],
+    );
+    lab.move_process(target.pid, "n3");
+    lab.move_process(parent.pid, "n2");
+    parent.send("os.wait()[0]");
+    lab.signal_daemon("n3", SIGSTOP);
+    sender.send(&format!("os.kill({}, 40), os._exit(0)", target.pid));
+    let early = parent.answer_within(Duration::from_millis(1500));
+    lab.signal_daemon("n3", SIGCONT);
+    assert_eq!((early, parent.answer()), (None, sender.pid.to_string()));
+    assert_eq!(target.ask(SENDERS), format!("[{}]", sender.pid));
+}
+
+#[test]
+fn rules_from_outside_the_nest_confine_signals_to_other_nodes() {
+    let (lab, workshop) = (
+        Lab::up("scope-outside", &Options::default()),
+        Workshop::new("scope-outside"),
+    );
+    let [mut leader, _, mut grandchild, _] = spread_group(&lab, &workshop);
+    let path = workshop.path("rules.sock");
+    let rules = |scopes| format!("ctypes.CDLL(None).syscall(444, (ctypes.c_uint64 * 3)(0, 0, {scopes}), 24, 0)");
+    let mut confined = leader.fork("confined");
+    does(
+        &mut confined,
+        &[
+            &rules(1),
+            &format!("s = socket.socket(socket.AF_UNIX); s.bind({path:?}); s.listen()"),
+        ],
+    );
+    let send = format!(
+        "import ctypes, socket; s = socket.socket(socket.AF_UNIX); s.connect({path:?}); socket.send_fds(s, [b'x'], [{}])",
+        rules(2)
+    );
+    assert!(
+        Command::new("/usr/bin/python3")
+            .args(["-c", &send])
+            .status()
+            .unwrap()
+            .success()
+    );
+    let enforces = "ctypes.CDLL(None).syscall(446, socket.recv_fds(s.accept()[0], 1, 1)[1][0], 0)";
+    assert_eq!(confined.ask(enforces), "0");
+    assert!(
+        confined
+            .ask(&format!("os.kill({}, 40)", grandchild.pid))
+            .contains("Error")
+    );
+    assert_eq!(grandchild.ask(SENDERS), "[]");
 }

@@ -236,7 +236,7 @@ impl Relatives {
     }
 
     /// Like [`Relatives::pass_on`], but also for the signals that the surrogates have not reported yet.
-    pub(crate) fn pass_on_pending(&self, mut surrogates: Vec<Pid>, patience: Duration) -> io::Result<()> {
+    pub fn pass_on_pending(&self, mut surrogates: Vec<Pid>, patience: Duration) -> io::Result<()> {
         surrogates.retain(|pid| self.stands(*pid));
         self.pass_on_after(surrogates.clone(), &surrogates, patience)
     }

@@ -48,7 +48,7 @@ impl SpreadGroups {
             Ok(own) if own.ns_pids.len() > 1 => has_stayed(own.tgid),
             // A process has surrogates where it was, and where its parent or a descendant is.
             Ok(own) if [0, own.tgid].contains(&target) => {
-                is_being_made(&own)
+                is_new_in_dunlin(&own)
                     || has_stayed(own.tgid) && !movers.has(caller, own.ppid) && !movers.may_descend_from(caller)
             }
             Ok(_) => has_stayed(target),
@@ -70,9 +70,19 @@ pub fn names_program_here(caller: i32, target: i32, movers: &Movers) -> bool {
     target > 0 && (is_program() || status(caller).is_ok_and(|own| own.ns_pids.len() > 1))
 }
 
+/// Whether a task is a new child of init, or a new keeper. A program can block all signals too, but has an exit signal.
+fn is_new_in_dunlin(task: &Status) -> bool {
+    let is_keeper = || ProcDir::process(task.tgid).stat().is_ok_and(|it| it.exit_signal == 0);
+    is_being_made(task) && (has_no_session(task) || is_keeper())
+}
+
+fn has_no_session(task: &Status) -> bool {
+    task.ns_sids.first().is_none_or(|session| *session <= 1)
+}
+
 /// Whether a task is new, and its maker waits for it: a child of init, a keeper, or a child of posix_spawn(3). The last two
 /// block even the signals of libc.
 fn is_being_made(task: &Status) -> bool {
     const SIGKILL_AND_SIGSTOP: u64 = 1 << 8 | 1 << 18;
-    task.ns_sids.first().is_none_or(|session| *session <= 1) || task.blocked | SIGKILL_AND_SIGSTOP == u64::MAX
+    has_no_session(task) || task.blocked | SIGKILL_AND_SIGSTOP == u64::MAX
 }

@@ -29,6 +29,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::time::Instant;
 use tasks::Postponed;
@@ -238,6 +239,7 @@ impl Server {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         if let Ok(socket) = rustix::net::accept_with(&self.socket, flags) {
             self.hang_up();
+            self.users.has_daemon.store(true, Ordering::SeqCst);
             self.daemon = Some(Daemon {
                 socket,
                 out: VecDeque::new(),
@@ -255,6 +257,7 @@ impl Server {
         let Some(daemon) = self.daemon.take() else {
             return;
         };
+        self.users.has_daemon.store(false, Ordering::SeqCst);
         self.finish_requests(&daemon);
         self.launches.clear();
         self.steering.leave_turn();

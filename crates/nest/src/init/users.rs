@@ -52,6 +52,8 @@ pub struct Users {
     records: Mutex<BTreeMap<i32, Asked>>,
     /// Whether any process may have made rules that confine signals, and may have passed them on.
     may_have_scopes: AtomicBool,
+    /// Whether a daemon is connected, and can try rules out.
+    pub has_daemon: AtomicBool,
 }
 
 impl Users {
@@ -83,10 +85,13 @@ impl Users {
 
     /// Records that a thread is about to enforce rules. Returns whether their scope is known. If not, they count as
     /// confining signals until [`Users::clear_scope`].
+    ///
+    /// The rules may come from outside the nest. So init relies on those that it has seen only while no daemon can try them.
     pub fn note_domain(&self, tid: i32) -> bool {
         let mut all = self.all();
         let asked = all.entry(process_of(tid)).or_default();
-        let is_free = asked.has_rules && !self.may_have_scopes.load(Ordering::SeqCst);
+        let is_doubtful = self.has_daemon.load(Ordering::SeqCst) || self.may_have_scopes.load(Ordering::SeqCst);
+        let is_free = asked.has_rules && !is_doubtful;
         asked.has_domain = true;
         asked.scopes = asked.scopes.saturating_add((!is_free).into());
         is_free || asked.has_scoped_rules

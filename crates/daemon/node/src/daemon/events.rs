@@ -128,8 +128,11 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = N
                 }
                 workers.give(&node, parent, ProcessEvent::Event(event));
             }
-            NestEvent::SurrogateSignal { pid, .. }
-            | NestEvent::SurrogateStopped { pid }
+            NestEvent::SurrogateSignal { pid, ref siginfo } => {
+                node.runs.signals.senders.add_reported(pid, siginfo);
+                workers.give(&node, pid, ProcessEvent::Event(event));
+            }
+            NestEvent::SurrogateStopped { pid }
             | NestEvent::SurrogateContinued { pid }
             | NestEvent::SurrogateGone { pid } => workers.give(&node, pid, ProcessEvent::Event(event)),
         }
@@ -223,11 +226,14 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
         if lacks_status && let Err(error) = node.moves.relatives.pass_on(&[], Instant::now() + SIGNALS_WITHIN) {
             tracing::warn!(%ended, %error, "the exit status of a process may be lost");
         }
-        if let Err(error) = node
-            .moves
-            .relatives
-            .pass_on_last((user, ended_at), surrogates, SIGNALS_WITHIN)
-        {
+        let relatives = &node.moves.relatives;
+        // By now, the surrogates of other users have reported its signals.
+        let await_own = |_| {
+            let left = SIGNALS_WITHIN.saturating_sub(ended_at.elapsed());
+            relatives.pass_on_pending(node.runs.signals.senders.signalled_by(ended), left)
+        };
+        let passed_on = relatives.pass_on_last((user, ended_at), surrogates, SIGNALS_WITHIN);
+        if let Err(error) = passed_on.or_else(await_own) {
             tracing::debug!(%ended, %error, "the end of a process may overtake its signals");
         }
         node.runs.signals.senders.forget(ended);

@@ -189,12 +189,13 @@ pub(super) fn receivers_of_terminal(
 /// But the end of its session's leader is.
 pub(super) fn follows_terminal(signals: &Signals, surrogate: Pid) -> bool {
     let host_of = |pid| signals.tasks.nest.host_pid(pid).ok().flatten();
+    let is_home = |pid| signals.modulus.home(pid) == Some(signals.tasks.peers.own());
     let has_ended_here = |leader: Pid| {
         signals.tasks.hidden.kind(leader).is_none()
-            && signals.tasks.residents.get(leader).is_some()
+            && (is_home(leader) || signals.tasks.residents.get(leader).is_some())
             && host_of(leader).is_none_or(|host| ProcDir::process(host).is_ending())
     };
-    signals.modulus.home(surrogate) == Some(signals.tasks.peers.own())
+    is_home(surrogate)
         || host_of(surrogate)
             .and_then(task)
             .is_some_and(|it| has_ended_here(it.session))

@@ -27,8 +27,8 @@ use std::time::Duration;
 /// ms, less often if there are many.
 const LOOKED_AT_WITHIN: Duration = Duration::from_millis(200);
 const SIGKILL: i32 = 9;
-const SI_USER: i32 = 0;
-const SI_TKILL: i32 = -6;
+pub(super) const SI_USER: i32 = 0;
+pub(super) const SI_TKILL: i32 = -6;
 
 /// What a call asks for.
 #[derive(Debug, PartialEq, Eq)]

@@ -3,8 +3,10 @@
 //! kill(2) returns when the surrogate has the signal. The end of the sender takes other ways to the same process. On one
 //! machine, a parent has its child's last signal before wait(2) returns.
 
-use dunlin_proto::ids::Pid;
+use super::notified::{SI_TKILL, SI_USER};
+use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::siginfo::{self, SigInfo};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
@@ -23,6 +25,13 @@ impl Senders {
             pairs.pop_first();
         }
         pairs.insert((sender, surrogate));
+    }
+
+    /// Records the sender of a signal that a surrogate reports, if the kernel vouches for it. The filter does not show all.
+    pub fn add_reported(&self, surrogate: Pid, info: &SigInfo) {
+        if [SI_USER, SI_TKILL].contains(&siginfo::code(info)) && siginfo::pid(info) > LAST_OWN_PID {
+            self.add(Pid(siginfo::pid(info)), surrogate);
+        }
     }
 
     /// The surrogates that a process has signalled.
