@@ -109,6 +109,7 @@ pub struct Surroundings<'a> {
     /// Lists those mappings.
     pub lister: Lister,
     holders: OnceCell<Holders>,
+    memory_readers: OnceCell<Vec<(i32, Pid)>>,
     /// Those of `staying` that are not known to share nothing by clone(2). It is set with `holders`.
     may_share: OnceCell<Vec<i32>>,
     /// The processes that were forked since, and the files that they have open.
@@ -156,6 +157,7 @@ impl<'a> Surroundings<'a> {
             mappings: Default::default(),
             lister: Lister::default(),
             holders: OnceCell::new(),
+            memory_readers: OnceCell::new(),
             may_share: OnceCell::new(),
             newcomers: RefCell::default(),
             diagnosis: OnceCell::new(),

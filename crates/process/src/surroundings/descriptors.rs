@@ -13,7 +13,8 @@ use dunlin_sys::holders::{self, Access, Answer, Descriptor, Inquiry};
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
-use rustix::fs::{AtFlags, OFlags};
+use rustix::fs::{AtFlags, OFlags, Stat};
+use std::fmt::Display;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
@@ -71,10 +72,10 @@ impl Surroundings<'_> {
         is_open_on_machine(fifo, &self.moving, |_| true)
     }
 
-    /// Reports a process that stays, and has `/proc/PID/mem` of this one open. It would go on reading the old copy.
+    /// Reports a process that stays, and has the `mem` file of this one or of a thread open. It would go on reading the old copy.
     pub fn memory_reader(&self, pid: Pid) -> Option<Obstacle> {
-        let file = rustix::fs::statat(self.files.nests_root(), format!("proc/{pid}/mem"), AtFlags::empty()).ok()?;
-        let (reader, _) = self.descriptors_of((file.st_dev, file.st_ino)).next()?;
+        let is_own = |tid: Pid| self.stat_in_proc(format_args!("{pid}/task/{tid}")).is_some();
+        let &(reader, _) = self.memory_readers().iter().find(|(_, tid)| is_own(*tid))?;
         Some(obstacle(
             pid,
             "sharing",
@@ -85,6 +86,24 @@ impl Surroundings<'_> {
             ),
             "try again when that process has closed it",
         ))
+    }
+
+    /// The processes that stay and have a `mem` file open, each with the task of that file. A thread has several such files.
+    fn memory_readers(&self) -> &[(i32, Pid)] {
+        self.memory_readers.get_or_init(|| {
+            let device = self.stat_in_proc("").map(|it| it.st_dev);
+            let in_proc = self.holders().iter().filter(|it| Some(it.1) == device);
+            let read = |&(.., host, number): &(u64, u64, Pid, i32, i32)| {
+                let link = ProcDir::process(host).link(&format!("fd/{number}")).ok()?;
+                let task = link.to_str()?.strip_suffix("/mem")?.rsplit('/').next()?;
+                Some((host, Pid(task.parse().ok()?)))
+            };
+            in_proc.filter_map(read).collect()
+        })
+    }
+
+    fn stat_in_proc(&self, path: impl Display) -> Option<Stat> {
+        rustix::fs::statat(self.files.nests_root(), format!("proc/{path}"), AtFlags::empty()).ok()
     }
 
     /// Whether a process was forked since the plan, and stays.

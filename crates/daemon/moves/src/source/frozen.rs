@@ -78,6 +78,7 @@ impl FrozenMove {
         let mut obstacles = Vec::new();
         for (pid, _) in &self.prepared.process_set.members {
             obstacles.extend(around.shared_objects(*pid)?);
+            obstacles.extend(around.memory_reader(*pid));
         }
         if !obstacles.is_empty() {
             return Err(CaptureError::Obstacles(obstacles));
