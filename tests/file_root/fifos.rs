@@ -2,6 +2,7 @@
 
 use super::{Apart, does};
 use crate::support::agent::Agent;
+use crate::support::outside::Outside;
 use crate::support::until;
 
 /// `narrow` makes a 32-bit call, and `low` gives it a string. The code loads eax, ebx, ecx and edx for `int 0x80`.
@@ -329,4 +330,40 @@ fn a_moved_program_reads_its_own_bytes_in_order_beside_an_idle_reader() {
         &["for n in range(9): os.write(both, b'%d' % n); os.close(os.open('a', os.O_WRONLY))"],
     );
     assert_eq!(away.ask("os.read(both, 99)"), "b'012345678'");
+}
+
+#[test]
+fn a_reader_outside_the_nest_gets_the_bytes_of_a_moved_writer_that_could_read_too() {
+    let (it, [_, mut away]) = pair("fifo-outside", ["n1", "n2"]);
+    let path = format!("/proc/{}/root{}/a", it.init("n1"), super::OWN);
+    let mut reader = Outside::on(&it.lab, "n1", &["head", "-n", "1", &path]);
+    does(
+        &mut away,
+        &["both = os.open('a', os.O_RDWR); os.write(both, b'one\\n')"],
+    );
+    until("the bytes have left", || {
+        away.ask("select.select([both], [], [], 0)[0]") == "[]"
+    });
+    assert_eq!(reader.line(), "one");
+}
+
+#[test]
+fn what_a_moved_writer_leaves_beside_its_reader_goes_to_one_that_waits() {
+    let (_it, [mut home, mut away]) = pair("fifo-leftover", ["n1", "n2"]);
+    does(
+        &mut home,
+        &["r = os.open('a', os.O_NONBLOCK); os.set_blocking(r, True)"],
+    );
+    does(
+        &mut away,
+        &["r = os.open('a', os.O_NONBLOCK); os.set_blocking(r, True); w = os.open('a', os.O_WRONLY)"],
+    );
+    does(&mut home, &["_ = open('a', 'wb', 0).write(b'fetched')"]);
+    assert_eq!(away.ask("os.read(r, 7)"), "b'fetched'");
+    // The open(2) waits for a look at the pipe.
+    does(
+        &mut away,
+        &["os.write(w, b'left'); os.close(w); os.close(os.open('a', os.O_NONBLOCK))"],
+    );
+    assert_eq!(home.ask("open(r).read()"), "'left'");
 }

@@ -11,8 +11,8 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::{self, Access, Descriptor, Others, identify};
 use dunlin_sys::inspect::thread_time;
-use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::FdInfo;
+use dunlin_sys::procfs::{ProcDir, pids};
 use rustix::fs::{Mode, OFlags};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -45,6 +45,8 @@ pub(super) struct Readers {
     read_size: RefCell<ReadSize>,
     /// Whether a descriptor with O_NONBLOCK counts as a wait. Servers often try their named pipe now and then.
     may_try: bool,
+    /// Whether the processes outside the nest are meant. They have the PID 0.
+    are_outside: bool,
 }
 
 impl Readers {
@@ -65,6 +67,14 @@ impl Readers {
         }
     }
 
+    /// The same for the machine's other processes.
+    pub fn waiting_outside_at(file: (u64, u64)) -> Readers {
+        Readers {
+            are_outside: true,
+            ..Readers::waiting_at(file)
+        }
+    }
+
     fn new(object: Object) -> Readers {
         Readers {
             object,
@@ -72,6 +82,7 @@ impl Readers {
             next_search: Instant::now(),
             read_size: RefCell::default(),
             may_try: matches!(object, Object::Fifo(..)),
+            are_outside: false,
         }
     }
 
@@ -191,7 +202,7 @@ impl Readers {
         let (used, mut seen) = (thread_time(), BTreeSet::new());
         self.known.clear();
         let is_complete = (0..MAX_LISTINGS).any(|_| {
-            let mut new = descendants_of(relays.nest.init_pid());
+            let mut new = self.candidates(relays.nest.init_pid());
             new.retain(|(_, host)| seen.insert(*host));
             // The user of a named pipe is often the youngest process, and the only one.
             for (pid, host) in new.iter().rev() {
@@ -206,6 +217,24 @@ impl Readers {
         });
         self.next_search = began + thread_time().saturating_sub(used) * SEARCH_SHARE;
         is_complete
+    }
+
+    /// The processes to search, by their PIDs in the nest and on the machine.
+    fn candidates(&self, init: i32) -> Vec<(Pid, i32)> {
+        let of_nest = descendants_of(init);
+        if !self.are_outside {
+            return of_nest;
+        }
+        let (of_nest, daemon) = (
+            BTreeSet::from_iter(of_nest.iter().map(|it| it.1)),
+            std::process::id() as i32,
+        );
+        let is_ours = |host: i32| [init, daemon].contains(&host) || holders::shares_descriptors(daemon, host);
+        let all = pids().into_iter().flatten();
+        Vec::from_iter(
+            all.filter(|it| !of_nest.contains(it) && !is_ours(*it))
+                .map(|host| (Pid(0), host)),
+        )
     }
 
     /// Whether the kernel counts no user of a named pipe but these.

@@ -65,8 +65,8 @@ pub(crate) struct FifoRendezvous {
     pub(super) has_newcomer: AtomicBool,
     /// Whether a user may have closed the pipe since the last pause.
     has_close: AtomicBool,
-    /// The readers on this node, once a spill of another has asked for them.
-    pub(super) waiters: Mutex<Option<Readers>>,
+    /// The readers in this node's nest and outside it, once a spill of another has asked for them.
+    pub(super) waiters: Mutex<Option<[Readers; 2]>>,
 }
 
 impl Kind for FifoRendezvous {
@@ -112,6 +112,8 @@ struct PartnerSearch {
     spill: Option<Spill>,
     /// Whether the last step has passed bytes to it.
     has_spilled: bool,
+    /// Whether the view's last writer has left bytes there, beside a reader.
+    has_leftover: bool,
     /// Whether the origin may have the pipe open for reading.
     is_open: bool,
     /// Whether it keeps the bytes of a late writer.
@@ -139,6 +141,7 @@ fn start(kind: Arc<FifoRendezvous>, relays: &Relays, proxy: Arc<Proxy>) -> io::R
         relay: relay.as_ref().map(Arc::downgrade).unwrap_or_default(),
         spill: None,
         has_spilled: false,
+        has_leftover: false,
         is_open: false,
         // An earlier daemon may have asked for that.
         keeps_bytes: is_restored,
@@ -203,9 +206,10 @@ impl PartnerSearch {
         }
         let relay = self.relay.upgrade();
         let has_newcomer = self.kind.has_newcomer.swap(false, SeqCst);
+        let had_writer = self.presence[WRITERS] != Presence::Gone;
         self.look(relays, has_newcomer);
         // This comes before the search for a partner, which then finds the spill's own writing end.
-        if let Err(error) = self.spill(relays, has_newcomer) {
+        if let Err(error) = self.spill(relays, has_newcomer, had_writer) {
             tracing::debug!(file = self.file, %error, "the bytes of a named pipe stay on this node");
         }
         if let Some(relay) = relay {
@@ -236,23 +240,25 @@ impl PartnerSearch {
         Ok(true)
     }
 
-    /// Keeps a spill while the view has readers and writers, and another node has a reader.
-    fn spill(&mut self, relays: &Relays, has_newcomer: bool) -> io::Result<()> {
+    /// Keeps a spill while the view has readers and either writers or what they have left, and another node has a reader.
+    fn spill(&mut self, relays: &Relays, has_newcomer: bool, had_writer: bool) -> io::Result<()> {
+        let had_leftover = std::mem::take(&mut self.has_leftover);
         if self.presence.contains(&Presence::Gone) {
             let has_fetched = |it: Arc<Proxy>| it.kind_as::<Fifo>().is_some_and(|it| it.is_used.load(SeqCst));
             let is_own = !self.relay.upgrade().is_some_and(has_fetched);
-            let released = self.spill.as_mut().map_or(Ok(()), |it| it.release(relays, is_own));
-            // Readers at the origin must not see the end of the input before that.
-            self.spill.take_if(|_| self.presence[WRITERS] == Presence::Gone);
-            return released;
+            let stays = had_leftover || had_writer && (self.spill.is_none() || !is_own);
+            self.has_leftover = stays && self.presence[READERS] != Presence::Gone && self.content(relays)?.0;
+            if !self.has_leftover {
+                let released = self.spill.as_mut().map_or(Ok(()), |it| it.release(relays, is_own));
+                // Readers at the origin must not see the end of the input before that.
+                self.spill.take_if(|_| self.presence[WRITERS] == Presence::Gone);
+                return released;
+            }
         }
         if self.presence.contains(&Presence::Possible) {
             return Ok(());
         }
-        let (has_bytes, is_settled) = match self.holders[READERS].copy_of_reader(relays) {
-            Some((reader, is_settled)) => (ioctl_fionread(reader)? > 0, is_settled),
-            None => (false, false),
-        };
+        let (has_bytes, is_settled) = self.content(relays)?;
         // A move may have copied these bytes.
         if has_bytes && !is_settled || !has_bytes && !has_newcomer && self.spill.is_none() {
             return Ok(());
@@ -269,6 +275,14 @@ impl PartnerSearch {
             self.has_spilled = is_awaited && spill.take(relays)?;
         }
         Ok(())
+    }
+
+    /// Whether the view's pipe has bytes, and whether its reader is a program that is not being moved.
+    fn content(&self, relays: &Relays) -> io::Result<(bool, bool)> {
+        Ok(match self.holders[READERS].copy_of_reader(relays) {
+            Some((reader, is_settled)) => (ioctl_fionread(reader)? > 0, is_settled),
+            None => (false, false),
+        })
     }
 
     /// An opener becomes a holder, so the openers are looked at first.

@@ -37,7 +37,7 @@ pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
     handlers.add(relays, |relays, from, IsFifoAwaited { file }| {
         let all = relays.proxies(|it| it.is::<FifoRendezvous>() && it.far_node() == from);
         let waits =
-            |it: &Arc<Proxy>| file_of(it).is_some_and(|own| own.1 == file && is_awaited(relays, &*it.kind, own));
+            |it: &Arc<Proxy>| file_of(it).is_some_and(|own| own.1 == file && is_awaited(relays, &*it.kind, own, 0));
         Ok(all.iter().any(waits))
     });
 }
@@ -53,9 +53,10 @@ fn find(relays: &Relays, from: Slot, request: &FindFifoReaders) -> io::Result<Op
         .filter(|it| it.role() == Role::Door && fcntl_getfl(&it.fd).is_ok_and(|it| !it.contains(OFlags::WRONLY)));
     let mut nodes = relays.users_of(|inode| inode == file.1);
     nodes.retain(|node| *node != from);
-    let has_others = descriptions(path.as_fd(), Access::Read).map_or_else(
+    let others = descriptions(path.as_fd(), Access::Read).map(|all| all.saturating_sub(door.is_some().into()));
+    let has_others = others.map_or_else(
         || !nodes.is_empty() || Readers::of_fifo(file, false).has_program(relays),
-        |readers| readers > u32::from(door.is_some()),
+        |others| others > 0,
     );
     let is_due = has_others && request.has_bytes;
     let empty = door.filter(|it| is_due && ioctl_fionread(&it.fd) == Ok(0));
@@ -63,7 +64,7 @@ fn find(relays: &Relays, from: Slot, request: &FindFifoReaders) -> io::Result<Op
         return Ok(has_others.then_some(false));
     };
     drop(turn);
-    if is_awaited(relays, &*kind, file) {
+    if is_awaited(relays, &*kind, file, others.unwrap_or(0)) {
         return Ok(Some(true));
     }
     let request = IsFifoAwaited { file: request.file };
@@ -72,10 +73,14 @@ fn find(relays: &Relays, from: Slot, request: &FindFifoReaders) -> io::Result<Op
 }
 
 /// Whether a program of this node waits for bytes. `kind` is that of a rendezvous or of its door.
-fn is_awaited(relays: &Relays, kind: &dyn Kind, file: FileId) -> bool {
+///
+/// The whole machine is searched only if the nest cannot have all of so many `descriptions`.
+fn is_awaited(relays: &Relays, kind: &dyn Kind, file: FileId, descriptions: u32) -> bool {
     let state = (kind as &dyn Any).downcast_ref::<FifoRendezvous>();
     state.is_some_and(|it| {
         let mut waiters = lock(&it.waiters);
-        waiters.get_or_insert_with(|| Readers::waiting_at(file)).demand(relays) > 0
+        let [inside, outside] =
+            waiters.get_or_insert_with(|| [Readers::waiting_at(file), Readers::waiting_outside_at(file)]);
+        inside.demand(relays) > 0 || descriptions > inside.knows_one().into() && outside.demand(relays) > 0
     })
 }
