@@ -187,6 +187,25 @@ fn a_moved_server_answers_each_sender_at_its_name() {
 }
 
 #[test]
+fn a_moved_server_learns_that_an_abstract_name_is_closed() {
+    let it = Apart::new("door-unsubscribed");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &[NEW, "s = new(); s.bind(door)"]);
+    it.lab.move_process(server.pid, "n2");
+    for _ in 0..2 {
+        does(
+            &mut client,
+            &[NEW, r"c = new(); c.bind('\0listener'); c.sendto(b'x', door)"],
+        );
+        does(&mut server, &["text, name = s.recvfrom(9); s.sendto(text, name)"]);
+        assert_eq!(client.ask("c.recv(9), c.close()"), "(b'x', None)");
+        until("an answer fails", || {
+            server.ask("s.sendto(b'y', name)").starts_with("ConnectionRefusedError")
+        });
+    }
+}
+
+#[test]
 fn no_answer_is_lost_or_doubled_by_a_move_or_a_killed_daemon() {
     let it = Apart::new("door-answer-kills");
     let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));

@@ -74,6 +74,9 @@ pub struct Enclosures {
     /// The settings of the proxy before that change.
     #[serde(default)]
     pub settings_before: Option<TtyState>,
+    /// The abstract names at which the origin has found no socket for a datagram of this exchange.
+    #[serde(default)]
+    pub closed_names: Vec<Vec<u8>>,
 }
 
 /// Brings the output of a proxy to the origin, and asks for input.

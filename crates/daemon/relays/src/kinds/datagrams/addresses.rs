@@ -11,8 +11,9 @@ use std::time::Duration;
 
 const PAUSE: Duration = Duration::from_millis(5);
 
+/// An abstract name that takes no datagram joins `closed`.
 pub(super) fn send(
-    courier: &mut Courier,
+    (courier, closed): (&mut Courier, &mut Vec<Vec<u8>>),
     step: &mut Step<'_>,
     next: &Enclosure,
     is_urgent: bool,
@@ -20,7 +21,7 @@ pub(super) fn send(
     let (relays, end) = (step.in_exchange()?, step.turn.end);
     let stand_in = match step.proxy {
         _ if next.name.is_empty() => None,
-        None => return send_to(courier, step, next, is_urgent),
+        None => return send_to((courier, closed), step, next, is_urgent),
         Some(proxy) if !proxy.is_unconnected() => None,
         Some(proxy) => match proxy.stand_in_for(&relays.nest, &next.name) {
             Ok(None) => return Ok(Delivery::Full),
@@ -40,7 +41,12 @@ pub(super) fn send(
     )
 }
 
-fn send_to(courier: &mut Courier, step: &mut Step<'_>, next: &Enclosure, is_urgent: bool) -> io::Result<Delivery> {
+fn send_to(
+    (courier, closed): (&mut Courier, &mut Vec<Vec<u8>>),
+    step: &mut Step<'_>,
+    next: &Enclosure,
+    is_urgent: bool,
+) -> io::Result<Delivery> {
     let number = String::from_utf8_lossy(&next.name).parse().ok();
     let file = number.map(|it| step.in_exchange()?.roots.own_file(it)).transpose();
     let sent = file.and_then(|file| {
@@ -59,6 +65,9 @@ fn send_to(courier: &mut Courier, step: &mut Step<'_>, next: &Enclosure, is_urge
         Ok(Delivery::Done | Delivery::Full) => sent,
         Err(error) if error.kind() != ErrorKind::StaleNetworkFileHandle => Err(error),
         // The addressee has closed its socket, which drops all unread datagrams.
-        Ok(Delivery::Broken) | Err(_) => discard(step.turn.outlet(), 1).map(|_| Delivery::Done),
+        Ok(Delivery::Broken) | Err(_) => {
+            closed.extend(next.name.starts_with(&[0]).then(|| next.name.clone()));
+            discard(step.turn.outlet(), 1).map(|_| Delivery::Done)
+        }
     }
 }

@@ -51,6 +51,8 @@ pub(crate) struct Messages {
     is_orphan: bool,
     /// The stand-in from which the next message is taken.
     source: Option<Arc<StandIn>>,
+    /// See [`Enclosures::closed_names`].
+    closed_names: Vec<Vec<u8>>,
 }
 
 impl Messages {
@@ -148,6 +150,7 @@ impl Carrier for Messages {
         Ok(Some(Enclosures {
             list,
             known,
+            closed_names: std::mem::take(&mut self.closed_names),
             ..Enclosures::default()
         }))
     }
@@ -163,6 +166,10 @@ impl Carrier for Messages {
             self.forget(step, position)?;
         }
         self.courier.confirm(step, delivered)?;
+        if let Some(proxy) = step.proxy.filter(|_| !told.closed_names.is_empty()) {
+            self.source = None;
+            proxy.close_stand_ins(&step.in_exchange()?.nest, &told.closed_names)?;
+        }
         if step.is_origin() && !self.is_connection {
             self.is_orphan |= step.in_exchange()?.openings.has_lost_peer(step.turn.inode.number);
         }
@@ -208,7 +215,7 @@ impl Carrier for Messages {
             let Some(next) = self.incoming.get(&position) else {
                 break;
             };
-            match addresses::send(&mut self.courier, step, next, is_urgent)? {
+            match addresses::send((&mut self.courier, &mut self.closed_names), step, next, is_urgent)? {
                 Delivery::Done => self.incoming.remove(&position),
                 other => return Ok(other == Delivery::Full),
             };

@@ -53,33 +53,42 @@ impl Peer {
 }
 
 fn watch(relays: &Relays, id: u64, peer: FileId) {
-    match find(peer) {
+    let export = || relays.exports.lock().get::<RelayExport>(id);
+    match find(peer, || export().is_some()) {
         // The copy keeps the peer open until the watch is in place.
-        Some(Some(socket)) => set_watch(relays, id, Closes::watch(relays, socket.as_fd(), id, hear_close)),
-        Some(None) => {}
-        // The next census tries again.
-        None => with_peer(relays, id, |it| it.searched.store(0, SeqCst)),
+        Some(socket) => set_watch(relays, id, Closes::watch(relays, socket.as_fd(), id, hear_close)),
+        // It may have been closed during the search.
+        None => export()
+            .filter(|it| relays.openings.has_lost_peer(it.inode().number))
+            .into_iter()
+            .for_each(|it| it.announce()),
     }
 }
 
-/// Copies a socket from any process of the machine. `None` while another search goes on.
-fn find(socket: FileId) -> Option<Option<OwnedFd>> {
+/// Copies a socket from any process of the machine. Searches take turns, and one is left out unless it `is_needed` then.
+fn find(socket: FileId, is_needed: impl FnOnce() -> bool) -> Option<OwnedFd> {
     let copy = |holder: Descriptor| {
         let copy = take_descriptor(holder.thread, holder.number).ok();
         copy.filter(|it| Descriptor::own(it).is_some_and(|it| it.file == socket))
     };
-    let known = lock(&KNOWN).iter().find(|it| it.0 == socket).map(|it| it.1.map(copy));
-    if let Some(found @ (None | Some(Some(_)))) = known {
-        return Some(found.flatten());
+    let recall = || {
+        let holder = lock(&KNOWN).iter().find(|it| it.0 == socket)?.1;
+        holder.map_or(Some(None), |it| copy(it).map(Some))
+    };
+    if let Some(found) = recall() {
+        return found;
     }
-    let _searching = SEARCHING.try_lock().ok()?;
+    let _searching = lock(&SEARCHING);
+    if let Some(found) = if is_needed() { recall() } else { Some(None) } {
+        return found;
+    }
     let holder = descriptors_of(pids().ok()?, socket).next();
     let mut known = lock(&KNOWN);
     known.retain(|it| it.0 != socket);
     known.truncate(MAX_KNOWN - 1);
     known.push_front((socket, holder));
     drop(known);
-    Some(holder.and_then(copy))
+    holder.and_then(copy)
 }
 
 /// The census goes on if the proxy asks before the kernel has released the peer.
@@ -90,13 +99,28 @@ fn hear_close(relays: &Relays, id: u64) {
 }
 
 fn set_watch(relays: &Relays, id: u64, watch: Option<CloseWatch>) {
-    with_peer(relays, id, |it| *lock(&it.watch) = watch);
-}
-
-fn with_peer(relays: &Relays, id: u64, change: impl FnOnce(&Peer)) {
     let export = relays.exports.lock().get::<RelayExport>(id);
     let kind = export.as_ref().map(|it| &*it.kind as &dyn Kind as &dyn Any);
     if let Some(kind) = kind.and_then(<dyn Any>::downcast_ref::<Datagrams>) {
-        change(&kind.peer);
+        *lock(&kind.peer.watch) = watch;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::net::UnixDatagram;
+
+    #[test]
+    fn a_search_that_begins_during_another_finds_its_peer() {
+        let sockets = [(); 2].map(|()| UnixDatagram::unbound().unwrap());
+        let [one, other] = sockets.each_ref().map(|it| Descriptor::own(it).unwrap().file);
+        let mut second = None;
+        // This closure runs in the turn of the first search.
+        let first = find(one, || {
+            second = Some(std::thread::spawn(move || find(other, || true)));
+            true
+        });
+        assert!(first.is_some() && second.unwrap().join().unwrap().is_some());
     }
 }

@@ -155,6 +155,15 @@ impl Proxy {
         Ok(left < MOST)
     }
 
+    /// Closes those of these senders, so that further answers fail. The count of unread messages needs one that has any.
+    pub fn close_stand_ins(&self, nest: &Nest, names: &[Vec<u8>]) -> io::Result<()> {
+        let is_named = |it: &StandIn| matches!(&it.stands_for, StandsFor::Sender(name) if names.contains(name));
+        if let Some(stand_ins) = self.stand_ins() {
+            lock(&stand_ins.all).retain(|it| !is_named(it) || it.is_unread());
+        }
+        self.keep(nest)
+    }
+
     /// That of a file [is watched](StandIn::is_watched) at first.
     pub fn add_stand_in(
         &self,
