@@ -308,6 +308,29 @@ fn a_move_waits_for_the_datagram_of_a_local_sender() {
     assert_eq!(client.ask("c.recv(9)"), "b'far'");
 }
 
+#[test]
+fn the_next_daemon_knows_that_a_failed_move_has_seen_an_empty_datagram() {
+    let it = Apart::new("door-empty");
+    let mut program = agent(&it, "program");
+    let pid = program.pid.to_string();
+    does(
+        &mut program,
+        &[
+            "a, b = socket.socketpair(type=socket.SOCK_DGRAM); a.send(b'x'); a.send(b'')",
+            // Only the freeze refuses this pipe, when it has read the sockets.
+            "os.mkfifo('pipe'); both = os.open('pipe', os.O_RDWR); os.write(both, b'x')",
+        ],
+    );
+    assert!(!it.lab.dunlin(&["move", &pid, "n2"]).status.success());
+    does(&mut program, &["os.close(both)"]);
+    it.lab.signal_daemon("n1", 9);
+    it.lab.start_daemon("n1");
+    let refusal = format!("{:?}", it.lab.dunlin(&["move", &pid, "n2"]));
+    assert!(refusal.contains("an empty message may wait"), "{refusal}");
+    assert_eq!(program.ask("b.recv(9), b.recv(9)"), "(b'x', b'')");
+    it.lab.move_process(program.pid, "n2");
+}
+
 /// The origin does not poll a peer that it watches.
 #[test]
 fn the_close_of_a_server_reaches_a_moved_client_without_a_poll() {

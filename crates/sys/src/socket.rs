@@ -10,6 +10,7 @@ pub mod offload;
 pub mod options;
 pub mod packet;
 pub mod seals;
+pub mod seen_empty;
 pub mod tcp;
 pub mod udp;
 pub mod unix;

@@ -13,21 +13,18 @@ use crate::relaying::Inode;
 use crate::surroundings::nest_pid;
 use crate::tracee::Tracee;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket;
 use dunlin_sys::socket::filter::Filter;
-use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
 use dunlin_sys::socket::unix::{self, Credentials, Relations, Waiting};
+use dunlin_sys::socket::{options, seen_empty};
 use rustix::event::{PollFd, PollFlags};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::sync::Mutex;
 
 /// A message that waits in a unix socket, or a part of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +111,7 @@ pub(super) use shared::{is_datagram_server, template, template_with};
 const SO_PASSCRED: i32 = 16;
 const SO_SNDBUFFORCE: i32 = 32;
 const SO_PASSSEC: i32 = 34;
+const SO_PEEK_OFF: i32 = 42;
 /// The buffer size while a queue is filled again. The messages may need more memory than they did before.
 const REFILL_BYTES: u32 = 256 << 20;
 
@@ -251,12 +249,19 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         Err(refusal) if is_named => return passing(Err(refusal)),
         Err(refusal) => return Ok(Err(refusal)),
     };
-    let mut polled = [PollFd::new(&fd, PollFlags::PRI)];
+    let mut polled = [PollFd::new(&fd, PollFlags::PRI | PollFlags::IN)];
     rustix::event::poll(&mut polled, Some(&rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 }))?;
     if polled[0].revents().intersects(PollFlags::ERR | PollFlags::PRI) {
         return look.refuse(
             "an error or urgent data waits in it, which cannot be made again",
             "try again when the program has read it",
+        );
+    }
+    let has_messages = socket.kind != socket::STREAM && polled[0].revents().contains(PollFlags::IN);
+    if has_messages && unix::option(fd, SO_PEEK_OFF)? as i32 >= 0 {
+        return look.refuse(
+            "messages wait behind a peek offset (SO_PEEK_OFF), which hides the empty ones that the program has seen",
+            "try again when the program has read them",
         );
     }
     let peer_process = match is_named && state != UnixState::Alone {
@@ -357,10 +362,6 @@ fn passing<T>(refused: Result<T, Refusal>) -> io::Result<Result<T, Refusal>> {
     Ok(refused.map_err(|refusal| Box::new(obstacle::passing(*refusal))))
 }
 
-/// Sockets in which an empty message was seen behind the first. The kernel shows it to only one peek. So if a move is
-/// aborted, the next one would miss it.
-static SEEN_EMPTY: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
-
 /// Reads the waiting messages without removing them.
 fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>, Refusal>> {
     if matches!(socket.state, UnixState::Listening(_)) {
@@ -372,18 +373,18 @@ fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>
         return unix::queue(fd.as_fd(), true).map(Ok);
     }
     let waits = socket::readiness(fd.as_fd())? & PollFlags::IN.bits() as i16 != 0;
-    let mut seen = lock(&SEEN_EMPTY);
-    if seen.contains(&socket.inode) && waits {
+    let was_seen = seen_empty::is_set(fd)?;
+    if was_seen && waits {
         return look.refuse(
             "an empty message may wait in it that was seen by a move which was given up, and is not seen again",
             "try again when the program has read it",
         );
     }
-    seen.remove(&socket.inode);
     let all = unix::queue(fd.as_fd(), false)?;
-    if all.iter().skip(1).any(|waiting| waiting.bytes.is_empty()) {
-        seen.insert(socket.inode);
-    }
+    let is_seen = all.iter().skip(1).any(|waiting| waiting.bytes.is_empty());
+    (is_seen != was_seen)
+        .then(|| seen_empty::set(fd, is_seen))
+        .transpose()?;
     Ok(Ok(all))
 }
 

@@ -59,9 +59,13 @@ pub fn queued_bytes(socket: BorrowedFd<'_>) -> io::Result<u32> {
 
 /// Reads the datagrams that wait in a socket, oldest first. Nobody else may read from it meanwhile.
 ///
-/// Errors: WouldBlock if an earlier call has seen an empty datagram that may still wait, and the queue has changed since.
+/// Errors: WouldBlock if an earlier call has seen an empty datagram that may still wait, and the queue has changed since or is
+/// forgotten. The same if the program may have seen one at its peek offset.
 pub fn queue(socket: BorrowedFd<'_>, v6: bool) -> io::Result<Vec<Waiting>> {
     let before = get_word(socket, SOL, SO_PEEK_OFF)?;
+    if before as i32 >= 0 && super::readiness(socket)? & libc::POLLIN != 0 {
+        return Err(io::ErrorKind::WouldBlock.into());
+    }
     set_word(socket, SOL, SO_PEEK_OFF, -1i32 as u32)?;
     let (level, name) = match v6 {
         true => (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO),

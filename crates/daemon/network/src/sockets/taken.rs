@@ -125,8 +125,7 @@ impl Taken {
         let kernel = self.kernel();
         let state = match self.state(before) {
             Err(error) if !self.look.tcp && error.kind() == io::ErrorKind::WouldBlock => {
-                let why =
-                    "an empty datagram may wait in it, which the kernel has shown to an earlier attempt and hides now";
+                let why = "an empty datagram may wait in it, which the kernel has shown to an earlier attempt or to SO_PEEK_OFF";
                 let found = obstacle::descriptor(
                     self.owner.0,
                     self.owner.1,

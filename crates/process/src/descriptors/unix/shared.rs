@@ -1,7 +1,9 @@
 //! Decides whether a connection that other processes use can be relayed.
 
 use crate::descriptors::kind::{Captured, Found};
-use crate::descriptors::unix::{SystemLogger, UnixName, UnixSocket, name, passing, relations_of, settings};
+use crate::descriptors::unix::{
+    SO_PEEK_OFF, SystemLogger, UnixName, UnixSocket, name, passing, relations_of, settings,
+};
 use crate::descriptors::{Look, Refusal};
 use crate::hint::Hint;
 use dunlin_sys::socket::unix_name::name_of;
@@ -12,7 +14,6 @@ use std::io;
 use std::os::fd::BorrowedFd;
 
 pub(super) const HINT: Hint = Hint::TreeOr("move the whole tree (--tree)", "close the connection");
-const SO_PEEK_OFF: i32 = 42;
 
 /// What becomes of a connection that a process uses which does not move along. `None` for any other socket.
 pub(super) fn capture<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {

@@ -3,6 +3,7 @@
 
 use super::{SOL, Waiting, queued_bytes};
 use crate::mutex::lock;
+use crate::socket::seen_empty;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -50,10 +51,18 @@ pub(super) fn complete(
             Err(io::ErrorKind::WouldBlock.into())
         };
     }
-    all.remove(&cookie);
+    let was_seen = seen_empty::is_set(socket)?;
+    // An earlier daemon has read the queue, or this one has forgotten it.
+    if all.remove(&cookie).is_none() && was_seen && head.is_some() {
+        return Err(io::ErrorKind::WouldBlock.into());
+    }
     let empty = visible.iter().enumerate().skip(1).filter(|(_, it)| it.bytes.is_empty());
     let empty: Vec<_> = empty.map(|(at, it)| (at, it.clone())).collect();
-    if !empty.is_empty() {
+    let is_seen = !empty.is_empty();
+    (is_seen != was_seen)
+        .then(|| seen_empty::set(socket, is_seen))
+        .transpose()?;
+    if is_seen {
         if all.len() == MAX_QUEUES {
             all.pop_first();
         }
@@ -83,4 +92,48 @@ fn digest(datagram: &Waiting) -> u64 {
     let mut hasher = DefaultHasher::new();
     (datagram.from, &datagram.bytes).hash(&mut hasher);
     hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{SO_PEEK_OFF, queue};
+    use super::*;
+    use std::net::UdpSocket;
+    use std::os::fd::AsFd;
+
+    /// A socket in which a datagram waits, and an empty one behind it.
+    fn filled() -> UdpSocket {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        for bytes in [&b"first"[..], b""] {
+            let before = queued_bytes(socket.as_fd()).unwrap();
+            socket.send_to(bytes, socket.local_addr().unwrap()).unwrap();
+            while queued_bytes(socket.as_fd()).unwrap() == before {}
+        }
+        socket
+    }
+
+    fn count(socket: &UdpSocket) -> Result<usize, io::ErrorKind> {
+        queue(socket.as_fd(), false)
+            .map(|all| all.len())
+            .map_err(|it| it.kind())
+    }
+
+    #[test]
+    fn a_forgotten_queue_is_refused_until_it_is_empty() {
+        let socket = filled();
+        assert_eq!([count(&socket), count(&socket)], [Ok(2); 2]);
+        lock(&SEEN).clear();
+        assert_eq!(count(&socket), Err(io::ErrorKind::WouldBlock));
+        assert_eq!([(); 2].map(|()| socket.recv(&mut [0; 9]).unwrap()), [5, 0]);
+        assert_eq!(count(&socket), Ok(0));
+        assert!(!seen_empty::is_set(socket.as_fd()).unwrap());
+    }
+
+    #[test]
+    fn a_queue_with_a_peek_offset_is_refused() {
+        let socket = filled();
+        crate::socket::set_word(socket.as_fd(), SOL, SO_PEEK_OFF, 0).unwrap();
+        assert_eq!([(); 2].map(|()| socket.peek(&mut [0; 9]).unwrap()), [5, 0]);
+        assert_eq!(count(&socket), Err(io::ErrorKind::WouldBlock));
+    }
 }
