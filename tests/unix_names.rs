@@ -1,5 +1,6 @@
 //! Programs find a server at its unix socket on the node where it runs.
 
+use crate::file_root::does;
 use crate::support::agent::Agent;
 use crate::support::{JOURNEY, Workshop};
 use dunlin_lab::{Lab, Options};
@@ -108,6 +109,65 @@ fn each_end_of_a_connection_names_the_other_process() {
         assert_eq!(
             client.ask("c.getpeername(), os.get_blocking(c.fileno())"),
             "('door', True)"
+        );
+    }
+}
+
+const PEER: &str = "peer = lambda s: memoryview(s.getsockopt(1, socket.SO_PEERCRED, 12)).cast('i').tolist()";
+
+#[test]
+fn a_pair_names_its_maker_who_has_changed_its_user_since() {
+    let (lab, workshop) = (Lab::up("unix-maker", &Options::default()), Workshop::new("unix-maker"));
+    let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
+    does(&mut parent, &[PEER, "os.umask(0); ours, its = socket.socketpair()"]);
+    let mut child = parent.fork("child");
+    does(
+        &mut child,
+        &["a, b = socket.socketpair(); socket.send_fds(its, [b'x'], [b.fileno()]); b.close(); os.setuid(7)"],
+    );
+    does(
+        &mut parent,
+        &["a = socket.socket(fileno=socket.recv_fds(ours, 1, 1)[1][0])"],
+    );
+    // At home, the child returns into its surrogate, which cannot become root again.
+    for (node, maker) in [("n2", child.pid.0), ("n3", child.pid.0), ("n1", 0)] {
+        let maker = format!("[{maker}, 0, 0]");
+        lab.move_tree(parent.pid, node);
+        assert_eq!([&parent.ask("peer(a)"), &child.ask("peer(a)")], [&maker; 2], "{node}");
+    }
+}
+
+#[test]
+fn no_other_process_passes_for_a_peer_that_has_not_moved_along() {
+    let (lab, workshop) = (
+        Lab::up("unix-absent", &Options::default()),
+        Workshop::new("unix-absent"),
+    );
+    let (mut parent, _run) = Agent::start(&lab, &workshop, "parent");
+    let setup = "door = socket.create_server('door', family=1); (kept, relayed), (a, b) = socket.socketpair(), socket.socketpair()";
+    does(&mut parent, &[PEER, setup]);
+    let mut child = parent.fork("child");
+    does(
+        &mut parent,
+        &[
+            "a.close(); b.close(); relayed.close(); door.close()",
+            "socket.socket(1).connect('door')",
+        ],
+    );
+    does(
+        &mut child,
+        &[
+            "ended = door.accept()[0]",
+            "c = socket.socket(1); c.connect('door'); s = door.accept()[0]; door.close(); kept.close()",
+        ],
+    );
+    let own = child.pid;
+    for (node, maker) in [("n2", 0), ("n3", 0), ("n1", parent.pid.0)] {
+        lab.move_process(child.pid, node);
+        assert_eq!(
+            child.ask("[peer(it) for it in (relayed, a, c, ended, s)]"),
+            format!("[[{maker}, 0, 0], [0, 0, 0], [0, 0, 0], [0, 0, 0], [{own}, 0, 0]]"),
+            "{node}"
         );
     }
 }

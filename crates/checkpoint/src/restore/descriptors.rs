@@ -49,6 +49,7 @@ impl Stage {
 
 /// Installs the descriptors in a blank's empty table.
 pub fn install_all(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    unix::call::make_own_pairs(&unix_sockets([(&blank.tracee, files)].into_iter()), kit)?;
     make_missing(blank, files, Stage::Alone, kit)?;
     install_changed(blank, files, Stage::Alone, kit)
 }

@@ -283,6 +283,10 @@ fn describe(look: &Look<'_>) -> io::Result<Result<(Role, Template), &'static str
         Ok((Role::Terminal, _)) if look.target() != PROXY_PATH && look.dir.stat()?.terminal() == stat.st_rdev => {
             Err(Template::CONTROLLING)
         }
+        Ok((role, Template::Unix(mut socket))) => {
+            socket.maker = Some(unix::maker_of_proxy(look)?);
+            Ok((role, Template::Unix(socket)))
+        }
         described => described,
     })
 }

@@ -2,7 +2,8 @@
 //!
 //! The messages that wait in a socket travel during the freeze. On the new node, the other end sends them again, one by
 //! one, with the descriptors in flight and the sender's credentials. Processes of the move make the pair or
-//! [the connection](call), so SO_PEERCRED names them.
+//! [the connection](call), so SO_PEERCRED names them. The daemon stands in for a process that does not move, which shows
+//! as PID 0.
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
@@ -79,6 +80,9 @@ pub struct UnixSocket {
     /// processes has made.
     #[serde(default)]
     pub peer_process: Option<Pid>,
+    /// The same for a proxy, and for a pair whose maker has changed its user since. It is 0 if that process does not move.
+    #[serde(default)]
+    pub maker: Option<Pid>,
     /// The name by which others find it.
     #[serde(default)]
     pub name: Option<UnixName>,
@@ -114,6 +118,8 @@ const SO_PASSSEC: i32 = 34;
 const SO_PEEK_OFF: i32 = 42;
 /// The buffer size while a queue is filled again. The messages may need more memory than they did before.
 const REFILL_BYTES: u32 = 256 << 20;
+/// Stands for a process that does not move.
+const ELSEWHERE: Pid = Pid(0);
 
 impl Kind for Box<UnixSocket> {
     const CHANGES_UNSEEN: bool = true;
@@ -150,6 +156,7 @@ impl Kind for Box<UnixSocket> {
             Err(refusal) => return Ok(Err(refusal)),
         };
         socket.peer_process = socket.peer_process.or(self.peer_process);
+        socket.maker = self.maker;
         let waiting = match queue(look, &socket)? {
             Ok(waiting) => waiting,
             Err(refusal) => return Ok(Err(refusal)),
@@ -182,7 +189,7 @@ impl Kind for Box<UnixSocket> {
     }
 
     fn needs_all_processes(&self) -> bool {
-        self.peer_process.is_some()
+        self.peer_process.is_some() || self.maker.is_some_and(|it| it != ELSEWHERE)
     }
 }
 
@@ -264,29 +271,46 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
             "try again when the program has read them",
         );
     }
-    let peer_process = match is_named && state != UnixState::Alone {
-        true => Some(nest_pid(
-            rustix::net::sockopt::socket_peercred(fd)?.pid.as_raw_nonzero().get(),
-        )),
-        false if !is_frozen && !is_named && relations.peer.is_some() => maker(look, fd),
-        false => None,
+    let (peer_process, maker) = match is_named && state != UnixState::Alone {
+        true => (Some(moving_peer(look, fd).map_or(ELSEWHERE, nest_pid)), None),
+        false if !is_frozen && relations.peer.is_some() => maker(look, fd, socket.peer_credentials),
+        false => (None, None),
     };
     Ok(Ok(UnixSocket {
         state,
         peer_process,
+        maker,
         shutdown: relations.shutdown,
         name,
         ..socket
     }))
 }
 
-/// Which of several moving processes has made a pair, if that can make it again with the same user and group.
-fn maker(look: &Look<'_>, fd: BorrowedFd<'_>) -> Option<Pid> {
-    let moving = Some(&look.around.moving).filter(|all| all.len() > 1)?;
+/// The PID on this machine of the process that SO_PEERCRED names, if that moves.
+fn moving_peer(look: &Look<'_>, fd: BorrowedFd<'_>) -> Option<i32> {
     let peer = rustix::net::sockopt::socket_peercred(fd).ok()?;
-    let host = Some(peer.pid.as_raw_nonzero().get()).filter(|host| moving.contains(host))?;
-    let status = ProcDir::process(host).status().ok()?;
-    ((status.uids[1], status.gids[1]) == (peer.uid.as_raw(), peer.gid.as_raw())).then(|| Pid(status.nest_pid()))
+    Some(peer.pid.as_raw_nonzero().get()).filter(|host| look.around.moving.contains(host))
+}
+
+/// [`UnixSocket::peer_process`] and [`UnixSocket::maker`] of a pair that was made with these IDs.
+fn maker(look: &Look<'_>, fd: BorrowedFd<'_>, ids: (u32, u32)) -> (Option<Pid>, Option<Pid>) {
+    let status = match moving_peer(look, fd) {
+        // Its only holder has made it.
+        Some(_) if look.around.moving.len() == 1 => return (None, None),
+        host => host.and_then(|host| ProcDir::process(host).status().ok()),
+    };
+    match status {
+        Some(it) if (it.uids[1], it.gids[1]) == ids => (Some(Pid(it.nest_pid())), None),
+        other => (None, Some(other.map_or(ELSEWHERE, |it| Pid(it.nest_pid())))),
+    }
+}
+
+/// [`UnixSocket::maker`] for the proxy of a socket.
+pub(super) fn maker_of_proxy(look: &Look<'_>) -> io::Result<Pid> {
+    Ok(match moving_peer(look, look.handle()?) {
+        Some(host) if host == look.host => look.pid,
+        host => host.map_or(ELSEWHERE, nest_pid),
+    })
 }
 
 fn relations_of(look: &Look<'_>) -> io::Result<Relations> {
@@ -324,6 +348,7 @@ fn settings(fd: BorrowedFd<'_>) -> io::Result<UnixSocket> {
         owner: (meta.uid(), meta.gid(), meta.mode() & 0o7777),
         peer_credentials: peer_credentials.unwrap_or((0, 0)),
         peer_process: None,
+        maker: None,
         name: None,
         peer_path: None,
         is_unconnected: false,

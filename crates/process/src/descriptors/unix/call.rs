@@ -26,6 +26,16 @@ use std::os::fd::{AsFd, OwnedFd};
 const AF_UNIX: u16 = 1;
 const WHAT: &str = "connecting unix sockets";
 
+/// Has a blank make the pairs that its process has made as another user. It must still have its privileges.
+pub fn make_own_pairs(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+    for open in &sockets.open {
+        if open.socket.maker == Some(open.tracee.pid) && !kit.common.unix.has(open.socket.inode) {
+            kit.common.unix.pair_by(open.tracee, open.socket)?;
+        }
+    }
+    Ok(())
+}
+
 /// Makes the missing connections to named sockets, and the pairs whose maker is known. All processes must have their users.
 ///
 /// The daemon makes a call that no blank can make, as one without /proc or one that has changed its user since.
@@ -41,24 +51,20 @@ pub fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), Resto
         let (UnixState::Connected(peer), Some(name)) = (accepted.state, &accepted.name) else {
             continue;
         };
-        let Some((client, calling)) = missing.get(&peer).filter(|_| !kit.common.unix.has(accepted.inode)) else {
+        let Some((_, calling)) = missing.get(&peer).filter(|_| !kit.common.unix.has(accepted.inode)) else {
             continue;
         };
-        // The process that an end names. If that does not move along, the one with the other end stands for it.
-        let named_by = |end: &UnixSocket, other| {
+        let named_by = |end: &UnixSocket| {
             let named = sockets
                 .blanks
                 .iter()
                 .copied()
                 .find(|tracee| Some(tracee.pid) == end.peer_process);
             let ids = end.peer_credentials;
-            let blank = named
-                .into_iter()
-                .chain([other])
-                .find(|tracee| ids_of(tracee) == Some(ids));
+            let blank = named.filter(|tracee| ids_of(tracee) == Some(ids));
             Side { blank, ids }
         };
-        let sides = [named_by(calling, *server), named_by(accepted, *client)];
+        let sides = [named_by(calling), named_by(accepted)];
         let is_abstract = [accepted, calling].iter().any(|end| end.is_apart());
         let ends =
             new_ends(server, accepted.socket_type(), is_abstract.then_some(&mut apart)).during(server.pid, WHAT)?;

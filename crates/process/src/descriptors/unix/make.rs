@@ -70,7 +70,7 @@ impl Making {
 
     /// Has a process make the pair of this socket, and keeps it until it is needed.
     pub(super) fn pair_by(&mut self, maker: &Tracee, socket: &UnixSocket) -> Result<(), RestoreError> {
-        let (near, far) = pair(maker, socket.socket_type(), socket.peer_credentials)?;
+        let (near, far) = pair(maker, socket)?;
         if let UnixState::Connected(peer) = socket.state {
             return self.keep([(socket.inode, near), (peer, far)]).during(maker.pid, "dup");
         }
@@ -126,7 +126,7 @@ pub(super) fn make(
         })
         .during(pid, "making a unix socket")?,
         (UnixState::Connected(_) | UnixState::Alone, _) => {
-            let (near, far) = pair(tracee, kind, socket.peer_credentials)?;
+            let (near, far) = pair(tracee, socket)?;
             let copy = |fd: &OwnedFd| fd.try_clone().during(pid, "dup");
             making.far.insert(socket.inode, copy(&far)?);
             if let UnixState::Connected(peer) = socket.state {
@@ -152,15 +152,20 @@ pub(super) fn make(
     Ok(fd)
 }
 
-/// Makes the process create the pair, so that SO_PEERCRED names this process on both ends.
-pub(super) fn pair(
-    tracee: &Tracee,
-    kind: SocketType,
-    (uid, gid): (u32, u32),
-) -> Result<(OwnedFd, OwnedFd), RestoreError> {
+/// Makes the process create the pair, so that SO_PEERCRED names this process on both ends. If that would be the wrong one,
+/// it names none.
+pub(super) fn pair(tracee: &Tracee, socket: &UnixSocket) -> Result<(OwnedFd, OwnedFd), RestoreError> {
     const AF_UNIX: u64 = 1;
     const KEEP: u64 = u32::MAX as u64;
-    let pid = tracee.pid;
+    let (pid, kind, (uid, gid)) = (tracee.pid, socket.socket_type(), socket.peer_credentials);
+    let in_its_place = || {
+        let make = || Ok(socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?);
+        let made = in_network(tracee, || Ok(in_place_of((uid, gid)).run(make)));
+        made.and_then(|made| made).during(pid, "making a pair of unix sockets")
+    };
+    if socket.peer_process.or(socket.maker).is_some_and(|maker| maker != pid) {
+        return in_its_place();
+    }
     let status = ProcDir::process(tracee.host)
         .status()
         .during(pid, "reading its status")?;
@@ -179,11 +184,6 @@ pub(super) fn pair(
         .run(&tracee.leader)
         .during(pid, "making a pair of unix sockets")?;
     // The process's descriptor table is full, or it cannot become that user.
-    let in_its_place = || {
-        let make = || Ok(socketpair(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)?);
-        let made = in_network(tracee, || Ok(in_place_of((uid, gid)).run(make)));
-        made.and_then(|made| made).during(pid, "making a pair of unix sockets")
-    };
     if answers.of(made) != 0 {
         return in_its_place();
     }

@@ -14,9 +14,9 @@ impl UnixSocket {
         SocketType::from_raw(self.kind as u32)
     }
 
-    /// Has a blank make it, so that SO_PEERCRED names a process of the nest.
+    /// Makes it for a blank.
     pub(crate) fn proxy_by(&self, tracee: &Tracee) -> Result<(OwnedFd, OwnedFd), RestoreError> {
-        self.name_ends(make::pair(tracee, self.socket_type(), self.peer_credentials)?)
+        self.name_ends(make::pair(tracee, self)?)
             .during(tracee.pid, "naming a unix socket")
     }
 
