@@ -10,6 +10,8 @@ use dunlin_proto::ids::Pid;
 use std::path::Path;
 
 const REAP: &str = "ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)";
+/// Adds a seccomp filter whose one instruction returns SECCOMP_RET_ALLOW.
+const FILTER: &str = "ctypes.CDLL(None).prctl(22, 2, (ctypes.c_long * 2)(1, ctypes.addressof(allow := ctypes.c_long(0x7fff << 48 | 6))))";
 
 /// A subreaper on n1, and its child on n2.
 fn reaper_and_child(it: &Apart) -> (Agent, Agent) {
@@ -127,10 +129,8 @@ fn a_subreaper_gets_an_orphan_whose_group_is_on_another_node() {
     orphan.send("os._exit(3)");
     assert_eq!(reaper.ask("os.wait()"), format!("({}, {})", orphan.pid, 3 << 8));
 
-    // The filter has one instruction, which returns SECCOMP_RET_ALLOW.
-    let filter = "(ctypes.c_long * 2)(1, ctypes.addressof(allow := ctypes.c_long(0x7fff << 48 | 6)))";
     let child = reaper.fork("kept");
-    assert_eq!(reaper.ask(&format!("ctypes.CDLL(None).prctl(22, 2, {filter})")), "0");
+    assert_eq!(reaper.ask(FILTER), "0");
     for pid in [child.pid, reaper.pid] {
         until("it is refused", || {
             it.lab
@@ -143,7 +143,7 @@ fn a_subreaper_gets_an_orphan_whose_group_is_on_another_node() {
 
     let mut late = it.agent("late");
     it.lab.move_process(late.fork("away").pid, "n2");
-    assert_eq!(late.ask(&format!("ctypes.CDLL(None).prctl(22, 2, {filter})")), "0");
+    assert_eq!(late.ask(FILTER), "0");
     assert_eq!(late.ask("ctypes.CDLL(None).prctl(36, 1)"), "-1");
 }
 
@@ -428,10 +428,7 @@ fn a_child_inherits_nothing_that_its_parent_has_chosen_since_the_fork() {
             it.lab.move_process(child.pid, "n1");
             child.ask("open('/proc/self/cgroup').read()")
         });
-        for host in std::fs::read_to_string(group.join("cgroup.procs")).unwrap().lines() {
-            std::fs::write(group.with_file_name("cgroup.procs"), host).unwrap();
-        }
-        std::fs::remove_dir(&group).unwrap();
+        remove_group(&group);
         assert!(groups.iter().all(|it| !it.contains("/late-heritage-")), "{groups:?}");
     }
 
@@ -451,13 +448,190 @@ fn a_child_inherits_nothing_that_its_parent_has_chosen_since_the_fork() {
 fn a_process_stays_while_another_has_its_memory_open() {
     let it = Apart::new("memory-reader");
     let mut reader = it.agent("reader");
-    let child = reader.fork("child").pid;
-    does(&mut reader, &[&format!("memory = open('/proc/{child}/mem', 'rb')")]);
-    let obstacles = it.lab.can_move(child, None);
-    assert!(
-        obstacles.iter().any(|it| it.why.contains("reading the old copy")),
-        "{obstacles:?}"
+    let mut child = reader.fork("child");
+    let (pid, tid) = (
+        child.pid,
+        child.ask("(t := threading.Thread(target=time.sleep, args=[999])).start() or t.native_id"),
     );
-    does(&mut reader, &["memory.close()"]);
-    it.lab.move_process(child, "n2");
+    for task in [
+        pid.to_string(),
+        format!("{pid}/task/{pid}"),
+        format!("{pid}/task/{tid}"),
+        tid,
+    ] {
+        does(&mut reader, &[&format!("memory = open('/proc/{task}/mem', 'rb')")]);
+        let obstacles = it.lab.can_move(pid, None);
+        assert!(
+            obstacles.iter().any(|it| it.why.contains("reading the old copy")),
+            "{task}: {obstacles:?}"
+        );
+    }
+    does(&mut reader, &["memory = open('/proc/self/mem', 'rb')"]);
+    it.lab.move_process(pid, "n2");
+}
+
+#[test]
+fn a_process_stays_if_another_opens_its_memory_during_the_move() {
+    let (lab, workshop) = slow_lab("late-reader");
+    let mut reader = Agent::start_detached(&lab, &workshop, "reader");
+    let mut child = reader.fork("child");
+    does(&mut child, &["data = os.urandom(48 << 20)"]);
+    let asked = MoveRequest {
+        mode: MoveMode::Precopy,
+        ..request(child.pid, "n2")
+    };
+    let before = lab.received_bytes("n2");
+    let (outcome, is_in_time) = std::thread::scope(|scope| {
+        let moving = scope.spawn(|| lab.move_as(asked));
+        lab.until_received("n2", before + (2 << 20));
+        reader.ask(&format!("memory = open('/proc/{}/mem', 'rb')", child.pid));
+        let is_in_time = lab.received_bytes("n2") < before + (40 << 20);
+        (moving.join().unwrap(), is_in_time)
+    });
+    assert!(
+        !is_in_time || format!("{outcome:?}").contains("reading the old copy"),
+        "{outcome:?}"
+    );
+}
+
+#[test]
+fn a_subreaper_gets_each_orphan_in_its_group_and_session_also_with_a_later_filter() {
+    let it = Apart::new("orphan-session");
+    let (mut reaper, mut child) = reaper_and_child(&it);
+    does(&mut child, &["os.setsid()"]);
+    let mut staying = reaper.fork("staying");
+    let mut deep = staying.fork("deep");
+    it.lab.move_process(deep.pid, "n2");
+    // Each call is made by a new process. The last forks the orphan, and all end.
+    let ways: [&[&str]; 4] = [
+        &["0"],
+        &["os.setsid()"],
+        &["os.setpgid(0, 0)"],
+        &["os.setsid()", "os.setpgid(0, 0)"],
+    ];
+    for (round, first) in ["0", FILTER].into_iter().enumerate() {
+        assert_eq!(reaper.ask(first), "0");
+        for (side, top) in [&mut child, &mut deep].into_iter().enumerate() {
+            for (way, calls) in ways.into_iter().enumerate() {
+                let name = format!("{round}-{side}-{way}");
+                let mut orphan = orphan_of(top, calls, &name);
+                let place = format!("os.getpgid({0}), os.getsid({0})", orphan.pid);
+                until("it is a child", || {
+                    reaper.ask(&format!("os.waitpid({}, os.WNOHANG)", orphan.pid)) == "(0, 0)"
+                });
+                assert_eq!(reaper.ask(&place), orphan.ask(&place), "{name}");
+                orphan.send("os._exit(3)");
+                assert_eq!(
+                    reaper.ask("os.wait()"),
+                    format!("({}, {})", orphan.pid, 3 << 8),
+                    "{name}"
+                );
+            }
+        }
+    }
+    assert_eq!(reaper.ask("os.waitpid(-1, os.WNOHANG)"), "(0, 0)");
+}
+
+#[test]
+fn a_subreaper_gets_the_status_of_an_orphan_that_has_led_another() {
+    let it = Apart::new("orphan-leader");
+    let (mut reaper, mut child) = reaper_and_child(&it);
+    let leads = "setsid sh -c \"(while [ -e /proc/\\$\\$ ]; do sleep 0.01; done; sleep 0.1; exit 2) & exit 1\"";
+    for _ in 0..10 {
+        does(
+            &mut child,
+            &[&format!(
+                "os.system(r'(while [ -e /proc/$$ ]; do :; done; exec {leads}) &')"
+            )],
+        );
+        assert_eq!(reaper.ask("sorted(os.wait()[1] >> 8 for _ in range(2))"), "[1, 2]");
+    }
+    assert_eq!(reaper.ask("os.waitpid(-1, os.WNOHANG)"), "(0, 0)");
+}
+
+/// Forks a line of processes that each make one call, and ends them from below. Returns the child of the last.
+fn orphan_of(top: &mut Agent, calls: &[&str], name: &str) -> Agent {
+    let mut next = top.fork(&format!("{name}-{}", calls.len()));
+    let Some((call, rest)) = calls.split_first() else {
+        return next;
+    };
+    does(&mut next, &[call]);
+    let orphan = orphan_of(&mut next, rest, name);
+    next.send("os._exit(0)");
+    does(top, &["os.wait()"]);
+    orphan
+}
+
+#[test]
+fn a_child_that_arrives_during_the_freeze_of_its_parent_gets_no_death_signal() {
+    let options = Options {
+        rate_bits: Some(100_000_000),
+        ..Options::default()
+    };
+    let (lab, workshop) = (Lab::up("arriving-death", &options), Workshop::new("arriving-death"));
+    let mut top = Agent::start_detached(&lab, &workshop, "top");
+    let mut parent = top.fork("parent");
+    let mut child = fork_in_thread(&mut parent, &workshop, "child");
+    lab.move_process(child.pid, "n2");
+    does(
+        &mut child,
+        &["signal.pthread_sigmask(signal.SIG_BLOCK, [40]), ctypes.CDLL(None).prctl(1, 40, 0, 0, 0)"],
+    );
+    // Pages of a private file mapping that change after the plan travel in the freeze.
+    does(
+        &mut parent,
+        &[
+            "f = open('large', 'w+b'); f.truncate(40 << 20); m = mmap.mmap(f.fileno(), 0, mmap.MAP_PRIVATE)",
+            "threading.Thread(target=lambda: [m.__setitem__(slice(None), os.urandom(len(m))) for _ in iter(int, 1)]).start()",
+        ],
+    );
+    let is_stopped = format!("'State:\\tt' in open('/proc/{}/status').read()", parent.pid);
+    std::thread::scope(|scope| {
+        let moving = scope.spawn(|| lab.move_as(request(parent.pid, "n3")));
+        until("the parent is frozen", || {
+            moving.is_finished()
+                || top.ask(&format!("all(time.sleep(0.01) or {is_stopped} for _ in range(50))")) == "True"
+        });
+        let arrived = lab.move_as(request(child.pid, "n1"));
+        for outcome in [arrived, moving.join().unwrap()] {
+            assert!(
+                outcome.is_ok() || format!("{outcome:?}").contains("PR_SET_PDEATHSIG"),
+                "{outcome:?}"
+            );
+        }
+    });
+    assert_eq!(child.ask("signal.sigpending()"), "set()");
+}
+
+#[test]
+fn a_new_surrogate_at_home_has_the_control_groups_of_the_old_one() {
+    let group = Path::new("/sys/fs/cgroup/pids").join(format!("home-groups-{}", std::process::id()));
+    if !group.with_file_name("tasks").exists() {
+        return println!("NOT RUN: this machine has no control groups of version 1");
+    }
+    let it = Apart::new("home-groups");
+    let mut parent = it.agent("parent");
+    let mut child = parent.fork("child");
+    // Its surrogate cannot leave that namespace.
+    assert_eq!(child.ask("ctypes.CDLL(None).unshare(0x10000000)"), "0");
+    it.lab.move_process(child.pid, "n2");
+    std::fs::create_dir(&group).unwrap();
+    does(
+        &mut parent,
+        &[&format!("open({:?}, 'wb', 0).write(b'0')", group.join("cgroup.procs"))],
+    );
+    let moved = [(parent.pid, "n3"), (child.pid, "n1")].map(|(pid, node)| it.lab.move_as(request(pid, node)));
+    let groups = child.ask("open('/proc/self/cgroup').read()");
+    remove_group(&group);
+    assert!(
+        moved.iter().all(Result::is_ok) && !groups.contains("/home-groups-"),
+        "{moved:?} {groups}"
+    );
+}
+
+fn remove_group(group: &Path) {
+    for host in std::fs::read_to_string(group.join("cgroup.procs")).unwrap().lines() {
+        std::fs::write(group.with_file_name("cgroup.procs"), host).unwrap();
+    }
+    std::fs::remove_dir(group).unwrap();
 }

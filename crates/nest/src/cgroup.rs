@@ -148,9 +148,9 @@ pub(crate) fn of_process(pid: i32) -> Option<PathBuf> {
     ours.then(|| Path::new(mount).join(below.trim_start_matches('/')))
 }
 
-/// The groups of version 1 that init has and a process lacks. The arguments are the texts of their `/proc/PID/cgroup`.
-pub(crate) fn missing_old(own: &str, inits: &str) -> io::Result<Vec<(Hierarchy, PathBuf)>> {
-    let lacking = inits
+/// The groups of version 1 that another process has and this one lacks. The arguments are the texts of their `/proc/PID/cgroup`.
+pub(crate) fn missing_old(own: &str, others: &str) -> io::Result<Vec<(Hierarchy, PathBuf)>> {
+    let lacking = others
         .lines()
         .filter(|line| !line.starts_with("0::") && own.lines().all(|it| it != *line));
     let lacking = Vec::from_iter(lacking.filter_map(|line| line.split_once(':')?.1.split_once(":/")));

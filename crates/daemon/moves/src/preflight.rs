@@ -1,6 +1,6 @@
 //! Looks at processes while they run: which of them a move covers, and what is in its way here and at the destination.
 
-mod death_signals;
+pub(crate) mod death_signals;
 mod discovery;
 mod examination;
 mod outsider;

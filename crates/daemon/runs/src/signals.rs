@@ -7,7 +7,7 @@
 //! signal in place of its process. [`job_control`] keeps the stops and continuations of a process and
 //! of its surrogates consistent.
 
-mod death_signals;
+pub mod death_signals;
 mod groups;
 pub mod notified;
 pub mod orphans;

@@ -114,6 +114,13 @@ impl Nest {
         Ok(())
     }
 
+    /// Puts a task into the groups of version 1 that another has had. `others` is the text of that one's `/proc/PID/cgroup`.
+    pub fn join_old_groups(&self, host: i32, others: &str) -> io::Result<()> {
+        let _turn = lock(&self.0.regrouping);
+        let missing = cgroup::missing_old(&ProcDir::process(host).text("cgroup")?, others)?;
+        missing.iter().try_for_each(|(_, group)| cgroup::put(host, group))
+    }
+
     /// Makes the groups of a new program, and opens `cgroup.procs` of each.
     pub fn open_groups(&self, grouping: Grouping) -> io::Result<Vec<OwnedFd>> {
         let open = |group: &PathBuf| Ok(File::options().write(true).open(group.join("cgroup.procs"))?.into());

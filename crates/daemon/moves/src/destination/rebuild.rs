@@ -11,6 +11,7 @@ use crate::error::{ArrivalError, during, family_not_made, other};
 use crate::memory::arrivals::ArrivalRecord;
 use crate::parts::{Rebuilt, Sent};
 use crate::payload::{self, Frozen, FrozenProcess};
+use crate::preflight::death_signals::signalled_arrival;
 use crate::records::WaitingProcess;
 use dunlin_checkpoint::restore::{Blank, Load};
 use dunlin_checkpoint::verify;
@@ -162,6 +163,11 @@ impl Site {
         // Hold back news of its children until it has arrived.
         for blank in &self.blanks {
             destination.tasks.job_control.hold(blank.tracee.pid);
+        }
+        for (blank, (_, frozen)) in self.blanks.iter().zip(&*all) {
+            if let Some(found) = signalled_arrival(&destination.tasks, blank.tracee.host, &frozen.essence) {
+                return Err(Box::new(found).into());
+            }
         }
         let sharing = all.iter().filter(|(_, frozen)| !frozen.shared.is_empty());
         let sharing: Vec<_> = sharing.map(|(process, _)| process.target.pid).collect();

@@ -1,19 +1,22 @@
-//! Finds children that stay, and that the move of their parent would signal (PR_SET_PDEATHSIG).
+//! Finds children that stay or arrive, and that the move of their parent would signal (PR_SET_PDEATHSIG).
 //!
 //! The first thread of the parent lives on as its surrogate. So this concerns only the children of other threads.
 
 use crate::preflight::Preflight;
-use dunlin_nest::tasks::has_ended;
+use dunlin_nest::tasks::{has_ended, task};
 use dunlin_process::error::CaptureError;
 use dunlin_process::hint::Hint;
 use dunlin_process::image::Essence;
-use dunlin_process::obstacle::obstacle;
+use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::surroundings::{is_young, nest_pid};
 use dunlin_process::tracee::death_signal;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_runs::signals::death_signals::has_leaving_parent;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::Tasks;
+use dunlin_tasks::surrogates::registry::HiddenKind;
 
 /// The first such child of a member of the process set.
 pub(super) fn signalled_child(
@@ -39,6 +42,28 @@ impl Preflight {
     }
 }
 
+/// Reports an arriving process whose parent is just leaving. The signals of the process must be held already: a later freeze of
+/// the parent then finds the process.
+pub(crate) fn signalled_arrival(tasks: &Tasks, host: i32, essence: &Essence) -> Option<Obstacle> {
+    let signal = essence
+        .threads
+        .iter()
+        .map(|it| it.parent_death_signal)
+        .find(|it| *it != 0)?;
+    let own = task(host).filter(|it| has_leaving_parent(tasks, it))?;
+    let of_first_thread = ProcDir::process(own.parent_host).children_of_thread(own.parent_host);
+    if of_first_thread.is_ok_and(|all| all.contains(&host)) {
+        return None;
+    }
+    Some(passing(obstacle(
+        essence.lineage.pid,
+        "family",
+        format_args!("parent {}", own.parent),
+        format!("it is just leaving the destination, and its child would get signal {signal} (PR_SET_PDEATHSIG)"),
+        "try again when that move has ended",
+    )))
+}
+
 /// An init of 0.2.0 knows of no signal. `asks_all` finds one nevertheless, by a short stop of each child.
 fn find(
     preflight: &Preflight,
@@ -52,10 +77,22 @@ fn find(
     let mut staying = children.filter(|child| process_set.iter().all(|it| it.1 != *child) && !has_ended(*child));
     staying.find_map(|host| {
         let child = nest_pid(host);
-        if preflight.tasks.hidden.kind(child).is_some() {
+        let is_arriving = preflight.tasks.hidden.acts_as(child) == Some(HiddenKind::Blank);
+        if preflight.tasks.hidden.kind(child).is_some() && !is_arriving {
             return None;
         }
-        let is_moving = lock(&preflight.tasks.busy).contains_key(&child);
+        // Init hears of its signal only when it has its threads.
+        if is_arriving && preflight.tasks.job_control.is_held(child) {
+            let why = "it is just arriving, and may have asked for a signal at its parent's end (PR_SET_PDEATHSIG)";
+            return Some(passing(obstacle(
+                pid,
+                "family",
+                format!("child {child}"),
+                why,
+                "try again",
+            )));
+        }
+        let is_moving = is_arriving || lock(&preflight.tasks.busy).contains_key(&child);
         let ask = || {
             let answer = (!is_moving).then(|| death_signal::of(host))?;
             answer

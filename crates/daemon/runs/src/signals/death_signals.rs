@@ -4,10 +4,11 @@
 
 use super::Signals;
 use dunlin_nest::Response;
-use dunlin_nest::tasks::task;
+use dunlin_nest::tasks::{Task, task};
 use dunlin_process::tracee::injection::ERESTARTNOINTR;
 use dunlin_sys::inspect::{Sharing, shares};
 use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::Tasks;
 use dunlin_tasks::calls::Call;
 use dunlin_tasks::surrogates::registry::HiddenKind;
 use std::io;
@@ -23,20 +24,25 @@ pub(super) fn answer(signals: &Signals, call: &Call) -> io::Result<Response> {
     if shares((host, own.parent_host), Sharing::Memory).unwrap_or(false) {
         return Ok(Response::Continue);
     }
-    // An old copy without a keeper has its threads until its pages have left.
-    let is_old_copy = || {
-        matches!(
-            signals.tasks.hidden.acts_as(own.parent),
-            Some(HiddenKind::Departed | HiddenKind::Keeper)
-        ) && ProcDir::process(own.parent_host)
-            .status()
-            .is_ok_and(|it| it.threads > 1)
-    };
-    while signals.tasks.job_control.is_held(own.parent) || is_old_copy() {
+    while has_leaving_parent(&signals.tasks, &own) {
         if call.is_interrupted()? {
             return Ok(Response::Errno(ERESTARTNOINTR));
         }
         std::thread::sleep(PAUSE);
     }
     Ok(Response::Continue)
+}
+
+/// Whether a move may end the later threads of a task's parent, without another look at their children.
+pub fn has_leaving_parent(tasks: &Tasks, child: &Task) -> bool {
+    // An old copy without a keeper has its threads until its pages have left.
+    let is_old_copy = || {
+        matches!(
+            tasks.hidden.acts_as(child.parent),
+            Some(HiddenKind::Departed | HiddenKind::Keeper)
+        ) && ProcDir::process(child.parent_host)
+            .status()
+            .is_ok_and(|it| it.threads > 1)
+    };
+    tasks.job_control.is_held(child.parent) || is_old_copy()
 }

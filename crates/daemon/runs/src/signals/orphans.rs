@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -28,6 +28,9 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 struct Adopt {
     reaper: Pid,
     orphans: Vec<Orphan>,
+    /// The leaders of their groups and sessions that have no task on the sender's node, not even a zombie.
+    #[serde(default)]
+    absent_leaders: BTreeSet<Pid>,
 }
 
 request!(Adopt, "adopt", Reached);
@@ -134,12 +137,19 @@ pub fn announce(signals: &Signals, reaper: Pid) -> bool {
         is_surrogate: signals.tasks.hidden.is_surrogate(pid),
     });
     let mut orphans = Vec::from_iter(listed);
+    let absent_leaders = absent_leaders(signals, &orphans);
     orphans.extend(signals.tasks.child_ends.of(reaper).into_iter().map(|pid| Orphan {
         pid,
         place: None,
         is_surrogate: false,
     }));
-    let request = Adopt { reaper, orphans };
+    // Leaders come first, so that their members can join them.
+    orphans.sort_by_key(|it| it.place.map(|(group, session)| (session != it.pid, group != it.pid)));
+    let request = Adopt {
+        reaper,
+        orphans,
+        absent_leaders,
+    };
     let tell = || match signals.locator.locate(reaper) {
         Ok(Place::At(node)) => matches!(signals.tasks.peers.ask(node, &request), Ok(Reached::Done)),
         place => place.is_ok(),
@@ -151,12 +161,32 @@ pub fn announce(signals: &Signals, reaper: Pid) -> bool {
     is_told
 }
 
+/// Such a leader may have been an orphan itself. So this returns only when the reports of reaped children are taken in.
+fn absent_leaders(signals: &Signals, orphans: &[Orphan]) -> BTreeSet<Pid> {
+    let (nest, queues) = (&signals.tasks.nest, &signals.tasks.event_queues);
+    let mut leaders = BTreeSet::from_iter(orphans.iter().filter_map(|it| it.place).flat_map(<[Pid; 2]>::from));
+    leaders.retain(|pid| pid.0 > LAST_OWN_PID && matches!(nest.host_pid(*pid), Ok(None)));
+    let has_reports = || {
+        let mark = queues.mark(|mark| nest.tell(Vec::new(), mark));
+        mark.is_ok_and(|mark| queues.wait(&[], mark, Instant::now() + WAITS_AT_MOST))
+    };
+    match leaders.is_empty() || has_reports() {
+        true => leaders,
+        false => BTreeSet::new(),
+    }
+}
+
 fn adopt(signals: &Signals, request: &Adopt) -> io::Result<Reached> {
     let (Some(_), Some(host)) = (
         signals.locator.here(request.reaper)?,
         signals.tasks.nest.host_pid(request.reaper)?,
     ) else {
         return Ok(Reached::NotHere);
+    };
+    let has_ended = |pid| {
+        request.absent_leaders.contains(&pid)
+            && request.orphans.iter().all(|it| it.pid != pid)
+            && matches!(signals.locator.find(pid), Ok(Place::Ended { .. } | Place::Nowhere))
     };
     for &orphan in &request.orphans {
         let pid = orphan.pid;
@@ -166,7 +196,7 @@ fn adopt(signals: &Signals, request: &Adopt) -> io::Result<Reached> {
         if signals.tasks.hidden.kind(pid).is_none() && signals.tasks.nest.host_pid(pid)?.is_none() && is_new() {
             log(
                 "giving a subreaper an orphan",
-                ptrace::as_tracer("adopt", || signals.tasks.surrogates.adopt(host, orphan))?,
+                ptrace::as_tracer("adopt", || signals.tasks.surrogates.adopt(host, orphan, has_ended))?,
             );
         }
     }

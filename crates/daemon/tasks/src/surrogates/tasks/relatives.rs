@@ -27,7 +27,7 @@ use std::time::Instant;
 pub struct KnownRelatives {
     known: BTreeMap<Pid, Relative>,
     /// Surrogates that are needed only to make others, and end afterwards.
-    temporary: Vec<Pid>,
+    pub(super) temporary: Vec<Pid>,
     /// Surrogates that are subreapers until then, by their PIDs on the machine.
     subreapers: Vec<i32>,
     /// The controlling terminals of sessions.
@@ -247,7 +247,7 @@ impl Surrogates {
     }
 
     /// Makes a child of a surrogate that ends when it has a child itself.
-    fn make_intermediate(&self, maker: i32, relatives: &mut KnownRelatives) -> io::Result<i32> {
+    pub(super) fn make_intermediate(&self, maker: i32, relatives: &mut KnownRelatives) -> io::Result<i32> {
         let options = ChildOptions {
             group: Group::Inherited,
             is_sibling: false,

@@ -203,14 +203,20 @@ impl Surrogates {
         make: impl FnOnce() -> io::Result<i32>,
     ) -> io::Result<i32> {
         let pid = relative.pid;
+        let groups = ProcDir::process(host).text("cgroup")?;
         // Do not mark it as `Leaving`: a late report of its end must not be taken for the end of the new one.
         self.hidden.insert(pid, HiddenKind::Blank);
         self.nest.unregister_surrogate(pid)?;
         kill(host, Signal::KILL)?;
         self.await_gone(pid, TASK_TIMEOUT)?;
         let made = make();
-        if made.is_err() {
-            self.make_anywhere(relative);
+        match made {
+            // Its maker may have entered other groups since the fork.
+            Ok(new) => log(
+                "keeping the control groups of a surrogate",
+                self.nest.join_old_groups(new, &groups),
+            ),
+            Err(_) => self.make_anywhere(relative),
         }
         self.hidden.insert(pid, kind);
 
