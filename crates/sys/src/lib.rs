@@ -10,6 +10,7 @@ mod arena;
 pub mod batch;
 pub mod blocked_readers;
 pub mod bpf;
+pub mod cached_path;
 pub mod cgroup;
 pub mod confinement;
 pub mod continuation;

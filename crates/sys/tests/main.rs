@@ -1,6 +1,7 @@
 //! Tests of the system call wrappers on the real kernel, as root.
 
 mod blocked_readers;
+mod cached_path;
 mod callers;
 mod confinement;
 mod lending;

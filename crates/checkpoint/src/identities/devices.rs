@@ -100,8 +100,8 @@ pub(super) fn read(dir: &ProcDir) -> io::Result<FileSystems> {
 fn top_of(dir: &ProcDir, point: &[u8]) -> Option<Numbers> {
     let how = OFlags::PATH | OFlags::CLOEXEC;
     let root = fs::open(dir.path("root"), how, Mode::empty()).ok()?;
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS | ResolveFlags::CACHED;
-    let top = fs::openat2(root, relative(point), how, Mode::empty(), resolve).ok()?;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+    let top = dunlin_sys::cached_path::open(root, relative(point), OFlags::empty(), resolve).ok()?;
     identify(proc_fd(&top))
 }
 

@@ -14,9 +14,12 @@ use dunlin_sys::ptrace::{Registers, Stopped, TraceError, escort};
 use dunlin_sys::restart::{ERESTARTNOINTR, ERESTARTSYS};
 use dunlin_sys::seccomp;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// SIGCHLD, SIGCONT, SIGURG and SIGWINCH.
@@ -85,12 +88,13 @@ fn may_block_opening(dir: &ProcDir, memory: &File, address: u64) -> io::Result<b
     let length = path[..read].iter().position(|byte| *byte == 0);
     path.truncate(length.ok_or(io::ErrorKind::InvalidData)?);
     let (start, resolve) = match path.starts_with(b"/") {
-        true => ("root", ResolveFlags::CACHED | ResolveFlags::IN_ROOT),
-        false => ("cwd", ResolveFlags::CACHED),
+        true => ("root", ResolveFlags::IN_ROOT),
+        false => ("cwd", ResolveFlags::empty()),
     };
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let start = rustix::fs::open(dir.path(start), flags, Mode::empty())?;
-    let Ok(file) = rustix::fs::openat2(start, path, flags | OFlags::NOFOLLOW, Mode::empty(), resolve) else {
+    let path = PathBuf::from(OsString::from_vec(path));
+    let Ok(file) = dunlin_sys::cached_path::open(start, &path, OFlags::NOFOLLOW, resolve) else {
         return Ok(false);
     };
     let cached = rustix::fs::AtFlags::EMPTY_PATH | rustix::fs::AtFlags::STATX_DONT_SYNC;
