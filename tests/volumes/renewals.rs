@@ -211,3 +211,34 @@ fn named_pipes_return_with_the_state_of_each_end() {
         );
     }
 }
+
+#[test]
+fn nobody_goes_on_waiting_at_a_named_pipe_of_the_view() {
+    let (lab, workshop) = (
+        Lab::up("plain-opener", &Options::default()),
+        Workshop::new("plain-opener"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = resident(&lab, &workshop);
+    does(&mut it, &["os.mkfifo('own'); os.mkfifo('other'); pin()"]);
+    move_with_volume(&lab, it.pid, "n2");
+    let (mut other, _run) = Agent::start_on(&lab, "n2", &workshop, "other");
+    for (reader, name) in [(&mut it, "own"), (&mut other, "other")] {
+        let read =
+            format!("got = []; reads = threading.Thread(target=lambda: got.append(open('{DATA}/{name}').read()))");
+        does(reader, &["import threading", &read, "reads.start()"]);
+        until("it waits", || {
+            reader.ask("open(f'/proc/self/task/{reads.native_id}/wchan').read() in ('wait_for_partner', 'fifo_open')")
+                == "True"
+        });
+    }
+    does(&mut it, &["unpin()"]);
+    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
+    let why = format!("process {} uses the view, and has a named pipe open", other.pid);
+    until("the return is put off", || log().contains(&why));
+    shell(&lab, "n2", &format!("printf first >{DATA}/other"));
+    assert_eq!(other.ask("reads.join() or got"), "['first']");
+    until_plain(&mut it);
+    shell(&lab, "n2", &format!("printf second >{DATA}/own"));
+    assert_eq!(it.ask("reads.join() or got"), "['second']");
+}

@@ -13,6 +13,7 @@ use dunlin_sys::procfs::fdinfo::{FdInfo, LockKind};
 use dunlin_sys::procfs::maps::{self, Mapping, VmFlags};
 use dunlin_sys::procfs::mounts::MountInfo;
 use dunlin_sys::socket::unix_name::file_of;
+use dunlin_sys::stall::unless_stalled;
 use dunlin_sys::stat_shim::SWITCHED_OFF;
 use dunlin_sys::{nr, poll};
 use rustix::event::PollFlags;
@@ -310,8 +311,9 @@ impl<'a> Search<'a> {
         };
         let how = OFlags::PATH | OFlags::CLOEXEC;
         let start = fs::open(dir.path(&start), how, Mode::empty()).ok()?;
-        // No file server of a user is asked.
-        let pipe = fs::openat2(start, path, how, Mode::empty(), resolve | ResolveFlags::CACHED).ok()?;
+        // A view caches no names, and the path may lead to a file server of a user.
+        let path = path.to_owned();
+        let pipe = unless_stalled(thread, move || fs::openat2(start, path, how, Mode::empty(), resolve))?.ok()?;
         self.held(proc_fd(&pipe))
     }
 
@@ -353,12 +355,10 @@ impl<'a> Search<'a> {
                 obstacle = Some(LOST);
             }
         }
-        if dir
-            .threads()
-            .ok()?
-            .into_iter()
-            .any(|it| self.awaits_pipe(host, it).is_some())
-        {
+        // A stop ends that wait. The call then starts again, and finds the plain directory if the process is a user without it too.
+        let may_wait = is_view && (self.is_member(host) || self.held(dir.path("cwd")).is_some());
+        let awaits_pipe = |thread| self.awaits_pipe(host, thread).is_some();
+        if !may_wait && dir.threads().ok()?.into_iter().any(awaits_pipe) {
             obstacle = Some("has a named pipe open there");
         }
         // A private mapping of the plain directory shows the same pages as the server's files. Those of a container are its code.
