@@ -1,6 +1,6 @@
 //! Descriptions that stay on their node for a lease or a lock.
 
-use super::{Apart, does};
+use super::{Apart, OWN, does};
 use crate::support::commands::must;
 use crate::support::until;
 
@@ -70,4 +70,22 @@ fn a_shared_lock_file_admits_nobody_in_moves_and_leaves_a_drained_node() {
     assert!(!is_free());
     does(&mut holder, &["fcntl.flock(file, fcntl.LOCK_UN)"]);
     assert!(is_free());
+}
+
+#[test]
+fn a_lease_that_other_nodes_would_not_break_is_refused() {
+    let it = Apart::new("lease-refused");
+    let [mut holder, owner] = ["holder", "owner"].map(|name| it.agent(name));
+    it.at_home("mkdir data; touch file data/file");
+    must(
+        &it.lab,
+        &["volumes", "add", &owner.pid.to_string(), &format!("{OWN}/data")],
+    );
+    let lease = |name| format!("with open('{name}') as file: fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)");
+    does(&mut holder, &[&lease("file")]);
+    it.lab.move_process(holder.pid, "n2");
+    for name in ["file", "data/file"] {
+        let answer = holder.ask(&lease(name));
+        assert!(answer.contains("Invalid argument"), "{name}: {answer}");
+    }
 }

@@ -6,6 +6,14 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 /// The signal that the process gets when somebody waits for one of its leases.
 pub const SIGNAL: i32 = libc::SIGIO;
 
+/// The command of fcntl(2) that takes and ends them.
+pub const COMMAND: i32 = libc::F_SETLEASE;
+
+/// Whether a call of fcntl(2) with this command and argument asks for a lease.
+pub fn is_asked_by(command: u64, argument: u64) -> bool {
+    command as i32 == COMMAND && [libc::F_RDLCK, libc::F_WRLCK].contains(&(argument as i32))
+}
+
 fn fcntl(file: BorrowedFd<'_>, command: i32, argument: i32) -> Result<i64, Errno> {
     // SAFETY: numbers only.
     check(unsafe { libc::fcntl(file.as_raw_fd(), command, argument) }.into())

@@ -285,6 +285,7 @@ impl Filter {
         p.place(Label::Fcntl);
         p.load(ARG1_LOW);
         p.jump_if(JUMP_EQ, F_NOTIFY, Label::InvalidArgument);
+        p.jump_if(JUMP_EQ, libc::F_SETLEASE as u32, Label::Notify);
         p.jump_if(JUMP_EQ, libc::F_OFD_GETLK as u32, Label::TestLock);
         p.jump_unless(JUMP_EQ, libc::F_GETLK as u32, Label::AllowResidue);
         p.place(Label::TestLock);

@@ -1,17 +1,22 @@
 //! Answers F_GETLK if the holder is on another node. The kernel would name the PID 0 or -1, and kill(2) of either hits others.
+//!
+//! Also refuses a lease that the processes of other nodes would not break. FUSE does not report F_SETLEASE.
 
 use crate::roots::FileRoots;
-use dunlin_files::control::{Fulfilled, Order};
+use dunlin_files::control::{Fulfilled, IDENTIFY, Order, SHARES_OFFSET};
 use dunlin_files::mount::handle_of;
 use dunlin_files::wire::RangeLock;
 use dunlin_nest::{Nest, Response};
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_sys::description_locks::marks::Mark;
 use dunlin_sys::description_locks::{Query, Range};
+use dunlin_sys::fdcalls::ask_words;
+use dunlin_sys::leases;
 use dunlin_sys::seccomp::Answerer;
 use dunlin_tasks::calls::{Call, Handler};
 use dunlin_tasks::processes::NamespaceKind;
 use rustix::fs::{Mode, OFlags, fcntl_getfl, openat};
+use rustix::io::Errno;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -23,9 +28,23 @@ pub fn handler(nest: &Nest, roots: &Arc<FileRoots>) -> io::Result<Handler> {
     Ok(Handler::of(Answerer::Locks, &part, |part, call| {
         let roots = part.0.clone();
         call.answer_by(Response::Continue, move |call| {
-            answer(&roots, call).unwrap_or(Response::Continue)
+            let response = match leases::is_asked_by(call.number(1), call.number(2)) {
+                true => refuse_lease(&roots, call),
+                false => answer(&roots, call),
+            };
+            response.unwrap_or(Response::Continue)
         });
     }))
+}
+
+/// EINVAL is the error of a file system without leases.
+fn refuse_lease(roots: &Arc<FileRoots>, call: &Call) -> Option<Response> {
+    let file = call.descriptor(0).ok()?;
+    let (device, _) = identify(proc_fd(&file))?;
+    roots.served_devices().iter().find(|it| it.1 == device)?;
+    // The view passes on the lease of a description that has stayed on its node. A move sets that on a blank handle.
+    let [_, opening, bits] = ask_words(file.as_fd(), IDENTIFY).ok()?;
+    (opening != 0 && bits & SHARES_OFFSET == 0).then_some(Response::Errno(Errno::INVAL.raw_os_error()))
 }
 
 /// `None` leaves the call to the kernel.

@@ -13,11 +13,12 @@ use super::store::Views;
 use super::users::{Kind, Users};
 use crate::mqueue::may_be_stand_in;
 use crate::shm;
-use crate::store::PAGING_KIND;
+use crate::store::{PAGING_KIND, VIEW_KIND, VOLUME_KIND};
 use dunlin_proto::ids::LAST_OWN_PID;
 use dunlin_sys::description_locks::marks;
 use dunlin_sys::ipc::listing::ListQuery;
 use dunlin_sys::ipc::operation::Operation;
+use dunlin_sys::leases;
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
@@ -128,6 +129,12 @@ impl Gate {
             }
             Route::IfInView => !self.views.may_have(tid),
             Route::IfProxy => !(self.views.may_have(tid) && is_pipe(tid, call.args[0] as i32)),
+            // A process outside a view can have received a descriptor of one.
+            Route::IfLockedElsewhere if leases::is_asked_by(call.args[1], call.args[2]) => {
+                !((self.views.has(VIEW_KIND) || self.views.has(VOLUME_KIND))
+                    && marks::concern(tid, call.args[0] as i32, true))
+            }
+            Route::IfLockedElsewhere if call.args[1] as i32 == leases::COMMAND => true,
             Route::IfLockedElsewhere => !marks::concern(tid, call.args[0] as i32, self.views.may_have(tid)),
             Route::IfServed => {
                 !self.views.may_serve(tid) || call.number() == nr::SYNCFS && is_on_disk(tid, call.args[0] as i32)

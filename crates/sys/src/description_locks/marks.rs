@@ -41,7 +41,7 @@ impl Mark {
     }
 }
 
-/// For init: whether the daemon is to answer the F_GETLK of a thread's descriptor. No file server is asked.
+/// For init: whether the daemon is to answer the F_GETLK or F_SETLEASE of a thread's descriptor. No file server is asked.
 pub fn concern(tid: i32, number: i32, may_be_in_view: bool) -> bool {
     static OWN: LazyLock<Option<OwnedFd>> =
         LazyLock::new(|| open(format!("/proc/{PLACE}"), OFlags::CLOEXEC, Mode::empty()).ok());

@@ -3,7 +3,7 @@
 //! A filter cannot be changed, so a new row or [`Test`] takes effect only in a new nest. The daemon may meet the filter and
 //! the init of an earlier version.
 
-use super::ARCH_I386;
+use super::{ARCH_I386, FCNTL};
 use crate::ipc::ObjectKind::{self, Memory, Queue, Semaphores};
 
 /// A system call that the filter may notify.
@@ -55,7 +55,7 @@ pub(super) enum Test {
     Family,
     /// Unless it has the [mark](crate::vmcopy::OWN_CALL) of dunlin's own copies.
     Unmarked,
-    /// It is F_GETLK or F_OFD_GETLK.
+    /// It is F_GETLK, F_OFD_GETLK or F_SETLEASE. Only the last is notified at the 32-bit entry too.
     TestsLock,
 }
 
@@ -90,7 +90,7 @@ pub enum Route {
     IfProxy,
     /// Passes it on if it may concern the files of a view or a volume.
     IfServed,
-    /// Passes it on if a process of another node may have a record lock of its file.
+    /// Passes it on if a process of another node may have a record lock of its file, or could open it past a lease.
     IfLockedElsewhere,
     /// Passes it on. Advice that [hides pages](super::HIDING_ADVICE) is passed on only while this node awaits some.
     IfPaging,
@@ -136,7 +136,7 @@ pub enum Answerer {
     Copies,
     /// For sync(2) and syncfs(2), of which FUSE tells its server nothing.
     Syncs,
-    /// For F_GETLK, by which the kernel names only its own tasks.
+    /// For F_GETLK and F_SETLEASE, for which the kernel knows only its own tasks.
     Locks,
 }
 
@@ -217,6 +217,7 @@ impl Notified {
     /// The row of the call that has the number `nr` at the entry `arch`.
     pub fn at(arch: u32, nr: i32) -> Option<&'static Notified> {
         match arch {
+            ARCH_I386 if FCNTL.1.contains(&(nr as u32)) => Notified::of(libc::SYS_fcntl),
             ARCH_I386 => NOTIFIED.iter().find(|call| call.narrow == Some(nr as u32)),
             _ => Notified::of(nr.into()),
         }

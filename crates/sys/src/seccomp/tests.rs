@@ -150,6 +150,8 @@ fn watching_a_directory_by_signals_is_refused() {
     for (arch, nr) in calls {
         assert_eq!(run(arch, nr, notify).0, RET_EINVAL);
         assert_eq!(run(arch, nr, [3, 2, 0, 0, 0, 0]).0, RET_ALLOW);
+        assert_eq!(run(arch, nr, [3, libc::F_SETLEASE as u64, 0, 0, 0, 0]).0, RET_NOTIFY);
+        assert_eq!(Notified::at(arch, nr as i32).unwrap().number, libc::SYS_fcntl);
     }
 }
 
