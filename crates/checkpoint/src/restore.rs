@@ -290,6 +290,7 @@ impl Blank {
             traits::correct(self, essence, kit)?;
         }
         steps::mark("correcting traits");
+        mappings::keep_locks(self, &essence.locked_mappings, kit)?;
         for run in &essence.file_pages {
             self.write_file_pages(run)?;
         }

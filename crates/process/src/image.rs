@@ -437,6 +437,9 @@ pub struct Essence {
     /// The numbers of the mapped files of its file root that a process which stays uses too.
     #[serde(default)]
     pub used_by_others: Vec<u64>,
+    /// The first addresses of the mappings that keep a lock, each with a descriptor of its open file description.
+    #[serde(default)]
+    pub locked_mappings: Vec<(u64, i32)>,
     /// The mappings that have protection keys.
     #[serde(default)]
     pub keyed: Vec<crate::memory::protection::KeyedRange>,

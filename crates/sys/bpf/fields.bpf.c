@@ -154,6 +154,19 @@ int locked_mappings(struct visit *visit)
   return 0;
 }
 
+SEC("iter/task_vma")
+int mapped_files(struct visit *visit)
+{
+  __u64 area = visit->area;
+  if (!area)
+    return 0;
+  __u64 file = POINTER(area, AREA_FILE);
+  __u64 row[2] = {POINTER(area, AREA_START), tag(file)};
+  if (file)
+    seq_write(*visit->meta, row, sizeof row);
+  return 0;
+}
+
 /* struct bpf_iter__task_file. */
 struct file_visit {
   void **meta;

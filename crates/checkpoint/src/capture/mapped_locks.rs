@@ -1,5 +1,8 @@
 //! Finds a lock whose descriptor is closed, and which only a mapping keeps. Linux gives no access to such a description.
+//!
+//! Also finds the mappings that would keep a lock after a later close(2).
 
+use dunlin_process::descriptors::glimpse::Glimpse;
 use dunlin_process::obstacle;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
@@ -10,6 +13,7 @@ use dunlin_sys::holders::{self, LockedMapping};
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, parse_held};
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use dunlin_sys::procfs::{self, ProcDir};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
@@ -40,6 +44,55 @@ pub(super) fn look_again(
     let locked = holders::locked_mappings(host).unwrap_or_default();
     let found = find_native(host, &locked, listing, around)?.or_else(|| find_in_views(host, listing, around));
     Ok(found.map(|mapping| refused(pid, mapping)))
+}
+
+/// See [`Essence::locked_mappings`](dunlin_process::image::Essence::locked_mappings). This makes no system call unless a
+/// descriptor has the inode number of a mapping.
+pub(super) fn with_descriptors(
+    host: i32,
+    listing: &[(Mapping, VmFlags)],
+    glimpses: &[Glimpse],
+    around: &Surroundings<'_>,
+) -> Vec<(u64, i32)> {
+    let (dir, root) = (ProcDir::process(host), around.files.file_root());
+    let root = root.filter(|it| it.view().is_some() || it.has_volumes());
+    let mapped = LazyCell::new(|| BTreeMap::from_iter(files_of(listing, |_| true).map(|it| (it.inode, it))));
+    let mut locked_nodes = BTreeMap::new();
+    let mut is_locked_in_view = |glimpse: &Glimpse| {
+        let (root, mapping) = (root?, mapped.get(&glimpse.inode()?)?);
+        let device = rustix::fs::makedev(mapping.device.0, mapping.device.1);
+        (root.is_view(device) || root.volume_of(device, &mapping.name).is_some()).then_some(())?;
+        let link = dir.path(&format!("fd/{}", glimpse.number));
+        let of_view = locked_nodes
+            .entry(device)
+            .or_insert_with(|| served::numbers(&link, LOCKED_NODES));
+        of_view
+            .as_ref()
+            .is_none_or(|all| all.contains(&mapping.inode))
+            .then_some(())?;
+        let handle = served::handle_of(take_descriptor(host, glimpse.number).ok()?.as_fd()).ok()?;
+        Some(served::numbers(&link, LOCKED_HANDLES)?.contains(&handle))
+    };
+    let is_locked = |glimpse: &&Glimpse| {
+        let is_of_description = |it: &Lock| matches!(it.kind, LockKind::Flock | LockKind::OpenFile);
+        match glimpse.info.locks.iter().any(is_of_description) {
+            true => glimpse.inode().is_some_and(|it| mapped.contains_key(&it)),
+            false => is_locked_in_view(glimpse) == Some(true),
+        }
+    };
+    let tag = |number| holders::description_tag(take_descriptor(host, number).ok()?.as_fd());
+    let locked = BTreeMap::from_iter(
+        glimpses
+            .iter()
+            .filter(is_locked)
+            .filter_map(|it| Some((tag(it.number)?, it.number))),
+    );
+    let all = (!locked.is_empty())
+        .then(|| holders::mapped_descriptions(host))
+        .flatten();
+    let each = all.into_iter().flatten();
+    each.filter_map(|(start, tag)| Some((start, *locked.get(&tag)?)))
+        .collect()
 }
 
 /// Searches only for the files that have too many locks for the kernel's help.

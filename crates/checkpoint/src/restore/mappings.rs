@@ -8,6 +8,7 @@ mod clear;
 mod correct;
 mod demand;
 mod forked;
+mod locked;
 mod origin;
 mod properties;
 mod segments;
@@ -16,6 +17,7 @@ pub use clear::clear;
 pub use correct::{Remade, correct_all, drop_pages};
 pub use demand::{demand, demanded, registered, userfaultfds};
 pub use forked::{Forked, inherit};
+pub use locked::keep_locks;
 pub use origin::map_origin;
 pub use properties::{describe, guard, lock_later_ones, seal};
 

@@ -108,6 +108,7 @@ struct Readers {
     file_field: io::Result<OwnedFd>,
     raw_mappings: io::Result<OwnedFd>,
     locked_mappings: io::Result<OwnedFd>,
+    mapped_files: io::Result<OwnedFd>,
     table_entries: io::Result<OwnedFd>,
     /// Since Linux 6.13, a file stores its references less one.
     unstored_references: u32,
@@ -160,6 +161,7 @@ impl Readers {
             file_field: program("file_field", RAW_TRACEPOINT, (0, 0)),
             raw_mappings: iterator("raw_mappings", "bpf_iter_task_vma"),
             locked_mappings: iterator("locked_mappings", "bpf_iter_task_vma"),
+            mapped_files: iterator("mapped_files", "bpf_iter_task_vma"),
             table_entries: iterator("table_entries", "bpf_iter_task_file"),
             unstored_references: types.offset("file.f_ref").is_some().into(),
         })
@@ -270,6 +272,16 @@ pub(crate) fn locked_mappings(process: i32) -> io::Result<Vec<LockedMapping>> {
         is_certain: verdict == LOCKED,
     };
     Ok(rows.map(|row| parse(row.map(u64::from_ne_bytes))).collect())
+}
+
+/// The first address of each mapping of a file, with the tag of its description.
+pub(crate) fn mapped_files(process: i32) -> io::Result<Vec<(u64, u32)>> {
+    let bytes = iterate(&loaded(&READERS)?.mapped_files, process, 2)?;
+    let rows = bytes.as_chunks::<8>().0.as_chunks::<2>().0.iter();
+    Ok(rows
+        .map(|row| row.map(u64::from_ne_bytes))
+        .map(|[start, tag]| (start, tag as u32))
+        .collect())
 }
 
 /// All mappings of a process. Unlike `smaps`, this walks no page table.

@@ -102,6 +102,12 @@ pub fn locked_mappings(process: i32) -> Option<Vec<LockedMapping>> {
     fields::locked_mappings(process).ok()
 }
 
+/// The first address of each mapping of a file in a process, with its [description](description_tag).
+pub fn mapped_descriptions(process: i32) -> Option<Vec<(u64, u32)>> {
+    prepare().ok()?;
+    fields::mapped_files(process).ok()
+}
+
 /// Whether any process maps a file. A mapping on overlayfs, or with FUSE passthrough, counts only at the file below.
 pub fn is_mapped(file: BorrowedFd<'_>) -> Option<bool> {
     match i64::from(read(file, Field::Magic)?) {

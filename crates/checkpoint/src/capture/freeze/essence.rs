@@ -9,7 +9,7 @@ mod tasks;
 
 use crate::capture::freeze::Frozen;
 use crate::capture::traits::Tunables;
-use crate::capture::{Run, Source, demanded, mapped, read_traits, relatives, shared};
+use crate::capture::{Run, Source, demanded, mapped, mapped_locks, read_traits, relatives, shared};
 use dunlin_process::confinement::landlock;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
@@ -187,6 +187,7 @@ impl Frozen {
             objects,
             adjustments,
             used_by_others,
+            locked_mappings: mapped_locks::with_descriptors(host, &self.source.listing, &self.source.glimpses, around),
             keyed,
             ldt: match dunlin_process::settings::PROCESS.has_segments(&traits.settings) {
                 true => ldt::read(self.leader()?, &self.source.foothold.arena)?,
