@@ -47,6 +47,26 @@ fn masks_follow_the_renames_of_another_node_and_outlast_those_of_the_sandbox() {
 }
 
 #[test]
+fn a_mount_follows_a_rename_that_comes_at_once() {
+    let (it, mut agent) = enclosed("fresh-mount", &[], "unshare -m");
+    let mut home = it.agent("home");
+    must(&it.lab, &["move", &agent.pid.to_string(), "n2"]);
+    // The daemon's own look comes between the mount and the rename in few rounds.
+    for round in 0..4 {
+        let mount = "assert libc.mount(b'x', b'old/point', b'tmpfs', 0, None) == 0; os.mkdir('old/point/inside')";
+        does(&mut agent, &["os.makedirs('old/point')", mount]);
+        does(&mut home, &[&format!("os.rename('old', 'new{round}')")]);
+        until("the old name is gone", || {
+            agent.ask("os.stat('old')").starts_with("FileNotFound")
+        });
+        assert_eq!(
+            settled(&mut agent, &format!("os.listdir('new{round}/point')")),
+            "['inside']"
+        );
+    }
+}
+
+#[test]
 fn a_move_follows_no_link_that_a_sandbox_has_planted_in_proc() {
     let narrow = NARROW.replace("--proc /proc", "--proc /real --symlink $O/roots /proc/self/loginuid");
     let login = "sh -c 'echo kept >roots; echo 1234 >/proc/self/loginuid; exec \"$@\"' -";

@@ -49,15 +49,7 @@ fn a_mapping_of_a_cached_file_sees_later_writers() {
     it.at_home("printf 0 >memory/file");
     it.lab.move_process(reader.pid, "n2");
     it.lab.move_process(writer.pid, "n3");
-    until("the handle is cached", || {
-        does(
-            &mut reader,
-            &["file = open('memory/file'); os.pread(file.fileno(), 1, 0)"],
-        );
-        // cachestat(2).
-        reader.ask("ctypes.CDLL(None).syscall(451, file.fileno(), bytes(16), out := (ctypes.c_long * 5)(), 0), out[0]")
-            == "(0, 1)"
-    });
+    open_cached(&mut reader, "memory/file");
     does(
         &mut reader,
         &["pages = mmap.mmap(file.fileno(), 1, prot=mmap.PROT_READ); pages[0]"],
@@ -68,6 +60,49 @@ fn a_mapping_of_a_cached_file_sees_later_writers() {
     }
     it.at_home("printf 4 1<>memory/file");
     until("it sees the write at home", || reader.ask("pages[:]") == "b'4'");
+}
+
+/// Has an agent open a file as `file` until its handle is cached.
+fn open_cached(agent: &mut Agent, path: &str) {
+    until("the handle is cached", || {
+        does(
+            agent,
+            &[&format!("file = open('{path}'); os.pread(file.fileno(), 1, 0)")],
+        );
+        // cachestat(2).
+        agent.ask("ctypes.CDLL(None).syscall(451, file.fileno(), bytes(16), out := (ctypes.c_long * 5)(), 0), out[0]")
+            == "(0, 1)"
+    });
+}
+
+#[test]
+fn a_mapping_of_an_installed_file_sees_later_writers() {
+    let it = Apart::new("cache-installed-mapped");
+    let mut reader = it.agent("reader");
+    it.at_home(
+        "mount -t tmpfs tmpfs /usr/local/share; printf 0 >/usr/local/share/file; chmod 644 /usr/local/share/file",
+    );
+    it.lab.move_process(reader.pid, "n2");
+    open_cached(&mut reader, "/usr/local/share/file");
+    does(
+        &mut reader,
+        &["pages = mmap.mmap(file.fileno(), 1, prot=mmap.PROT_READ); pages[0]"],
+    );
+    it.at_home("printf 1 1<>/usr/local/share/file");
+    until("it sees the write", || reader.ask("pages[:]") == "b'1'");
+}
+
+#[test]
+fn sendfile_reaches_what_is_appended_to_a_cached_file() {
+    let it = with_memory("cache-sendfile");
+    let mut reader = it.agent("reader");
+    it.at_home("printf 0 >memory/file");
+    it.lab.move_process(reader.pid, "n2");
+    open_cached(&mut reader, "memory/file");
+    it.at_home("printf 12 >>memory/file");
+    until("it sends the new bytes", || {
+        reader.ask("os.sendfile(os.open('/dev/null', os.O_WRONLY), file.fileno(), 1, 9)") == "2"
+    });
 }
 
 #[test]

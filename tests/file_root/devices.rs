@@ -38,17 +38,21 @@ fn programs_stop_at_the_mounts_of_their_first_node() {
     does(&mut first, &[&map("renamed"), "renamed[0]", "top[0] = 7"]);
     assert_eq!(first.ask("renamed[0]"), "7");
 
-    // Beside a sandbox, the view makes no mount.
+    // Beside a sandbox, the view makes no mount. Those that the sandbox has too would follow a rename.
     does(
         &mut first,
-        &["os.popen('exec unshare -m sh -c \"echo; exec sleep infinity\"').readline()"],
+        &["os.popen('exec unshare -m sh -c \"umount -l renamed/a renamed/b; echo; exec sleep infinity\"').readline()"],
     );
+    does(&mut first, &["untouched = open('renamed/b/later', 'w+b')"]);
     it.at_home("mv renamed lost");
     until("the mount is lost", || {
         first.ask("os.path.exists('renamed')") == "False"
     });
-    let opened = first.ask("open('lost/b/file', 'r+b')");
-    assert!(opened.contains("busy"), "{opened}");
+    for name in ["file", "later"] {
+        let opened = first.ask(&format!("open('lost/b/{name}', 'r+b')"));
+        assert!(opened.contains("busy"), "{name}: {opened}");
+    }
+    does(&mut first, &["untouched.close(); os.remove('lost/b/later')"]);
     does(&mut first, &["os.system('rm -rf --one-file-system lost 2>/dev/null')"]);
     assert_eq!(it.at_home("find lost -type f"), "lost/b/file\n");
 }

@@ -250,3 +250,43 @@ fn a_lock_that_only_a_mapping_keeps_is_refused() {
     let refusal = format!("{:?}", it.lab.move_as(request(moved.pid, "n3")));
     assert!(refusal.contains("a lock whose descriptor is closed"), "{refusal}");
 }
+
+#[test]
+fn a_mapping_keeps_the_lock_of_a_descriptor_that_is_closed_after_a_move() {
+    let it = Apart::new("root-mapped-lock");
+    let [mut holder, mut rival] = ["holder", "rival"].map(|name| it.agent(name));
+    // A mapping on overlayfs keeps no lock.
+    it.at_home("mkdir memory; mount -t tmpfs tmpfs memory; printf old >memory/file");
+    does(
+        &mut holder,
+        &["libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p"],
+    );
+    let takes = "with open('memory/file') as file: fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)";
+    for (route, kind) in [
+        (&["n2"][..], "PRIVATE"),
+        (&["n3"], "SHARED"),
+        (&["n2", "n1"], "PRIVATE"),
+    ] {
+        does(
+            &mut holder,
+            &[
+                "file = open('memory/file', 'r+b'); fcntl.flock(file, fcntl.LOCK_EX)",
+                &format!("start = ctypes.c_void_p(libc.mmap(None, 3, 3, mmap.MAP_{kind}, file.fileno(), None))"),
+                &format!("ctypes.memmove(start, b'{kind}', 3)"),
+            ],
+        );
+        route.iter().for_each(|node| _ = it.lab.move_process(holder.pid, node));
+        does(&mut holder, &["file.close()"]);
+        assert_eq!(holder.ask("ctypes.string_at(start, 3)"), format!("b'{}'", &kind[..3]));
+        let refusal = format!("{:?}", it.lab.can_move(holder.pid, None));
+        assert!(
+            refusal.contains("a lock whose descriptor is closed"),
+            "{route:?}: {refusal}"
+        );
+        assert!(rival.ask(takes).starts_with("BlockingIOError"), "{route:?}");
+        does(&mut holder, &["libc.munmap(start, 3)"]);
+        until("the lock has ended with the mapping", || {
+            !rival.ask(takes).contains("Error")
+        });
+    }
+}

@@ -167,3 +167,66 @@ fn a_killed_service_ends() {
     service.kill();
     until("the service has ended", || !service.is_alive());
 }
+
+#[test]
+fn a_passed_directory_or_cached_file_keeps_one_offset() {
+    let it = Apart::new("offset-passed");
+    let mut parent = it.agent("parent");
+    it.at_home("mkdir memory; mount -t tmpfs tmpfs memory; cd memory; printf 0123456789 >file; touch a b c d e f");
+    does(
+        &mut parent,
+        &[
+            "a, b = socket.socketpair(); libc, room = ctypes.CDLL(None), ctypes.create_string_buffer(24)",
+            // getdents64(2) with room for one entry.
+            "entry = lambda fd: libc.syscall(217, fd, room, 24) and room.raw[19:].split(bytes(1))[0]",
+        ],
+    );
+    let mut child = parent.fork("child");
+    does(&mut child, &["a = b"]);
+    it.lab.move_process(child.pid, "n2");
+    let pass = |from: &mut Agent, to: &mut Agent| {
+        does(from, &["socket.send_fds(a, [b'.'], [fd])"]);
+        does(to, &["fd, = socket.recv_fds(a, 1, 1)[1]"]);
+    };
+    let in_turns = |one: &mut Agent, other: &mut Agent, step: &str| {
+        let turn = |from: &mut Agent, to: &mut Agent| {
+            let answer = from.ask(&format!("({step}, a.send(b'.'))[0]"));
+            does(to, &["a.recv(1)"]);
+            answer
+        };
+        [turn(one, other), turn(other, one), turn(one, other), turn(other, one)]
+    };
+
+    until("the handle is cached", || {
+        does(&mut child, &["fd = os.open('memory/file', 0); os.pread(fd, 1, 0)"]);
+        // cachestat(2).
+        child.ask("libc.syscall(451, fd, bytes(16), out := (ctypes.c_long * 5)(), 0), out[0]") == "(0, 1)"
+    });
+    pass(&mut child, &mut parent);
+    assert_eq!(
+        in_turns(&mut child, &mut parent, "int(os.read(fd, 1))"),
+        ["0", "1", "2", "3"]
+    );
+
+    does(&mut child, &["os.close(fd)"]);
+    does(&mut parent, &["fd = os.open('memory', 0)"]);
+    let entries = [(); 8].map(|()| parent.ask("entry(fd)"));
+    does(&mut parent, &["os.lseek(fd, 0, 0)"]);
+    pass(&mut parent, &mut child);
+    // It rewinds the directory.
+    assert_eq!(child.ask("len(os.listdir(fd))"), "7");
+    assert_eq!(in_turns(&mut child, &mut parent, "entry(fd)"), entries[..4]);
+    it.lab.move_process(child.pid, "n3");
+    assert_eq!(in_turns(&mut child, &mut parent, "entry(fd)"), entries[4..]);
+
+    let has_anchor = || {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", it.service("n3"))).unwrap();
+        let mut names = threads
+            .flatten()
+            .flat_map(|it| std::fs::read_to_string(it.path().join("comm")));
+        names.any(|it| it.contains("anchor"))
+    };
+    assert!(has_anchor());
+    does(&mut child, &["os.close(fd)"]);
+    until("the service has let go of the directory", || !has_anchor());
+}

@@ -225,3 +225,85 @@ for _ in range(40):
         "ok\n120\n"
     );
 }
+
+/// The agent at home opens the file after the other has left, and both keep it. A socket connects them.
+fn beside_a_mapping(name: &str, flags: &str) -> (Apart, Agent, Agent) {
+    let (it, [mut home]) = with_agents(name, ["n1"]);
+    does(&mut home, &["a, b = socket.socketpair()"]);
+    let mut away = home.fork("away");
+    it.lab.move_process(away.pid, "n2");
+    does(&mut home, &[&format!("fd = os.open('pages', os.{flags})")]);
+    does(&mut away, &[MAPS]);
+    (it, home, away)
+}
+
+#[test]
+fn the_writeback_of_a_mapping_keeps_the_writes_of_the_files_node() {
+    let (it, mut home, mut away) = beside_a_mapping("root-twins", "O_WRONLY");
+    for (stored, written, both) in [("a", "b", "ab"), ("c", "d", "cd")] {
+        does(&mut away, &[&format!("pages[0] = ord('{stored}')")]);
+        does(&mut home, &[&format!("os.pwrite(fd, b'{written}', 1)")]);
+        until("the mapping has both", || {
+            away.ask("pages[:2].decode()") == format!("'{both}'")
+        });
+        assert_eq!(it.at_home("head -c 2 pages"), both);
+    }
+}
+
+#[test]
+fn a_reader_on_the_files_node_sees_the_stores_that_it_is_told_of() {
+    let (_it, mut home, mut away) = beside_a_mapping("root-stores-told", "O_RDONLY");
+    does(&mut home, &["pages = mmap.mmap(fd, 0, prot=mmap.PROT_READ)"]);
+    for byte in ["7", "8"] {
+        does(&mut away, &[&format!("pages[0] = {byte}; b.send(b'.')")]);
+        assert_eq!(home.ask("a.recv(1) and pages[0]"), byte);
+    }
+}
+
+#[test]
+fn a_read_on_the_files_node_brings_the_stores_back() {
+    let (_it, mut home, mut away) = beside_a_mapping("root-stores-read", "O_RDONLY");
+    // The kernel's own writeback would bring far fewer.
+    let mut stores = 1;
+    until("it has seen many stores", || {
+        if home.ask("os.pread(fd, 1, 0)[0]") == stores.to_string() {
+            does(&mut away, &["pages[0] += 1"]);
+            stores += 1;
+        }
+        stores > 20
+    });
+}
+
+#[test]
+fn a_descriptor_that_is_passed_to_the_files_node_takes_turns() {
+    let (it, [mut home]) = with_agents("root-oplocks-passed", ["n1"]);
+    does(&mut home, &["a, b = socket.socketpair()"]);
+    let mut away = home.fork("away");
+    it.lab.move_process(away.pid, "n2");
+    does(&mut away, &[MAPS, "socket.send_fds(b, [b'.'], [file.fileno()])"]);
+    does(
+        &mut home,
+        &["fd, = socket.recv_fds(a, 1, 1)[1]; pages = mmap.mmap(fd, 0)"],
+    );
+    for _ in 0..3 {
+        does(&mut home, &["pages[0] += 1"]);
+        does(&mut away, &["pages[0] += 1"]);
+    }
+    assert_eq!([home.ask("pages[0]"), away.ask("pages[0]")], ["7", "7"]);
+}
+
+#[test]
+fn a_mapping_waits_for_a_descriptor_in_flight_to_the_files_node() {
+    let (it, [mut home]) = with_agents("root-oplocks-flight", ["n1"]);
+    does(&mut home, &["import select; a, b = socket.socketpair()"]);
+    let mut away = home.fork("away");
+    it.lab.move_process(away.pid, "n2");
+    does(
+        &mut away,
+        &["sent = open('pages', 'r+b'); socket.send_fds(b, [b'.'], [sent.fileno()])"],
+    );
+    does(&mut home, &["select.select([a], [], [])"]);
+    waits(&mut away);
+    does(&mut home, &["os.close(socket.recv_fds(a, 1, 1)[1][0])"]);
+    assert!(!away.answer().contains("Error"));
+}

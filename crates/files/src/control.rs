@@ -137,6 +137,8 @@ pub enum Order {
     DenyOpen(i32),
     /// The answer is 1 if another node may map any of our own files for writing, or else 0.
     HasLockouts,
+    /// [`Order::KeepName`] for each name of a path, with the node that its last lookup has found. A new one could fail.
+    KeepPath(FileSet, Vec<u8>),
 }
 
 /// How many processes [`Fulfilled::Openers`] has at most.

@@ -285,7 +285,7 @@ impl Mounted {
     /// its reads.
     pub fn shares_offset(&self, file: BorrowedFd<'_>) -> io::Result<Option<bool>> {
         let [.., bits] = ask_words(file, IDENTIFY)?;
-        Ok((bits & IS_UNCACHED != 0).then_some(bits & SHARES_OFFSET != 0))
+        Ok((bits & (IS_UNCACHED | SHARES_OFFSET) != 0).then_some(bits & SHARES_OFFSET != 0))
     }
 
     /// See [`Order::ShareOffset`].

@@ -28,6 +28,10 @@ pub const ROOT: u64 = 1;
 pub const FIRST_SCAFFOLD: u64 = u64::MAX << 32;
 /// In place of an offset: that of the description, which the call then advances.
 pub const OWN_OFFSET: u64 = u64::MAX;
+/// An opening has a lock of flock(2).
+pub const HAS_WHOLE_LOCK: u8 = 1;
+/// It has one of F_OFD_SETLK.
+pub const HAS_RANGE_LOCK: u8 = 2;
 /// How long a client may trust its caches after a message that the server has answered.
 pub const TERM: Duration = Duration::from_secs(3);
 /// The longest pause before the next [`Changes`].
@@ -119,7 +123,7 @@ pub struct FileRequest {
 pub type FileReply = Result<FileAnswer, i32>;
 
 /// A name in a directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EntryName {
     /// The node of the directory.
     pub parent: u64,
@@ -181,7 +185,8 @@ pub enum FileCall {
         mode: u32,
         umask: u32,
     },
-    /// Holds openings once more that another node has named.
+    /// Holds openings once more that another node has named. The answer has a byte for each, with [`HAS_WHOLE_LOCK`] and
+    /// [`HAS_RANGE_LOCK`]. A server of version 1 answers [`FileAnswer::Done`].
     Adopt(Vec<u64>),
     /// Lets go of an opening once.
     Close(u64),
@@ -243,7 +248,7 @@ pub enum FileCall {
     Permit {
         opening: u64,
         writes: bool,
-        /// Whether the client knows [`FileAnswer::Grown`].
+        /// Whether the client knows [`FileAnswer::Grown`] and [`FileAnswer::Beside`].
         #[serde(default)]
         wants_sizes: bool,
     },
@@ -267,6 +272,16 @@ pub enum FileCall {
     Lease(u64, Option<Strength>),
     /// A client of 0.2.0 asks to cache a file that it writes. The answer is EOPNOTSUPP.
     Delegate(u64),
+    /// Writes some of these bytes. Only for a file for which the server has answered [`FileAnswer::Beside`].
+    Patch {
+        opening: u64,
+        offset: u64,
+        #[serde(with = "dunlin_proto::bytes")]
+        bytes: Vec<u8>,
+        /// One bit for each byte, the lowest first. It is set for those that are to be written.
+        #[serde(with = "dunlin_proto::bytes")]
+        mask: Vec<u8>,
+    },
 }
 
 impl FileCall {
@@ -349,6 +364,13 @@ pub enum FileAnswer {
     LockOf(RangeLock, i32),
     /// Mapped nodes to which other clients have added pages, with their sizes.
     Grown(Vec<(u64, u64)>),
+    /// Grants an oplock for writing while a process on the server's node has the file open.
+    Beside {
+        /// The size of the file.
+        size: u64,
+        /// Whether such a process can write.
+        has_writer: bool,
+    },
 }
 
 /// A time in seconds since 1970, and nanoseconds.

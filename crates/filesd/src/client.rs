@@ -15,6 +15,7 @@ mod handles;
 mod holds;
 mod inbox;
 pub(crate) mod kernel;
+mod known_names;
 mod lanes;
 pub(crate) mod ledger;
 mod listings;
@@ -31,6 +32,7 @@ mod sockets;
 mod spares;
 mod syncs;
 mod transfers;
+mod twins;
 mod upkeep;
 pub(crate) mod waits;
 
@@ -39,6 +41,7 @@ pub(crate) use lanes::Route;
 use crate::daemon::Daemon;
 use caches::Caches;
 use callers::Caller;
+use dunlin_files::barrier::Flag;
 use dunlin_files::control::{Expectation, FileSet};
 use dunlin_files::wire::{EntryName, FileAnswer, FileCall, NodeAttributes, ROOT};
 use dunlin_sys::mutex::lock;
@@ -73,6 +76,8 @@ pub(crate) struct View {
     has_upkeep: Condvar,
     locks: locks::Locks,
     files: Mutex<oplocks::OpenFiles>,
+    /// Raised while a barrier has work here.
+    barrier: Arc<Flag>,
 }
 
 #[derive(Default)]
@@ -86,6 +91,7 @@ struct State {
     pins: HashMap<(u64, Vec<u8>), u64>,
     pinned: HashMap<u64, NodeAttributes>,
     kept: mount_points::KeptNames,
+    known: known_names::KnownNames,
     /// The nodes whose last attributes had an ACL. The kernel asks for that of each directory in each path.
     with_acl: HashSet<u64>,
     /// By thread of the daemon.
@@ -99,6 +105,7 @@ struct State {
 /// An open file of the kernel.
 #[derive(Clone, Default)]
 struct Handle {
+    node: u64,
     /// `None` while it is blank.
     opening: Option<u64>,
     /// The rights of the process that has opened it.
@@ -116,7 +123,13 @@ struct Handle {
 
 impl View {
     /// Answers the kernel on this FUSE device, until its file system is gone. `root` is the nest's root directory.
-    pub fn start(set: FileSet, daemon: Arc<Daemon>, device: OwnedFd, root: OwnedFd) -> io::Result<Arc<View>> {
+    pub fn start(
+        set: FileSet,
+        daemon: Arc<Daemon>,
+        barrier: Arc<Flag>,
+        device: OwnedFd,
+        root: OwnedFd,
+    ) -> io::Result<Arc<View>> {
         let view = Arc::new_cyclic(|this| View {
             this: this.clone(),
             set,
@@ -131,6 +144,7 @@ impl View {
             has_upkeep: Condvar::new(),
             locks: locks::Locks::default(),
             files: Mutex::default(),
+            barrier,
         });
         view.connect(device, 0)?;
         Ok(view)
@@ -138,6 +152,12 @@ impl View {
 
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
+    }
+
+    /// Returns when the other nodes can see what programs here have done to offsets and mapped files.
+    pub fn settle(self: &Arc<Self>) {
+        self.settle_offsets();
+        self.settle_stores();
     }
 
     /// Makes a call for the daemon.
@@ -221,7 +241,12 @@ impl View {
 
     /// See [`Order::Bind`](dunlin_files::control::Order::Bind).
     pub fn bind(&self, all: Vec<(u64, u64, Rights)>) -> Result<()> {
-        self.ask(FileCall::Adopt(all.iter().map(|(_, opening, _)| *opening).collect()))?;
+        if let FileAnswer::Bytes(kinds) = self.ask(FileCall::Adopt(all.iter().map(|it| it.1).collect()))? {
+            for ((handle, ..), kinds) in all.iter().zip(kinds).filter(|it| it.1 != 0) {
+                let node = self.state().handles.get(handle).map(|it| it.node);
+                node.inspect(|node| self.locks.note_adopted((*node, *handle), kinds));
+            }
+        }
         let mut result = Ok(());
         for (handle, opening, rights) in all {
             let mut state = self.state();
@@ -308,6 +333,9 @@ impl View {
             Err(Errno::STALE) if known.is_some() => self.caches.ledger().retries(thread),
             Err(_) | Ok(FileAnswer::Missing(_)) if is_lookup => self.caches.ledger().misses(thread),
             _ => {}
+        }
+        if result.is_ok() {
+            names.iter().for_each(|at| self.state().known.remove(at));
         }
         // The server takes it that the kernel learns of these changes by the reply.
         if done.is_none() && !names.is_empty() {

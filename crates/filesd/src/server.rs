@@ -180,12 +180,13 @@ impl Server {
     /// See [`Order::LendOpening`](dunlin_files::control::Order::LendOpening).
     pub fn lend(&self, holder: u64, node: u64, file: OwnedFd) -> Result<u64> {
         // The locks come first. On NFS or FUSE, fstatfs(2) waits for a server, and the program is frozen.
-        let is_lock_file =
-            locks::all_of(&file)?.iter().any(|(_, lock)| lock.write == Some(true)) && file_system(&file).is_none();
+        let held = locks::all_of(&file)?;
+        let is_lock_file = held.iter().any(|(_, lock)| lock.write == Some(true)) && file_system(&file).is_none();
         let number = self.table.lend_opening(holder, node, file)?;
         let opening = self.table.opening(number)?;
         opening.writes_through.fetch_or(is_lock_file, Ordering::Relaxed);
         opening.may_have_locks.store(true, Ordering::Relaxed);
+        opening.was_locked.fetch_or(!held.is_empty(), Ordering::Relaxed);
         if self.movable.is_some() && self.table.any_node(node)?.kind.is_dir() {
             *lock(&opening.unlisted) = positions::Unlisted::of(&opening.file)?;
         }
@@ -194,7 +195,9 @@ impl Server {
 
     /// See [`Order::ReclaimOpening`](dunlin_files::control::Order::ReclaimOpening).
     pub fn reclaim(&self, number: u64) -> Result<OwnedFd> {
-        self.table.opening(number)?.file.try_clone().map_err(errno)
+        let opening = self.table.opening(number)?;
+        opening.was_reclaimed.store(true, Ordering::SeqCst);
+        opening.file.try_clone().map_err(errno)
     }
 
     pub fn holder_of(&self, node: Slot) -> Option<u64> {
@@ -312,7 +315,7 @@ impl CallContext<'_> {
     }
 
     fn answer_in_turn(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
-        use FileCall::{Allocate, Locate, Lock, Write};
+        use FileCall::{Allocate, Locate, Lock, Patch, Write};
         if let Some(movable) = self.movable {
             let asks = !self.is_local && movable.is_bypassed.load(Ordering::Relaxed);
             if !matches!(call, FileCall::Forget(..) | FileCall::Close(_)) {
@@ -331,7 +334,7 @@ impl CallContext<'_> {
         // The caller's kernel knows of its own change, and holds the locks that an invalidation would need.
         let except = match call {
             Lock { .. } | Locate(_) => None,
-            Allocate { .. } | Write { .. } => Some(self.holder),
+            Allocate { .. } | Patch { .. } | Write { .. } => Some(self.holder),
             _ if call.changes_nodes() => Some(self.holder),
             _ => return self.carry_out(call),
         };
@@ -381,7 +384,9 @@ impl CallContext<'_> {
             FileCall::Create { at, flags, mode, umask } => self
                 .create(&at, flags, mode, umask)
                 .map(|(node, opening)| Created(node, opening)),
-            FileCall::Adopt(openings) => table.adopt(holder, &openings).map(|()| Done),
+            FileCall::Adopt(openings) => table
+                .adopt(holder, &openings)
+                .map(|()| Bytes(self.kinds_of_locks(&openings))),
             FileCall::Delegate(_) => Err(Errno::OPNOTSUPP),
             FileCall::Close(opening) => {
                 table.close(holder, opening);
@@ -404,7 +409,10 @@ impl CallContext<'_> {
                     self.oplocks
                         .send_sizes(table.any_node(opening.node)?.key.inode(), (holder, opening.node));
                 }
-                Ok(Number(table::stat_of(&opening.file).map_or(0, |it| it.stx_size)))
+                let size = table::stat_of(&opening.file).map_or(0, |it| it.stx_size);
+                let asks = writes && wants_sizes && self.movable.is_none();
+                let beside = asks.then(|| natives::have_open(table, &opening.file)).flatten();
+                Ok(beside.map_or(Number(size), |has_writer| FileAnswer::Beside { size, has_writer }))
             }
             FileCall::GiveBack {
                 node,
@@ -424,6 +432,12 @@ impl CallContext<'_> {
                 length,
             } => self.read(opening, offset, length).map(Bytes),
             FileCall::Write { opening, offset, bytes } => self.write(opening, offset, &bytes).map(Number),
+            FileCall::Patch {
+                opening,
+                offset,
+                bytes,
+                mask,
+            } => self.patch(opening, offset, &bytes, &mask).map(Number),
             FileCall::Sync {
                 opening,
                 is_data_only,

@@ -47,7 +47,7 @@ struct Service {
     volumes: Mutex<BTreeMap<VolumeId, Arc<Volume>>>,
     /// The [marks](crate::pids::mark) of the volumes that other nodes have.
     marks: Mutex<BTreeMap<VolumeId, Option<OwnedFd>>>,
-    /// Raised for each shared offset.
+    /// Raised for each shared offset, and for each mapped file whose stores another node awaits.
     offsets: Arc<Flag>,
     views: Mutex<BTreeMap<FileSet, Arc<View>>>,
 }
@@ -198,7 +198,7 @@ impl Service {
             }
             Order::Serve(set) => {
                 let root = table.any_node(ROOT)?.file.try_clone().map_err(errno)?;
-                let view = View::start(set, self.daemon.clone(), fd?, root);
+                let view = View::start(set, self.daemon.clone(), self.offsets.clone(), fd?, root);
                 let view = view.inspect_err(|error| tracing::error!(?set, %error, "a view has not started"));
                 lock(&self.views).insert(set, view.map_err(errno)?);
             }
@@ -207,6 +207,7 @@ impl Service {
             Order::Loosen(mounts) => table.loosen(mounts),
             Order::Pin(set, path) => self.view(set)?.pin(&path)?,
             Order::KeepName(set, at, node) => self.view(set)?.keep_name(at, node),
+            Order::KeepPath(set, path) => self.view(set)?.keep_path(&path),
             Order::Outside(all) => *lock(&self.daemon.outside) = all,
             Order::Unpin(set, path) => self.view(set)?.unpin(&path),
             Order::Volume(id, order) => {
@@ -297,15 +298,12 @@ impl Service {
             Order::SharedOffsets => *returned = copy(Some(&self.offsets.0))?,
             Order::Settle => {
                 let views = Vec::from_iter(lock(&self.views).values().cloned());
-                views.iter().for_each(View::settle_offsets);
+                views.iter().for_each(View::settle);
                 self.server.offsets.settle(table, None);
                 watches.into_iter().for_each(|it| it.settle(None));
             }
             Order::IsOffsetShared => return Ok(Fulfilled::Number(self.server.offsets.is_shared(table, &fd?).into())),
-            Order::ShareOffset(set, handle, user, is_newer) => {
-                self.view(set)?
-                    .share_offset(handle, user, is_newer, self.offsets.raise())?
-            }
+            Order::ShareOffset(set, handle, user, is_newer) => self.view(set)?.share_offset(handle, user, is_newer)?,
         }
         Ok(Fulfilled::Done)
     }

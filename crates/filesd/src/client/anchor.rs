@@ -82,6 +82,12 @@ impl Anchor {
         self.run(|held| Ok(held.find_user() || held.find_user())) != Ok(false)
     }
 
+    /// Whether the description has no other reference. Unlike a search, that includes a descriptor in flight.
+    pub fn is_alone(&self) -> Option<bool> {
+        let references = self.run(|held| Ok(holders::references(held.file.as_fd())));
+        Some(references.ok()?? == 1)
+    }
+
     fn run<T: Send + 'static>(&self, job: impl FnOnce(&mut Held) -> Result<T> + Send + 'static) -> Result<T> {
         let (tell, done) = channel();
         let _ = self.jobs.send(Box::new(move |held| drop(tell.send(job(held)))));

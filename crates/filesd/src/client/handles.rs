@@ -28,12 +28,13 @@ impl View {
             if wanted.is_directory {
                 view.boundaries.await_mounts(caller, DAEMON_PATIENCE);
             }
-            if let Err(error) = view.check_device(caller, node, wanted.device) {
+            if let Err(error) = view.check_open(caller, wanted) {
                 return reply.error(replies::error(Err(error)));
             }
             let spare = view.caches.ledger().take_spare(node, purpose, caller.thread);
             if let Some((opening, grant)) = spare {
                 let (handle, how) = view.opened(wanted, Some((opening, caller.least_rights())), Some(grant));
+                shared.watch_content(node, (handle.0, flags), Some(grant));
                 return reply.opened(handle, how);
             }
             let rights = caller.rights();
@@ -65,10 +66,10 @@ impl View {
         grant: Option<Grant>,
     ) -> (FileHandle, FopenFlags) {
         let (opening, rights) = opening.unzip();
-        let handle = self.add_handle(opening, rights);
+        let handle = self.add_handle(wanted.node, opening, rights);
         let how = match wanted.is_directory {
             true => self.caches.open_directory(wanted.node, handle, grant),
-            false => self.choose_caching(wanted.node, (handle, wanted.flags), grant),
+            false => self.choose_caching((wanted.node, wanted.device), (handle, wanted.flags), grant),
         };
         (FileHandle(handle), how)
     }
@@ -103,8 +104,9 @@ impl View {
         .collect()
     }
 
-    pub(super) fn add_handle(&self, opening: Option<u64>, rights: Option<Rights>) -> u64 {
+    pub(super) fn add_handle(&self, node: u64, opening: Option<u64>, rights: Option<Rights>) -> u64 {
         let handle = Handle {
+            node,
             opening,
             rights,
             ..Handle::default()
@@ -117,9 +119,15 @@ impl View {
     }
 
     /// Returns how the kernel is to read a regular file through a new handle.
-    pub(super) fn choose_caching(&self, node: u64, (handle, flags): (u64, u32), grant: Option<Grant>) -> FopenFlags {
+    pub(super) fn choose_caching(
+        &self,
+        (node, device): (u64, usize),
+        (handle, flags): (u64, u32),
+        grant: Option<Grant>,
+    ) -> FopenFlags {
         let is_writer = flags & OFlags::RDWR.bits() != 0;
         self.count_open(node, is_writer);
+        self.boundaries.unmounted.open((node, handle), device, flags);
         let how = self
             .caches
             .open(node, handle, flags & OFlags::ACCMODE.bits() != 0, grant);

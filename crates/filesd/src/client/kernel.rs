@@ -278,9 +278,6 @@ impl Filesystem for Kernel {
     ) {
         let transfer = Transfer::new(request, handle, offset, flags);
         // Only a read that bypasses the page cache names an owner.
-        if owner.is_none() {
-            self.0.boundaries.unmounted.note_pages(node, handle.0, self.1);
-        }
         self.0.read(transfer, node, length, owner.is_some(), reply);
     }
 

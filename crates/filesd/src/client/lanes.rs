@@ -235,7 +235,10 @@ impl Lanes {
         call: FileCall,
         waiting: Waiting<'_>,
     ) -> Result<FileAnswer> {
-        if !matches!(call, FileCall::Write { .. } | FileCall::SetExtended { .. }) {
+        if !matches!(
+            call,
+            FileCall::Write { .. } | FileCall::Patch { .. } | FileCall::SetExtended { .. }
+        ) {
             tracing::trace!(?call);
         }
         let client = lock(&self.pool).greeting.client;

@@ -4,7 +4,7 @@
 
 use super::callers::Caller;
 use super::{View, replies};
-use dunlin_files::wire::{FileAnswer, FileCall, Locker, RangeLock};
+use dunlin_files::wire::{FileAnswer, FileCall, HAS_RANGE_LOCK, HAS_WHOLE_LOCK, Locker, RangeLock};
 use dunlin_sys::mutex::{lock, lock_after};
 use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock, Request};
 use rustix::io::{Errno, Result};
@@ -100,8 +100,8 @@ impl View {
     pub(super) fn set_lock(self: &Arc<Self>, asked: Asked, waits: Option<u64>, reply: ReplyEmpty) {
         let shared = self.clone();
         let work = move |view: &View| {
-            // The lock may guard an offset.
-            shared.settle_offsets();
+            // The lock may guard an offset or a mapping.
+            shared.settle();
             let mut reply = Some(reply);
             let result = shared.take_lock(&asked, waits, &mut reply);
             waits.map(|request| lock(&view.locks.state).waiting.remove(&request));
@@ -334,6 +334,16 @@ impl View {
 }
 
 impl Locks {
+    /// A handle stands for an opening that has come with these kinds of locks.
+    pub fn note_adopted(&self, (node, handle): (u64, u64), kinds: u8) {
+        let held = [(HAS_WHOLE_LOCK, true), (HAS_RANGE_LOCK, false)]
+            .into_iter()
+            .filter(|it| kinds & it.0 != 0);
+        lock(&self.state)
+            .locked
+            .extend(held.map(|(_, is_whole)| (node, handle, is_whole)));
+    }
+
     /// See [`LOCKED_HANDLES`](dunlin_sys::description_locks::served::LOCKED_HANDLES).
     pub fn locked_handles(&self, node: u64) -> Vec<u64> {
         let state = lock(&self.state);

@@ -71,6 +71,31 @@ impl View {
         }
     }
 
+    /// See [`Order::KeepPath`](dunlin_files::control::Order::KeepPath).
+    pub fn keep_path(&self, path: &[u8]) {
+        dunlin_files::names_of(path).try_fold(ROOT, |parent, name| {
+            let (at, state) = (
+                EntryName {
+                    parent,
+                    name: name.to_vec(),
+                },
+                self.state(),
+            );
+            let pinned = state.pins.get(&(parent, name.to_vec())).copied();
+            if let node @ Some(_) = state.kept.node_at(&at).or(pinned) {
+                return node;
+            }
+            let known = state.known.node_at(&at);
+            drop(state);
+            // The daemon has given the kernel some names without a lookup, such as those of a working directory.
+            let Some(node) = known else {
+                return self.present_node(&at);
+            };
+            self.keep_name(at, node);
+            Some(node)
+        });
+    }
+
     /// Drops the pins of a volume that lead to other nodes in this generation. An owner that has lost its power has lost the
     /// numbers that it has inherited. Each start and each arrival of a container asks for the root's attributes, and so comes here.
     pub(super) fn check_pins(&self, generation: u64) -> Result<()> {
@@ -169,11 +194,42 @@ impl View {
 
     /// Turns the result of a lookup into an error, if it would uncover what a mount hides.
     pub(super) fn guard(&self, caller: Caller, at: &EntryName, result: Result<FileAnswer>) -> Result<FileAnswer> {
-        if self.state().kept.is_empty() || !self.uncovers(caller, at, &result) {
+        let dropped = self.dropped_node(at, &result);
+        let has_followed = dropped
+            .filter(|_| !self.daemon.is_ours(caller.process()))
+            .is_some_and(|node| {
+                // Without a daemon, the lookup goes on. Its look may repeat the rename, and the kernel would drop the new name.
+                let _ = self.daemon.keep_mount_points(Instant::now() + DAEMON_PATIENCE);
+                self.state().kept.names.iter().any(|it| it.1 == node && it.0 != *at)
+            });
+        if has_followed {
+            self.state().known.remove(at);
+        } else if self.state().kept.is_empty() || !self.uncovers(caller, at, &result) {
+            match &result {
+                Ok(FileAnswer::Node(found)) => self.state().known.insert(at, found.node),
+                Err(HARMLESS | Errno::INTR) => {}
+                _ => self.state().known.remove(at),
+            }
             return result;
         }
         result.iter().for_each(|answer| self.undo(answer));
         Err(HARMLESS)
+    }
+
+    /// The node of a name that is not kept, if the kernel would drop that name although its file is still there.
+    fn dropped_node(&self, at: &EntryName, result: &Result<FileAnswer>) -> Option<u64> {
+        let state = self.state();
+        let node = state.known.node_at(at).filter(|_| state.kept.node_at(at).is_none())?;
+        drop(state);
+        let is_dropped = match result {
+            Ok(FileAnswer::Node(found)) if found.node == node => false,
+            Ok(_) | Err(Errno::NOENT) => {
+                matches!(self.ask(FileCall::Locate(node)), Ok(FileAnswer::Bytes(path)) if !path.ends_with(DELETED))
+            }
+            // The daemon keeps no names of a dead node.
+            Err(error) => ![HARMLESS, Errno::INTR, Errno::IO].contains(error),
+        };
+        is_dropped.then_some(node)
     }
 
     fn uncovers(&self, caller: Caller, at: &EntryName, result: &Result<FileAnswer>) -> bool {
@@ -219,8 +275,14 @@ impl View {
 
     /// Whether a name still leads to a node. The server knows only one path of a file with several.
     fn is_link(&self, at: &EntryName, node: u64) -> bool {
-        let found = self.ask(FileCall::Lookup(at.clone())).inspect(|it| self.undo(it));
-        matches!(found, Ok(FileAnswer::Node(it)) if it.node == node)
+        self.present_node(at) == Some(node)
+    }
+
+    fn present_node(&self, at: &EntryName) -> Option<u64> {
+        match self.ask(FileCall::Lookup(at.clone())).inspect(|it| self.undo(it)) {
+            Ok(FileAnswer::Node(found)) => Some(found.node),
+            _ => None,
+        }
     }
 
     /// Whether another node may have renamed this. The daemon is then asked to do the same here.

@@ -1,7 +1,8 @@
 //! Handles whose offset processes of other nodes use too. See docs/design/files.md.
 //!
 //! The offset is that of the description at the server, where read(2) and write(2) use it. The kernel here has a copy,
-//! and answers lseek(2) from that alone. So a copy that has changed by itself means a seek.
+//! and answers lseek(2) from that alone. So a copy that has changed by itself means a seek. A read of a cached file or of a
+//! directory changes only the copy, and so counts as one.
 
 use super::View;
 use super::anchor::Anchor;
@@ -22,6 +23,7 @@ use std::time::{Duration, Instant};
 
 pub(super) struct SharedOffset {
     opening: u64,
+    is_directory: bool,
     /// `None` while no process is known to have the description.
     anchor: Mutex<Option<Arc<Anchor>>>,
     /// Locked during each call that uses the offset. It must be free while the anchor waits for the kernel.
@@ -94,14 +96,16 @@ fn use_by((number, arguments): (i64, [u64; 6]), writes: bool) -> Option<(u64, bo
 
 impl View {
     /// See [`Order::ShareOffset`](dunlin_files::control::Order::ShareOffset).
-    pub fn share_offset(self: &Arc<Self>, handle: u64, user: (i32, i32), is_newer: bool, raised: Raised) -> Result<()> {
+    pub fn share_offset(self: &Arc<Self>, handle: u64, user: (i32, i32), is_newer: bool) -> Result<()> {
         let anchor = Arc::new(Anchor::start(user)?);
         let (lease, mut state) = (anchor.lease()?.filter(|_| !is_newer), self.state());
         let open = state.handles.get_mut(&handle).ok_or(Errno::BADF)?;
         let opening = open.opening.ok_or(Errno::BADF)?;
+        let is_directory = open.is_writer.is_none();
         let shared = open.offset.get_or_insert_with(|| {
             Arc::new(SharedOffset {
                 opening,
+                is_directory,
                 anchor: Mutex::default(),
                 copy: Mutex::new(Replica {
                     known: (!is_newer).then_some(0),
@@ -112,7 +116,7 @@ impl View {
                 is_changed: AtomicBool::new(false),
                 was_closed: AtomicBool::new(false),
                 lease: Mutex::new(lease.unwrap_or(Strength::None)),
-                _barrier: raised,
+                _barrier: self.barrier.raise(),
             })
         });
         let shared = shared.clone();
@@ -193,7 +197,7 @@ impl View {
     }
 
     /// Returns when the other nodes know what programs here have done with their offsets.
-    pub fn settle_offsets(self: &Arc<Self>) {
+    pub(super) fn settle_offsets(self: &Arc<Self>) {
         self.for_each_offset(|view, shared, anchor| {
             view.compare(shared, anchor, |_| false)?;
             if shared.is_changed.swap(false, SeqCst) {
@@ -246,7 +250,11 @@ impl View {
             let (view, work) = (self.clone(), work.clone());
             unless_stalled(anchor.thread, move || {
                 // A program may seek just before its last close(2).
-                let is_unused = shared.was_closed.swap(false, SeqCst) && !anchor.is_in_use();
+                let is_unused = match shared.is_directory {
+                    // FUSE reports only its last close(2), and no read brings its anchor back.
+                    true => anchor.is_alone().unwrap_or_else(|| !anchor.is_in_use()),
+                    false => shared.was_closed.swap(false, SeqCst) && !anchor.is_in_use(),
+                };
                 if let Err(error) = work(&view, &shared, &anchor) {
                     tracing::debug!(set = ?view.set, %error, "a shared offset is lost");
                 }

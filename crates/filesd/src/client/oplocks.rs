@@ -257,15 +257,21 @@ impl View {
             writes,
             wants_sizes: true,
         };
-        let FileAnswer::Number(size) = self.lanes.ask(None, call, &mut gives_up)? else {
-            return Err(Errno::IO);
+        let size = match self.lanes.ask(None, call, &mut gives_up)? {
+            FileAnswer::Number(size) => size,
+            FileAnswer::Beside { size, has_writer } => {
+                self.pages(node)
+                    .inspect(|it| it.set_beside(has_writer, self.barrier.raise()));
+                size
+            }
+            _ => return Err(Errno::IO),
         };
         self.pages(node)
             .inspect(|it| it.follow_size(size, read_end, self.raising(node, size)));
         Ok(())
     }
 
-    fn raising(&self, node: u64, size: u64) -> impl FnOnce() + Send + use<> {
+    pub(super) fn raising(&self, node: u64, size: u64) -> impl FnOnce() + Send + use<> {
         let devices = Vec::from_iter(self.caches.devices().of(node).map(|it| it.inbox.device.clone()));
         move || {
             for device in devices {
@@ -290,10 +296,7 @@ impl View {
                 std::thread::sleep(RETRY_AFTER);
                 continue;
             };
-            for (node, pages) in nodes.into_iter().filter_map(|node| Some((node, self.pages(node)?))) {
-                let view = self.clone();
-                dunlin_files::spawn("recall", move || view.follow_recall(node, &pages));
-            }
+            nodes.into_iter().for_each(|node| self.recall(node));
         }
     }
 
@@ -303,9 +306,29 @@ impl View {
         !files.listens
     }
 
-    fn follow_recall(&self, node: u64, pages: &Pages) {
-        pages.await_end_of_turn();
-        self.end_oplock(node);
+    /// Has an oplock ended when the programs have had their turn.
+    pub(super) fn recall(self: &Arc<Self>, node: u64) {
+        let Some(pages) = self.pages(node) else { return };
+        let view = self.clone();
+        dunlin_files::spawn("recall", move || {
+            pages.await_end_of_turn();
+            view.end_oplock(node);
+        });
+    }
+
+    /// Returns when the server has the stores to the files that its own node's processes have open, or is silent.
+    pub(super) fn settle_stores(self: &Arc<Self>) {
+        let mapped = Vec::from_iter(lock(&self.files).mapped.iter().map(|(node, it)| (*node, it.clone())));
+        for (node, pages) in mapped {
+            let Some((deadline, is_first)) = pages.await_by_barrier() else {
+                continue;
+            };
+            if is_first {
+                let view = self.clone();
+                dunlin_files::spawn("recall", move || view.end_oplock(node));
+            }
+            pages.await_end(deadline);
+        }
     }
 
     /// Returns when the server has all that programs here have stored in mappings.

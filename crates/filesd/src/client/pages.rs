@@ -4,6 +4,9 @@
 //! whose reads wait. A read that comes during the sweep may be in its way. That read is answered if the sweep does not
 //! advance, and another sweep follows.
 
+use super::twins::Twins;
+use dunlin_files::barrier::Raised;
+use dunlin_files::wire::TERM;
 use dunlin_sys::PAGE;
 use dunlin_sys::mutex::{IgnorePoison, lock, lock_after};
 use rustix::io::{Errno, Result};
@@ -51,6 +54,16 @@ struct State {
     size: u64,
     recalls: u64,
     recalled_at: Option<Instant>,
+    beside: Option<Beside>,
+}
+
+/// A process on the file's node has the file open during this oplock for writing.
+struct Beside {
+    /// `None` unless it can write.
+    twins: Option<Twins>,
+    /// Since when a barrier waits for the end of the oplock.
+    awaited_since: Option<Instant>,
+    _barrier: Raised,
 }
 
 struct Sweep {
@@ -81,7 +94,35 @@ impl Pages {
     /// The server's node has died.
     pub fn lose_oplock(&self) {
         let mut state = lock(&self.state);
-        (state.oplock, state.has_lockout) = (None, false);
+        (state.oplock, state.has_lockout, state.beside) = (None, false, None);
+    }
+
+    /// See [`FileAnswer::Beside`](dunlin_files::wire::FileAnswer::Beside).
+    pub fn set_beside(&self, has_writer: bool, barrier: Raised) {
+        lock(&self.state).beside = Some(Beside {
+            twins: has_writer.then(Twins::default),
+            awaited_since: None,
+            _barrier: barrier,
+        });
+    }
+
+    /// Until when a barrier waits for the end of the oplock, and whether it is the first that does. `None` if none need wait.
+    pub fn await_by_barrier(&self) -> Option<(Instant, bool)> {
+        let mut state = lock(&self.state);
+        let since = &mut state.beside.as_mut()?.awaited_since;
+        let is_first = since.is_none();
+        Some((*since.get_or_insert_with(Instant::now) + TERM, is_first))
+    }
+
+    /// Waits until the oplock for which a barrier has begun to wait has ended.
+    pub fn await_end(&self, deadline: Instant) {
+        let lasts = |it: &State| it.beside.as_ref().is_some_and(|it| it.awaited_since.is_some());
+        let left = deadline.saturating_duration_since(Instant::now());
+        drop(lock_after(&self.state, &self.changed, left, lasts));
+    }
+
+    fn with_twins<T>(&self, work: impl FnOnce(&mut Twins) -> T) -> Option<T> {
+        lock(&self.state).beside.as_mut()?.twins.as_mut().map(work)
     }
 
     pub fn may_be_cached(&self) -> bool {
@@ -218,7 +259,8 @@ impl Pages {
         }
         drop(state);
         tell(leaves);
-        lock(&self.state).is_returning = false;
+        let mut state = lock(&self.state);
+        (state.is_returning, state.beside) = (false, None);
         self.changed.notify_all();
     }
 
@@ -274,6 +316,20 @@ fn around(mut pages: Vec<u64>) -> Vec<(u64, u64)> {
     }
     ranges.push((start, 0));
     ranges
+}
+
+impl PageRead {
+    /// The kernel is about to get these pages. Returns whether the oplock must end, because it has too many twins.
+    pub fn note(&self, offset: u64, bytes: &[u8]) -> bool {
+        self.0.with_twins(|it| it.keep(offset, bytes)) == Some(true)
+    }
+}
+
+impl PageWrite {
+    /// The bytes that programs have changed, as a mask. `None` if all are to be written.
+    pub fn changes(&self, offset: u64, bytes: &[u8]) -> Option<Vec<u8>> {
+        self.0.with_twins(|it| it.compare(offset, bytes))
+    }
 }
 
 impl Drop for PageRead {

@@ -121,8 +121,11 @@ pub(super) fn created(
         };
         view.count_lookup(&found);
         view.caches.devices().note(found.node, device);
-        let (handle, generation) = (view.add_handle(opening, rights), Generation(found.generation));
-        let flags = view.choose_caching(found.node, (handle, flags), None);
+        let (handle, generation) = (
+            view.add_handle(found.node, opening, rights),
+            Generation(found.generation),
+        );
+        let flags = view.choose_caching((found.node, device), (handle, flags), None);
         let lasts = view.note(&mut view.caches.ledger(), &found);
         reply.created(&lasts, &attr(&found), generation, FileHandle(handle), flags);
     }

@@ -55,6 +55,11 @@ impl View {
                     };
                     buffers::fill(caller, offset, length, bytes);
                 }
+                if let (Some(Ok(Some(read))), Ok(FileAnswer::Bytes(bytes))) = (&oplock, &result)
+                    && read.note(offset, bytes)
+                {
+                    shared.recall(node);
+                }
                 replies::data(reply)(view, result);
             };
             if let Some(used) = used {
@@ -96,7 +101,19 @@ impl View {
         }
         let appends = !is_of_mapping && asked.flags.contains(OFlags::APPEND);
         let (offset, bytes) = ((!appends).then_some(asked.offset), bytes.to_vec());
-        let call = FileCall::Write { opening, offset, bytes };
+        let call = match of_pages
+            .iter()
+            .flatten()
+            .find_map(|it| it.changes(asked.offset, &bytes))
+        {
+            Some(mask) => FileCall::Patch {
+                opening,
+                offset: asked.offset,
+                bytes,
+                mask,
+            },
+            None => FileCall::Write { opening, offset, bytes },
+        };
         let sync = Durability::of(asked.flags)
             .call_after(opening, durability)
             .filter(|_| !is_of_mapping);

@@ -77,6 +77,7 @@ impl View {
         let times = state.upkeep.holds.forget(node, times);
         if !state.upkeep.holds.has(node) {
             state.kept.forget(node);
+            state.known.forget(node);
             if !state.pinned.contains_key(&node) {
                 self.caches.devices().forget(node);
             }

@@ -138,6 +138,33 @@ impl CallContext<'_> {
         Ok(written? as u64)
     }
 
+    /// See [`FileCall::Patch`](dunlin_files::wire::FileCall::Patch). The copy of a volume would not notice it.
+    pub(super) fn patch(&self, opening: u64, offset: u64, bytes: &[u8], mask: &[u8]) -> Result<u64> {
+        let file = &self.table.held_opening(self.holder, opening)?.file;
+        let (flags, end) = (fs::fcntl_getfl(file)?, offset.checked_add(bytes.len() as u64));
+        if self.movable.is_some() || !flags.contains(OFlags::RDWR) || end.is_none() || mask.len() * 8 < bytes.len() {
+            return Err(Errno::INVAL);
+        }
+        let is_special = flags.intersects(OFlags::APPEND | OFlags::DIRECT | OFlags::SYNC);
+        let plain = is_special.then(|| fs::open(link_of(file), OFlags::WRONLY | ALWAYS, Mode::empty()));
+        let (plain, is_set) = (plain.transpose()?, |at: &usize| mask[at / 8] >> (at % 8) & 1 != 0);
+        self.as_caller(|| {
+            let mut done = 0;
+            while let Some(start) = (done..bytes.len()).find(is_set) {
+                let end = (start..bytes.len()).find(|at| !is_set(at)).unwrap_or(bytes.len());
+                match io::pwrite(
+                    plain.as_ref().unwrap_or(file),
+                    &bytes[start..end],
+                    offset + start as u64,
+                )? {
+                    0 => return Err(Errno::IO),
+                    length => done = start + length,
+                }
+            }
+            Ok(bytes.len() as u64)
+        })
+    }
+
     pub(super) fn sync(&self, opening: u64, is_data_only: bool, reach: Option<SyncReach>) -> Result<()> {
         let OpenFile { file, rhythm, .. } = &*self.table.held_opening(self.holder, opening)?;
         lock(rhythm).synced();
@@ -190,8 +217,11 @@ impl CallContext<'_> {
         if let Some(movable) = self.movable {
             return self.list_sorted(&movable.listings, opening, offset, length);
         }
+        let is_shared = self.offsets.has_copy(self.holder, opening);
         let opening = self.table.held_opening(self.holder, opening)?;
         let _offset = lock(&opening.offset);
+        // Only the client's kernel knows how many of the entries its program takes.
+        let shared_offset = is_shared.then(|| fs::tell(&opening.file)).transpose()?;
         fs::seek(&opening.file, SeekFrom::Start(offset))?;
         // An entry of FUSE is larger than one of getdents(2).
         let mut buffer = vec![MaybeUninit::uninit(); (length as usize / 4 * 3).clamp(LEAST, MAX_DATA / 4)];
@@ -213,6 +243,9 @@ impl CallContext<'_> {
                 break;
             }
         }
+        shared_offset
+            .map(|it| fs::seek(&opening.file, SeekFrom::Start(it)))
+            .transpose()?;
         Ok(entries)
     }
 }

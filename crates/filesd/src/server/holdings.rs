@@ -263,6 +263,7 @@ impl Server {
             SessionState::Lock { opening, locker, lock } => {
                 let opening = self.table.opening(opening)?;
                 opening.may_have_locks.store(true, Ordering::Relaxed);
+                opening.was_locked.store(true, Ordering::Relaxed);
                 match locker {
                     Locker::Whole => locks::set_whole(&opening.file, lock)?,
                     Locker::Description | Locker::Process(_) => locks::set(&opening.file, lock)?,

@@ -7,7 +7,7 @@
 
 use super::blocker::{OpenBlocker, identify, locate};
 use super::link_of;
-use super::table::Table;
+use super::table::{OpenFile, Table};
 use super::turns::ClientInode;
 use crate::daemon::Daemon;
 use dunlin_files::control::Wish;
@@ -197,6 +197,14 @@ impl Lockouts {
             .descriptors(|it| it == identity)
             .remove(&identity)
             .unwrap_or_default();
+        // A descriptor in flight to a program here is only a further reference. So is a call, but the client asks again.
+        let is_reclaimed =
+            |it: &OpenFile| it.was_reclaimed.load(Ordering::SeqCst) && identify(&it.file) == Ok(identity);
+        if table.all_openings().iter().any(|(_, it, _)| is_reclaimed(it))
+            && holders::count(opened.as_fd(), Access::ReadWrite, &own).is_some_and(|it| it.references > 0)
+        {
+            return true;
+        }
         // On overlayfs, the counts rule out descriptors but not mappings. A mapping is made before its descriptor is closed,
         // so the mappings come second.
         if holders::is_mapped(opened.as_fd()).is_none()

@@ -4,7 +4,7 @@ use super::table::{OpenFile, RecordsOf};
 use super::{CallContext, Server, link_of};
 use dunlin_files::errno;
 use dunlin_files::local::Inode;
-use dunlin_files::wire::{Locker, RangeLock};
+use dunlin_files::wire::{HAS_RANGE_LOCK, HAS_WHOLE_LOCK, Locker, RangeLock};
 use dunlin_sys::description_locks::{self, Range};
 use dunlin_sys::leases::{self, Strength};
 use dunlin_sys::mutex::lock;
@@ -30,9 +30,33 @@ impl Server {
 }
 
 impl CallContext<'_> {
+    /// The answer to [`FileCall::Adopt`](dunlin_files::wire::FileCall::Adopt).
+    pub(super) fn kinds_of_locks(&self, openings: &[u64]) -> Vec<u8> {
+        let bit = |(locker, _)| {
+            if locker == Locker::Whole {
+                HAS_WHOLE_LOCK
+            } else {
+                HAS_RANGE_LOCK
+            }
+        };
+        let kinds = |number: &u64| {
+            let locked = self
+                .table
+                .opening(*number)
+                .ok()
+                .filter(|it| it.was_locked.load(Ordering::Relaxed));
+            let all = locked.and_then(|it| all_of(&it.file).ok()).unwrap_or_default();
+            all.into_iter().map(bit).fold(0, |bits, it| bits | it)
+        };
+        openings.iter().map(kinds).collect()
+    }
+
     pub(super) fn lock(&self, number: u64, locker: Locker, wanted: RangeLock, pid: Option<i32>) -> Result<()> {
         let opening = self.table.held_opening(self.holder, number)?;
         opening.may_have_locks.store(true, Ordering::Relaxed);
+        opening
+            .was_locked
+            .fetch_or(!matches!(locker, Locker::Process(_)), Ordering::Relaxed);
         match locker {
             Locker::Whole => set_whole(&opening.file, wanted),
             Locker::Description => self

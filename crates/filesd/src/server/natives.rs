@@ -1,28 +1,29 @@
-//! Notices what the processes of this node write to files that clients have mapped. Those processes take no turns.
+//! Notices what the processes of this node do with files that clients have mapped. Those processes take no turns.
 //!
-//! inotify(7) does not name the writer. So the events during a call of a client count as that call's.
+//! inotify(7) does not name the caller. So the events during a call of a client count as that call's.
 
-use super::blocker::locate;
+use super::blocker::{identify, locate};
 use super::link_of;
-use super::table::stat_of;
+use super::table::{Table, stat_of};
 use super::turns::ClientInode;
 use crate::reactor;
 use dunlin_files::local::Inode;
+use dunlin_sys::holders::{self, Access, Others};
 use dunlin_sys::mutex::lock;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Result;
 use std::collections::{BTreeSet, HashMap};
 use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 /// The least time between two reports of one file, and between two looks at the events.
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) struct NativeWrites {
-    /// It hears of a written file, with its size. It may wait.
-    report: Box<dyn Fn(Inode, u64) + Send + Sync>,
+pub(super) struct NativeCalls {
+    /// It hears of a file that was read, or of a written one with its size. It may wait.
+    report: Box<dyn Fn(Inode, Option<u64>) + Send + Sync>,
     inotify: OnceLock<Result<Arc<OwnedFd>>>,
     files: Mutex<HashMap<Inode, Watched>>,
 }
@@ -32,15 +33,25 @@ struct Watched {
     file: OwnedFd,
     watch: i32,
     mappers: BTreeSet<ClientInode>,
-    /// How many calls of clients are changing it.
-    calls: usize,
-    is_written: bool,
+    /// How many calls of clients are reading it, and how many are changing it.
+    calls: [usize; 2],
+    /// Whether another process has written it since the last report. `None` if none has read it either.
+    is_written: Option<bool>,
     has_reporter: bool,
 }
 
-impl NativeWrites {
-    pub fn new(report: impl Fn(Inode, u64) + Send + Sync + 'static) -> Arc<NativeWrites> {
-        Arc::new(NativeWrites {
+/// Whether a process of this node can write a file that the service has `opened`. `None` if none has it open, or if the
+/// kernel does not tell. The kernel counts an open(2) before fanotify(7) holds it up.
+pub(super) fn have_open(table: &Table, opened: &OwnedFd) -> Option<bool> {
+    let identity = identify(opened).ok()?;
+    let own = table.descriptors(|it| it == identity).remove(&identity)?;
+    let has = |access| holders::count(opened.as_fd(), access, &own).is_some_and(|it| it != Others::NONE);
+    has(Access::Any).then(|| has(Access::Write))
+}
+
+impl NativeCalls {
+    pub fn new(report: impl Fn(Inode, Option<u64>) + Send + Sync + 'static) -> Arc<NativeCalls> {
+        Arc::new(NativeCalls {
             report: Box::new(report),
             inotify: OnceLock::new(),
             files: Mutex::default(),
@@ -61,10 +72,10 @@ impl NativeWrites {
         }
         let watched = Watched {
             file: locate(file)?,
-            watch: inotify::add_watch(inotify.clone()?, link_of(file), WatchFlags::MODIFY)?,
+            watch: inotify::add_watch(inotify.clone()?, link_of(file), WatchFlags::ACCESS | WatchFlags::MODIFY)?,
             mappers: BTreeSet::from([party]),
-            calls: 0,
-            is_written: false,
+            calls: [0; 2],
+            is_written: None,
             has_reporter: false,
         };
         files.insert(id, watched);
@@ -82,12 +93,14 @@ impl NativeWrites {
         });
     }
 
-    /// Carries out a call of a client that changes a file.
-    pub fn overlook<T>(self: &Arc<Self>, id: Inode, call: impl FnOnce() -> T) -> T {
+    /// Carries out a call of a client that reads or changes a file.
+    pub fn overlook<T>(self: &Arc<Self>, id: Inode, writes: bool, call: impl FnOnce() -> T) -> T {
         let count = |change: fn(usize) -> usize| {
             let mut files = lock(&self.files);
             files.contains_key(&id).then(|| self.collect(&mut files))?;
-            files.get_mut(&id).map(|it| it.calls = change(it.calls))
+            let calls = &mut files.get_mut(&id)?.calls[usize::from(writes)];
+            *calls = change(*calls);
+            Some(())
         };
         let (counted, result) = (count(|calls| calls + 1), call());
         counted.and_then(|()| count(|calls| calls.saturating_sub(1)));
@@ -95,7 +108,7 @@ impl NativeWrites {
     }
 
     fn listen(self: Arc<Self>, inotify: Arc<OwnedFd>) {
-        reactor::on_input(inotify, "native writes", move |inotify| {
+        reactor::on_input(inotify, "native calls", move |inotify| {
             self.collect(&mut lock(&self.files));
             std::thread::sleep(PAUSE);
             self.listen(inotify);
@@ -112,16 +125,20 @@ impl NativeWrites {
         for count in 1.. {
             let Ok(event) = events.next() else { break };
             has_overflowed |= event.events().contains(ReadFlags::QUEUE_OVERFLOW);
-            watches.insert(event.wd());
+            watches.insert((event.wd(), event.events().contains(ReadFlags::MODIFY)));
             if count >= MOST_EVENTS && events.is_buffer_empty() {
                 break;
             }
         }
         for (&id, watched) in files {
-            watched.is_written |= has_overflowed || watched.calls == 0 && watches.contains(&watched.watch);
-            if watched.is_written && !std::mem::replace(&mut watched.has_reporter, true) {
+            let is_native = |writes: &bool| {
+                has_overflowed
+                    || watched.calls[usize::from(*writes)] == 0 && watches.contains(&(watched.watch, *writes))
+            };
+            watched.is_written = watched.is_written.max([true, false].into_iter().find(is_native));
+            if watched.is_written.is_some() && !std::mem::replace(&mut watched.has_reporter, true) {
                 let this = self.clone();
-                reactor::now("native writes", move || this.keep_reporting(id));
+                reactor::now("native calls", move || this.keep_reporting(id));
             }
         }
     }
@@ -130,12 +147,12 @@ impl NativeWrites {
         let next = || {
             let mut files = lock(&self.files);
             let watched = files.get_mut(&id)?;
-            watched.has_reporter = std::mem::take(&mut watched.is_written);
-            watched.has_reporter.then(|| watched.file.try_clone())
+            watched.has_reporter = watched.is_written.is_some();
+            Some(watched.is_written.take()?.then(|| watched.file.try_clone()))
         };
-        while let Some(file) = next() {
-            let stat = file.ok().and_then(|it| stat_of(&it).ok());
-            (self.report)(id, stat.map_or(0, |it| it.stx_size));
+        while let Some(written) = next() {
+            let stat = written.map(|file| file.ok().and_then(|it| stat_of(&it).ok()));
+            (self.report)(id, stat.map(|it| it.map_or(0, |it| it.stx_size)));
             std::thread::sleep(PAUSE);
         }
     }

@@ -52,7 +52,8 @@ impl Offsets {
 
     /// See [`FileCall::Offset`](dunlin_files::wire::FileCall::Offset).
     pub(super) fn get(&self, table: &Table, holder: u64, opening: u64, to: Option<u64>) -> Result<u64> {
-        let file = &table.held_opening(holder, opening)?.file;
+        let held = table.held_opening(holder, opening)?;
+        let (file, _offset) = (&held.file, lock(&held.offset));
         to.map(|to| seek(file, SeekFrom::Start(to))).transpose()?;
         let mut state = lock(&self.state);
         let (offset, confirmed) = (offset_of(file).ok_or(Errno::IO)?, Some(state.round));
@@ -107,6 +108,15 @@ impl Offsets {
     pub(super) fn prune(&self, table: &Table) {
         lock(&self.state).look(table);
         self.changed.notify_all();
+    }
+
+    /// Whether a client has a copy of the offset of this opening.
+    pub(super) fn has_copy(&self, holder: u64, opening: u64) -> bool {
+        let state = lock(&self.state);
+        state
+            .clients
+            .get(&holder)
+            .is_some_and(|it| it.openings.contains_key(&opening))
     }
 
     /// Whether a client uses the offset of this description.

@@ -4,7 +4,7 @@
 //! changing its owner. Its client asks again.
 
 use super::lockouts::Lockouts;
-use super::natives::NativeWrites;
+use super::natives::NativeCalls;
 use super::sizes::Sizes;
 use super::table::{Table, stat_of};
 use super::turns::{ClientInode, Turn, Turns};
@@ -31,7 +31,7 @@ const NATIVE: ClientInode = (0, 0);
 /// The oplocks of a node's file root and of its volumes.
 pub(super) struct Oplocks {
     pub lockouts: Arc<Lockouts>,
-    natives: Arc<NativeWrites>,
+    natives: Arc<NativeCalls>,
     files: Mutex<HashMap<Inode, Turns>>,
     /// It may be locked after `files`.
     sizes: Mutex<Sizes>,
@@ -46,11 +46,11 @@ pub(super) struct CallTurn<'a>(&'a Oplocks, Inode, Turn);
 impl Oplocks {
     pub fn new(daemon: Arc<Daemon>) -> Arc<Oplocks> {
         let on_open = |this: Weak<Oplocks>| move |file| this.upgrade().iter().for_each(|it| _ = it.recall(file, false));
-        let on_write =
+        let on_call =
             |this: Weak<Oplocks>| move |file, size| this.upgrade().iter().for_each(|it| it.follow(file, size));
         Arc::new_cyclic(|this| Oplocks {
             lockouts: Lockouts::new(daemon, on_open(this.clone())),
-            natives: NativeWrites::new(on_write(this.clone())),
+            natives: NativeCalls::new(on_call(this.clone())),
             files: Mutex::default(),
             sizes: Mutex::default(),
             has_sizes: Condvar::new(),
@@ -89,11 +89,11 @@ impl Oplocks {
 
     /// Waits until no other client has pages that a call would miss or outdate. `None` if it uses no content.
     pub fn admit(&self, table: &Table, holder: u64, call: &FileCall) -> Result<Option<CallTurn<'_>>> {
-        use FileCall::{Allocate, Change, Read, Seek, Sync, Write};
+        use FileCall::{Allocate, Change, Patch, Read, Seek, Sync, Write};
         let node_of = |opening| table.opening(opening).map(|it| it.node);
         let (node, writes) = match *call {
             Read { opening, .. } | Seek { opening, .. } | Sync { opening, .. } => (node_of(opening), false),
-            Write { opening, .. } | Allocate { opening, .. } => (node_of(opening), true),
+            Write { opening, .. } | Patch { opening, .. } | Allocate { opening, .. } => (node_of(opening), true),
             Change { node, change, .. } if change.size.is_some() => (Ok(node), true),
 
             _ => return Ok(None),
@@ -202,8 +202,12 @@ impl Oplocks {
         }
     }
 
-    /// A process of this node has written a file.
-    fn follow(&self, file: Inode, size: u64) {
+    /// A process of this node has read a file, or has written it and left it with this size.
+    fn follow(&self, file: Inode, size: Option<u64>) {
+        let Some(size) = size else {
+            let _ = self.recall(file, false);
+            return;
+        };
         lock(&self.sizes).change(file, NATIVE, 0, size);
         // A listener looks at the sizes under this lock.
         drop(lock(&self.files));
@@ -227,11 +231,8 @@ impl CallTurn<'_> {
     /// Carries out the call. If that adds pages, this returns when the clients that have mapped the file know of them.
     pub fn take<T>(self, table: &Table, call: impl FnOnce() -> T) -> T {
         let (oplocks, file, own) = (self.0, self.1, self.2.party);
-        if !self.2.writes {
-            return call();
-        }
-        let call = || oplocks.natives.overlook(file, call);
-        if !lock(&oplocks.sizes).has_others(file, own) {
+        let call = || oplocks.natives.overlook(file, self.2.writes, call);
+        if !self.2.writes || !lock(&oplocks.sizes).has_others(file, own) {
             return call();
         }
         let size = || Some(stat_of(&table.any_node(own.1).ok()?.file).ok()?.stx_size);

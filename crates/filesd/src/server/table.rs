@@ -66,6 +66,10 @@ pub(crate) struct OpenFile {
     pub writes_through: AtomicBool,
     /// Whether a program has brought it, or a lock of it was ever asked for.
     pub may_have_locks: AtomicBool,
+    /// Whether it is known to have had a lock of its own.
+    pub was_locked: AtomicBool,
+    /// Whether the daemon has taken it for a program of this node.
+    pub was_reclaimed: AtomicBool,
     pub unlisted: Mutex<Option<super::positions::Unlisted>>,
     inode: OnceLock<Inode>,
 }
@@ -80,6 +84,8 @@ impl OpenFile {
             rhythm: Mutex::default(),
             writes_through: AtomicBool::new(false),
             may_have_locks: AtomicBool::new(false),
+            was_locked: AtomicBool::new(false),
+            was_reclaimed: AtomicBool::new(false),
             unlisted: Mutex::default(),
             inode: OnceLock::new(),
         }

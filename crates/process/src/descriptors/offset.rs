@@ -9,7 +9,7 @@ use dunlin_sys::procfs::fdinfo::LockKind;
 use rustix::fs::OFlags;
 use std::io;
 
-/// `None` unless the description stays. Only a regular file outside /proc and /sys `can_be_served`.
+/// `None` unless the description stays. No file of /proc or /sys `can_be_served`.
 pub(super) fn capture_if_shared<K>(
     look: &Look<'_>,
     can_be_served: bool,

@@ -32,8 +32,7 @@ pub enum PassedFile {
 impl PassedFile {
     /// `None` for a file of any other kind. `root` keeps it open, and `nest` is the nest's root directory.
     pub fn of(fd: BorrowedFd<'_>, root: &dyn FileRoot, nest: BorrowedFd<'_>) -> io::Result<Option<PassedFile>> {
-        let kind = cached_type(fd)?;
-        match kind {
+        match cached_type(fd)? {
             FileType::CharacterDevice => {
                 return Ok(Some(fstat(fd)?.st_rdev)
                     .filter(|it| is_everywhere(*it))
@@ -50,8 +49,9 @@ impl PassedFile {
         if !NestFiles::new(nest, &[]).with_root(Some(&*of_node)).serves(fd, &path)? && !is_on_nfs(fd) {
             return Ok(None);
         }
-        let is_shared = kind == FileType::RegularFile && of_node.offset_place(fd)?.can_stay;
         let volume = identify(&link).and_then(|(device, _)| root.volume_of(device, &path));
+        // The next owner of a volume would not get the offset.
+        let is_shared = volume.is_none();
         let files = volume.map_or(Ok(of_node), |volume| root.of_volume(volume))?;
         let file = Box::new(FileRef {
             volume,
@@ -90,13 +90,22 @@ impl PassedFile {
                 )?);
             }
         };
-        let files: Arc<dyn FileRoot> = file
+        let number = file.served.ok_or(io::ErrorKind::InvalidData)?;
+        let mut files: Arc<dyn FileRoot> = file
             .volume
             .map_or_else(|| root.of_node(node), |volume| root.of_volume(volume))?;
-        let fd = match files.view() {
-            None => files.reclaim(opening)?,
-            Some(_) => {
-                let found = files.find(file.served.ok_or(io::ErrorKind::InvalidData)?, &file.path)?;
+        let mut native = files.view().is_none().then(|| files.reclaim(opening)).transpose()?;
+        // Nobody could recall the pages of a native mapping. A node that asks later finds the reclaimed description.
+        if native.is_some()
+            && flags & OFlags::ACCMODE == OFlags::RDWR
+            && let Some(view) = files.view_if_mapped(number)?
+        {
+            (native, files) = (None, view);
+        }
+        let fd = match native {
+            Some(fd) => fd,
+            None => {
+                let found = files.find(number, &file.path)?;
                 let fd = files.open_blank(&found, flags - OFlags::LARGEFILE)?;
                 files.bind(&[(files.handle_of(fd.as_fd())?, opening, rights)])?;
                 if offset.is_none() {

@@ -191,7 +191,10 @@ impl Kind for Served {
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         let is_regular = crate::files::cached_type(look.handle()?)? == FileType::RegularFile;
-        if let Some(shared) = offset::capture_if_shared(look, is_regular)? {
+        // The offset of a directory is shared only if the descriptor was passed to another node.
+        let root = look.around.files.file_root().filter(|_| !is_regular);
+        let place = root.map(|it| it.offset_place(look.handle()?)).transpose()?;
+        if let Some(shared) = offset::capture_if_shared(look, place.is_none_or(|it| it.is_shared))? {
             return Ok(shared);
         }
         let file = look.around.files.describe(&look.link()?)?;

@@ -81,6 +81,8 @@ pub trait FileRoot: std::fmt::Debug {
     /// Outside a view: has the node `from` give back its pages of the file with this number. `false` if a third node maps the
     /// file for writing.
     fn take_home(&self, number: u64, from: Slot) -> io::Result<bool>;
+    /// Outside a view: this node's files as a view, if another node may map the file with this number for writing.
+    fn view_if_mapped(&self, number: u64) -> io::Result<Option<Arc<dyn FileRoot>>>;
     /// Outside a view: whether another node may map any of its files for writing.
     fn is_mapped_elsewhere(&self) -> io::Result<bool>;
     /// Where the offset of a description is. Its file need not be of this root.

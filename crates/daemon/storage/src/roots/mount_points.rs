@@ -17,7 +17,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,17 +88,26 @@ fn keep_new_points(roots: &Arc<FileRoots>) {
         for (mounted, id, path) in points(&all, &served).take(MAX_MOUNTS) {
             let point = (host, id, path);
             let is_known = lock(&roots.kept_points).contains(&point);
-            if is_known
-                || roots
-                    .link()
-                    .and_then(|link| mounted.keep_names(&link, &point.2))
-                    .is_ok()
-            {
+            if is_known || keep(roots, mounted, &point.2).is_ok() {
                 kept.insert(point);
             }
         }
     }
     *lock(&roots.kept_points) = kept;
+}
+
+/// Another node may have renamed a name of the path since the mount. Its lookup would then take the mount off.
+fn keep(roots: &Arc<FileRoots>, mounted: &Mounted, path: &Path) -> io::Result<()> {
+    /// The first version of the file service that remembers lookups.
+    const SINCE_VERSION: u32 = 2;
+    let link = roots.link()?;
+    if roots.service()?.version >= SINCE_VERSION {
+        link.tell(
+            &Order::KeepPath(mounted.set, path.as_os_str().as_encoded_bytes().into()),
+            None,
+        )?;
+    }
+    mounted.keep_names(&link, path).map(drop)
 }
 
 /// The mounts that lie in these file systems, the oldest first. Each comes with its number and its path there.

@@ -297,6 +297,19 @@ impl FileRoot for Root {
         }
     }
 
+    fn view_if_mapped(&self, number: u64) -> io::Result<Option<Arc<dyn FileRoot>>> {
+        /// No node has this slot, so each one that maps the file is a third one.
+        const NOWHERE: Slot = Slot(0);
+        if self.take_home(number, NOWHERE)? {
+            return Ok(None);
+        }
+        let own = self.roots.peers.own();
+        Ok(Some(Arc::new(Root {
+            loans: self.loans.clone(),
+            ..Root::new(self.roots.clone(), Some(own), Some(self.roots.view_of(own)?))
+        })))
+    }
+
     fn is_mapped_elsewhere(&self) -> io::Result<bool> {
         /// The first version of the file service that tells.
         const SINCE_VERSION: u32 = 2;

@@ -2,11 +2,13 @@
 
 use crate::client::View;
 use crate::client::callers::Caller;
+use crate::client::handles::Wanted;
 use dunlin_files::wire::{EntryName, FileAnswer, FileCall, NodeAttributes, ROOT};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
 use dunlin_sys::stall::unless_stalled;
 use dunlin_sys::stat_shim::walkers::stays_on_one_file_system;
+use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
@@ -18,8 +20,8 @@ use std::sync::Mutex;
 pub(in crate::client) struct Unmounted {
     /// The nodes with [`NodeAttributes::is_boundary`].
     boundaries: Mutex<HashSet<u64>>,
-    /// By node and handle: the index of the device whose page cache the handle has filled, unless that is the first.
-    paged: Mutex<BTreeMap<(u64, u64), usize>>,
+    /// By node and handle: the index of its device, unless that is the first, and whether a mapping of it can write.
+    mappable: Mutex<BTreeMap<(u64, u64), (usize, bool)>>,
 }
 
 impl Unmounted {
@@ -30,39 +32,55 @@ impl Unmounted {
         };
     }
 
-    pub fn note_pages(&self, node: u64, handle: u64, device: usize) {
-        if device > 0 {
-            lock(&self.paged).insert((node, handle), device);
+    /// Notes a handle of a regular file, with the flags of its open(2).
+    pub fn open(&self, key: (u64, u64), device: usize, flags: u32) {
+        if let Some(writes) = mapping_writes(flags).filter(|_| device > 0) {
+            lock(&self.mappable).insert(key, (device, writes));
         }
     }
 
     pub fn close(&self, node: u64, handle: u64) {
-        lock(&self.paged).remove(&(node, handle));
+        lock(&self.mappable).remove(&(node, handle));
     }
 
-    fn handles_beside(&self, node: u64, device: usize) -> Vec<u64> {
-        let paged = lock(&self.paged);
-        let others = paged.range((node, 0)..=(node, u64::MAX)).filter(|it| *it.1 != device);
+    /// The handles under other devices whose mappings would miss the stores of a new one, or hide their own from it.
+    fn rivals(&self, wanted: Wanted) -> Vec<u64> {
+        let (node, mappable) = (wanted.node, lock(&self.mappable));
+        let writes = mapping_writes(wanted.flags) == Some(true);
+        let all = mappable.range((node, 0)..=(node, u64::MAX));
+        let others = all.filter(|(_, it)| it.0 != wanted.device && (it.1 || writes));
         others.map(|(key, _)| key.1).collect()
     }
 }
 
+/// Whether a shared mapping of a descriptor with these flags can write. `None` if it cannot be mapped.
+fn mapping_writes(flags: u32) -> Option<bool> {
+    let access = OFlags::from_bits_retain(flags) & OFlags::ACCMODE;
+    (access != OFlags::WRONLY).then_some(access == OFlags::RDWR)
+}
+
 impl View {
-    /// For an open(2) under the device with this index.
-    pub(in crate::client) fn check_device(&self, caller: Caller, node: u64, device: usize) -> Result<()> {
-        let (known, thread) = (&self.boundaries.unmounted, caller.thread);
-        if known
-            .handles_beside(node, device)
+    /// Each device has a page cache of its own, and FUSE does not report mmap(2). So what may be mapped counts as mapped.
+    pub(in crate::client) fn check_open(&self, caller: Caller, wanted: Wanted) -> Result<()> {
+        if self
+            .boundaries
+            .unmounted
+            .rivals(wanted)
             .into_iter()
-            .any(|it| self.may_change(it))
+            .any(|it| self.is_alive(it))
         {
             tracing::warn!(
-                thread,
-                inode = node,
-                "a program cannot open a file that is mapped under a lost mount"
+                thread = caller.thread,
+                inode = wanted.node,
+                "a program cannot open a file that may be mapped under a lost mount"
             );
             return Err(Errno::BUSY);
         }
+        self.check_boundary(caller, wanted.node)
+    }
+
+    fn check_boundary(&self, caller: Caller, node: u64) -> Result<()> {
+        let (known, thread) = (&self.boundaries.unmounted, caller.thread);
         if !lock(&known.boundaries).contains(&node) {
             return Ok(());
         }
@@ -85,20 +103,19 @@ impl View {
     }
 
     /// The same for rmdir(2). rm(1) tries that on a directory that it cannot open, and Btrfs removes an empty subvolume.
-    pub(in crate::client) fn check_removal(&self, caller: Caller, at: &EntryName, device: usize) -> Result<()> {
+    pub(in crate::client) fn check_removal(&self, caller: Caller, at: &EntryName) -> Result<()> {
         if lock(&self.boundaries.unmounted.boundaries).is_empty() || line_of_walker(caller).is_none() {
             return Ok(());
         }
         match self.ask(FileCall::Lookup(at.clone())).inspect(|it| self.undo(it)) {
-            Ok(FileAnswer::Node(found)) => self.check_device(caller, found.node, device),
+            Ok(FileAnswer::Node(found)) => self.check_boundary(caller, found.node),
             _ => Ok(()),
         }
     }
 
-    /// Whether the pages of a handle may change. Those of an opening that a dead node has lost do not.
-    fn may_change(&self, handle: u64) -> bool {
-        let is_uncached = self.state().handles.get(&handle).is_some_and(|it| it.is_uncached);
-        is_uncached && self.ask(FileCall::Lease(self.opening(handle), None)).is_ok()
+    /// Whether the server has the opening of a handle. A node that has died has lost it.
+    fn is_alive(&self, handle: u64) -> bool {
+        self.ask(FileCall::Lease(self.opening(handle), None)).is_ok()
     }
 }
 

@@ -1,5 +1,5 @@
 //! Drops the pages of cached files that change while they are open. read(2) asks before it uses such pages, but a mapping
-//! and sendfile(2) do not. Running programs cannot change, and packages replace their files.
+//! and sendfile(2) do not. Running programs cannot change.
 
 use super::Caches;
 use crate::client::View;
@@ -112,7 +112,6 @@ impl View {
             0,
             Some(Grant {
                 content: Some(version),
-                opening: false,
                 stamp,
                 ..
             }),
@@ -142,7 +141,11 @@ impl View {
             let Some(due) = self.caches.unwatched() else { return };
             for node in due {
                 match self.lanes.ask(None, FileCall::Attributes(node), &mut || false) {
-                    Ok(FileAnswer::Node(found)) if self.caches.compare(&found) => self.caches.drop_pages(node, 0, 0),
+                    Ok(FileAnswer::Node(found)) if self.caches.compare(&found) => {
+                        self.caches.drop_pages(node, 0, 0);
+                        // sendfile(2) ends at the kernel's size, and does not ask for it.
+                        self.raising(node, found.size)();
+                    }
                     Ok(_) => self.want_caches(),
                     // The file was closed, or its node has lost it.
                     Err(_) => drop(lock(&self.caches.open_files).by_node.remove(&node)),

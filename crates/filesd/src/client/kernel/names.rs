@@ -78,9 +78,9 @@ impl Kernel {
         if self.is_echo(request) {
             return reply.ok();
         }
-        let (caller, device) = (Caller::of(request), self.1);
+        let caller = Caller::of(request);
         self.0.run(
-            move |view| match is_directory.then(|| view.check_removal(caller, &at, device)) {
+            move |view| match is_directory.then(|| view.check_removal(caller, &at)) {
                 Some(Err(error)) => replies::empty(reply)(view, Err(error)),
                 _ => view.call(
                     caller,
