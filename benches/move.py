@@ -321,7 +321,8 @@ def calls(lab, quick):
     for kind, name in [("queue", "mq_send and mq_receive"), ("lock", "multiprocessing.Lock()"), ("shell", "a shell that forks once"),
                        ("group", "a signal to a process group"), ("watch", "inotify_add_watch"), ("session", "setsid"),
                        ("reaper", "PR_SET_CHILD_SUBREAPER"), ("copy", "process_vm_readv"), ("holder", "F_GETLK"), ("regroup", "setpgid"),
-                       ("death", "PR_SET_PDEATHSIG"), ("wipe", "MADV_WIPEONFORK"), ("map", "a private mapping of 32 MiB")]:
+                       ("death", "PR_SET_PDEATHSIG"), ("wipe", "MADV_WIPEONFORK"), ("map", "a private mapping of 32 MiB"),
+                       ("lease", "a lease and its release"), ("rules", "a thread that enforces Landlock rules")]:
         inside, native = zip(*([measure(start, "calls.py", "LOG", kind) for start in (lab.run, lab.native)] for _ in turns))
         yield row("calls", name, "us", sum(inside, []), against="native", reference=median(sum(native, [])))
     # A sample is a million readings, so its microseconds are thousandths of a nanosecond for each.

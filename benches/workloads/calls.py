@@ -6,6 +6,7 @@ import mmap
 import multiprocessing
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable
 
@@ -45,6 +46,26 @@ def copy() -> Callable[[], object]:
     return lambda: call(pid, span, 1, span, 1, 0)
 
 
+def lease() -> Callable[[], object]:
+    """Takes a lease, and releases it."""
+    file = os.open(__file__, os.O_RDONLY)
+    return lambda: [fcntl.fcntl(file, fcntl.F_SETLEASE, kind) for kind in (fcntl.F_RDLCK, fcntl.F_UNLCK)]
+
+
+def rules() -> Callable[[], object]:
+    """Starts a thread that forbids itself to execute files, by Landlock."""
+    call, create, restrict = ctypes.CDLL(None).syscall, 444, 446
+    if (ruleset := call(create, ctypes.byref(ctypes.c_long(1)), 8, 0)) < 0:
+        sys.exit("calls.py: this kernel has no Landlock")
+
+    def confine() -> None:
+        thread = threading.Thread(target=call, args=(restrict, ruleset, 0))
+        thread.start()
+        thread.join()
+
+    return confine
+
+
 def main(path: str, kind: str) -> None:
     others: dict[str, Callable[[], object]] = {"shell": shell, "lock": multiprocessing.Lock, "group": lambda: os.kill(0, 0)}
     # The first setsid(2) makes the later ones fail, after their way through init.
@@ -57,7 +78,7 @@ def main(path: str, kind: str) -> None:
     large = os.memfd_create("large")
     os.ftruncate(large, 32 << 20)
     others["map"] = lambda: mmap.mmap(large, 0, mmap.MAP_PRIVATE).close()
-    call = others[kind] if kind in others else {"queue": queue, "watch": watch, "copy": copy}[kind]()
+    call = others[kind] if kind in others else {"queue": queue, "watch": watch, "copy": copy, "lease": lease, "rules": rules}[kind]()
     with open(path, "w", buffering=1) as log:
         print("ready", file=log)
         while True:
