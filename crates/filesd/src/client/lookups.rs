@@ -5,17 +5,19 @@ use super::{View, replies};
 use dunlin_files::wire::{EntryName, FileAnswer, FileCall, NodeAttributes};
 use dunlin_sys::rights::Rights;
 use std::sync::Arc;
+use std::time::Instant;
 
 impl View {
     pub(super) fn look_up(self: &Arc<Self>, caller: Caller, device: usize, at: EntryName, reply: fuser::ReplyEntry) {
         if self.is_turned(caller, &at) {
             return reply.error(fuser::Errno::ESTALE);
         }
+        let began = Instant::now();
         let renames = self.caches.ledger().renames;
         let (directory, done) = (at.parent, replies::entry(device, Some((at.clone(), renames)), reply));
         let prefetched = self.caches.ledger().prefetched(&at, caller.thread);
         if let Some(found) = prefetched {
-            return self.run(move |view| done(view, view.guard(caller, &at, Ok(FileAnswer::Node(found)))));
+            return self.run(move |view| done(view, view.guard((caller, began), &at, Ok(FileAnswer::Node(found)))));
         }
         let shared = self.clone();
         self.run(move |view| {
@@ -26,7 +28,7 @@ impl View {
                 FileCall::Lookup(at.clone()),
                 |view, result| {
                     let result = view
-                        .guard(caller, &at, result)
+                        .guard((caller, began), &at, result)
                         .and_then(|it| view.await_return(caller, &at, it));
                     let is_granted =
                         |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 const HARMLESS: Errno = Errno::NOMEM;
 /// How long after a rename the kernel may still check the old name.
 const GRACE: Duration = Duration::from_millis(200);
+/// How many former names are kept beyond their grace, for lookups that are still under way.
+const MOST_FORMER: usize = 1024;
 
 /// The kept names of a view, as its kernel has them.
 #[derive(Default)]
@@ -43,9 +45,17 @@ impl KeptNames {
         self.names.retain(|it| it.1 != node);
     }
 
+    /// The rest of a former name's grace, if a lookup that `began` then may be a check of the renamed entry.
+    fn grace_for(&self, at: &EntryName, began: Instant) -> Option<Duration> {
+        let mut open = self.former.iter().rev().take_while(|it| it.1 > began);
+        Some(open.find(|it| it.0 == *at)?.1.saturating_duration_since(Instant::now()))
+    }
+
     /// Returns the nodes that have a new name.
     fn exchange(&mut self, [one, other]: &[EntryName; 2]) -> Vec<(EntryName, u64)> {
-        self.former.retain(|it| it.1 > Instant::now());
+        let excess = self.former.len().saturating_sub(MOST_FORMER);
+        let over = self.former[..excess].partition_point(|it| it.1 <= Instant::now());
+        self.former.drain(..over);
         let changed = self.names.iter_mut().filter(|it| it.0 == *one || it.0 == *other);
         changed
             .map(|it| {
@@ -63,8 +73,7 @@ impl View {
     pub fn keep_name(&self, at: EntryName, node: u64) {
         let kept = &mut self.state().kept;
         // A rename may have overtaken the daemon's lookup.
-        let is_outdated = kept.former.iter().any(|it| it.0 == at && it.1 > Instant::now())
-            && kept.names.iter().any(|it| it.1 == node);
+        let is_outdated = kept.grace_for(&at, Instant::now()).is_some() && kept.names.iter().any(|it| it.1 == node);
         if !is_outdated {
             kept.names.retain(|it| it.0 != at);
             kept.names.push((at, node));
@@ -192,11 +201,16 @@ impl View {
         }
     }
 
-    /// Turns the result of a lookup into an error, if it would uncover what a mount hides.
-    pub(super) fn guard(&self, caller: Caller, at: &EntryName, result: Result<FileAnswer>) -> Result<FileAnswer> {
+    /// Turns the result of a lookup into an error, if it would uncover what a mount hides. `asked` tells by whom and when.
+    pub(super) fn guard(
+        &self,
+        asked: (Caller, Instant),
+        at: &EntryName,
+        result: Result<FileAnswer>,
+    ) -> Result<FileAnswer> {
         let dropped = self.dropped_node(at, &result);
         let has_followed = dropped
-            .filter(|_| !self.daemon.is_ours(caller.process()))
+            .filter(|_| !self.daemon.is_ours(asked.0.process()))
             .is_some_and(|node| {
                 // Without a daemon, the lookup goes on. Its look may repeat the rename, and the kernel would drop the new name.
                 let _ = self.daemon.keep_mount_points(Instant::now() + DAEMON_PATIENCE);
@@ -204,7 +218,7 @@ impl View {
             });
         if has_followed {
             self.state().known.remove(at);
-        } else if self.state().kept.is_empty() || !self.uncovers(caller, at, &result) {
+        } else if self.state().kept.is_empty() || !self.uncovers(asked, at, &result) {
             match &result {
                 Ok(FileAnswer::Node(found)) => self.state().known.insert(at, found.node),
                 Err(HARMLESS | Errno::INTR) => {}
@@ -232,7 +246,7 @@ impl View {
         is_dropped.then_some(node)
     }
 
-    fn uncovers(&self, caller: Caller, at: &EntryName, result: &Result<FileAnswer>) -> bool {
+    fn uncovers(&self, (caller, began): (Caller, Instant), at: &EntryName, result: &Result<FileAnswer>) -> bool {
         let kept = self.state().kept.node_at(at);
         let found = match result {
             Ok(FileAnswer::Node(found)) if Some(found.node) == kept => return false,
@@ -248,8 +262,8 @@ impl View {
             }
             self.state().kept.names.retain(|it| it.0 != *at);
         }
-        let former = self.state().kept.former.iter().rfind(|it| it.0 == *at).map(|it| it.1);
-        if let Some(left) = former.and_then(|end| end.checked_duration_since(Instant::now()))
+        let grace = self.state().kept.grace_for(at, began);
+        if let Some(left) = grace
             && !self.is_outside(caller)
         {
             std::thread::sleep(left);
@@ -298,5 +312,27 @@ impl View {
             self.daemon.wish(Wish::Follow(self.set, at.clone(), node));
         }
         is_renamed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_lookup_of_a_former_name_outlasts_its_grace() {
+        let at = |name: &str| EntryName {
+            parent: ROOT,
+            name: name.into(),
+        };
+        let ended = Instant::now();
+        let mut kept = KeptNames {
+            names: vec![(at("new"), 7), (at("other"), 8)],
+            former: vec![(at("old"), ended)],
+            ..KeptNames::default()
+        };
+        kept.exchange(&[at("other"), at("another")]);
+        assert_eq!(kept.grace_for(&at("old"), ended - GRACE), Some(Duration::ZERO));
+        assert_eq!(kept.grace_for(&at("old"), ended), None);
     }
 }
