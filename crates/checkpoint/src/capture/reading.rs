@@ -4,6 +4,8 @@
 //! middle of a list would miss lines. But many programs only keep such a file open. So its position is watched before
 //! the freeze, and *rests* if it stays the same while each thread has had [`RESTS_FOR`] to read on.
 //!
+//! No position rests in the middle of a [list](is_within_list). Its reader may pause for any time at each line.
+//!
 //! Two looks would not do: a program that reads a file again and again passes the same positions. The file itself must
 //! not be read here, because that would change where the kernel continues. See seq_file in the kernel's documentation.
 
@@ -12,6 +14,7 @@ use dunlin_process::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::{ProcDir, parse_schedstat};
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 const RESTS_FOR: Duration = Duration::from_millis(150);
@@ -44,7 +47,7 @@ struct Thread {
 
 impl Readings {
     pub(super) fn of(host: i32, glimpses: &[Glimpse]) -> Readings {
-        let unchanged = Vec::from_iter(begun(host, glimpses).cloned());
+        let unchanged = Vec::from_iter(begun(host, glimpses).filter(|it| !is_within_list(host, it)).cloned());
         let tids = (!unchanged.is_empty()).then(|| ProcDir::process(host).threads().unwrap_or_default());
         let (ran_ns, had) = (None, Duration::ZERO);
         Readings {
@@ -130,7 +133,7 @@ impl Readings {
                     "it is being read just now (at byte {}), and its text goes on otherwise on the other node",
                     glimpse.position()
                 ),
-                "try again: reading it takes a moment only",
+                "try again when the program has read it to the end, or has closed it",
             ))
         };
         begun(self.host, glimpses).filter(|it| !rests(it)).map(refuse).collect()
@@ -149,6 +152,33 @@ fn begun(host: i32, glimpses: &[Glimpse]) -> impl Iterator<Item = &Glimpse> {
     })
 }
 
+/// Whether more text follows in a file whose lines come and go. Programs keep other files open after their first lines, and
+/// rewind them later.
+fn is_within_list(host: i32, glimpse: &Glimpse) -> bool {
+    const LISTS: [&str; 14] = [
+        "maps",
+        "smaps",
+        "numa_maps",
+        "mounts",
+        "mountinfo",
+        "mountstats",
+        "locks",
+        "net/tcp",
+        "net/tcp6",
+        "net/udp",
+        "net/udp6",
+        "net/unix",
+        "net/route",
+        "net/arp",
+    ];
+    let has_more = || {
+        // This is another description, so the program's own stays as it is.
+        let own = std::fs::File::open(ProcDir::process(host).path(&format!("fd/{}", glimpse.number())))?;
+        own.read_at(&mut [0], glimpse.position())
+    };
+    LISTS.iter().any(|name| glimpse.link().ends_with(name)) && has_more().is_ok_and(|length| length > 0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,6 +191,10 @@ mod tests {
     fn obstacles_after(between: impl FnOnce(&mut File, &mut Readings)) -> usize {
         let mut file = File::open("/proc/meminfo").unwrap();
         file.read_exact(&mut [0; 8]).unwrap();
+        obstacles_with(file, between)
+    }
+
+    fn obstacles_with(mut file: File, between: impl FnOnce(&mut File, &mut Readings)) -> usize {
         let mut sleeper = Command::new("sleep")
             .arg("60")
             .stdin(file.try_clone().unwrap())
@@ -180,6 +214,16 @@ mod tests {
     fn a_position_rests_only_after_a_watch() {
         assert_eq!(obstacles_after(|_, readings| readings.look()), 1);
         assert_eq!(obstacles_after(|_, readings| Readings::watch(vec![readings])), 0);
+    }
+
+    #[test]
+    fn a_position_in_a_list_rests_only_at_its_end() {
+        for (length, obstacles) in [(8, 1), (u64::MAX, 0)] {
+            let mut file = File::open("/proc/self/mounts").unwrap();
+            std::io::copy(&mut file.by_ref().take(length), &mut std::io::sink()).unwrap();
+            let watch = |_: &mut File, readings: &mut Readings| Readings::watch(vec![readings]);
+            assert_eq!(obstacles_with(file, watch), obstacles, "after {length} bytes");
+        }
     }
 
     #[test]
