@@ -4,6 +4,7 @@ use crate::file_root::does;
 use crate::support::Workshop;
 use crate::support::agent::Agent;
 use crate::support::commands::{must, start};
+use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
 use serde_json::{Value, json};
 
@@ -99,4 +100,33 @@ fn a_move_by_name_tells_what_it_leaves_of_the_run() {
         format!("note: process {child} of job stayed on n1; --tree moves a whole run\n")
     );
     assert_eq!(said("n1"), "");
+}
+
+#[test]
+fn a_file_or_socket_on_its_way_to_a_process_that_stays_is_not_split() {
+    let (lab, workshop) = (
+        Lab::up("late-receiver", &Options::default()),
+        Workshop::new("late-receiver"),
+    );
+    let mut receiver = Agent::start_detached(&lab, &workshop, "receiver");
+    does(&mut receiver, &["a, b = socket.socketpair()"]);
+    for (name, opens) in [
+        ("file", "open('shared', 'w+')"),
+        ("socket", "socket.socket(type=socket.SOCK_DGRAM)"),
+    ] {
+        let mut sender = receiver.fork(name);
+        does(
+            &mut sender,
+            &[&format!(
+                "it = {opens}; socket.send_fds(a, [b'x'], [it.fileno()]); a.close(); b.close()"
+            )],
+        );
+        let outcome = lab.move_as(request(sender.pid, "n2"));
+        assert!(
+            format!("{outcome:?}").contains("in flight to process"),
+            "{name}: {outcome:?}"
+        );
+        does(&mut receiver, &["os.close(socket.recv_fds(b, 1, 1)[1][0])"]);
+        lab.move_process(sender.pid, "n2");
+    }
 }

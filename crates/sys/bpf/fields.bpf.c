@@ -182,7 +182,7 @@ struct file_visit {
 
 /* As `parse` in holders/table.rs. */
 struct entry {
-  __u64 number, file, path[2], position, flags, close_on_exec, mode, locks, handle[2], device;
+  __u64 number, file, path[2], position, flags, close_on_exec, mode, locks, handle[2], device, references;
 };
 
 SEC("iter/task_file")
@@ -201,6 +201,7 @@ int table_entries(struct file_visit *visit)
       .close_on_exec = read(bits + number / 8, 1) >> number % 8 & 1,
       .mode = read(inode + OFFSET(INODE_MODE), 2),
       .locks = POINTER(inode, INODE_LOCKS),
+      .references = NUMBER(file, FILE_REFERENCES),
   };
   read_kernel(entry.path, sizeof entry.path, file + OFFSET(FILE_PATH));
   if (NUMBER(super, SUPER_MAGIC) == FUSE_MAGIC) {

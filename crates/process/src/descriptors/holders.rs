@@ -114,7 +114,7 @@ fn list<'a>(stopped: impl Iterator<Item = (Pid, i32, &'a Files)>) -> (BTreeMap<u
     (copied, ends)
 }
 
-fn has_descriptors_queued(socket: &Descriptor) -> bool {
+pub(super) fn has_descriptors_queued(socket: &Descriptor) -> bool {
     let info = || ProcDir::process(socket.thread).text(&format!("fdinfo/{}", socket.number));
     let counts_some = |line: &str| line.strip_prefix("scm_fds:").is_some_and(|count| count.trim() != "0");
     socket.kind == FileType::Socket && info().is_ok_and(|text| text.lines().any(counts_some))

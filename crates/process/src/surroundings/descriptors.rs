@@ -25,6 +25,11 @@ impl Surroundings<'_> {
         self.nest.init()
     }
 
+    /// The processes that stay, by their PIDs on this machine.
+    pub(crate) fn staying_hosts(&self) -> impl Iterator<Item = i32> {
+        self.staying.iter().map(|(host, _)| *host)
+    }
+
     /// The relays of this node.
     pub fn relays(&self) -> &dyn Relaying {
         self.nest.relays()

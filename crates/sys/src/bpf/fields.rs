@@ -258,7 +258,13 @@ fn iterate(program: &io::Result<OwnedFd>, process: i32, words: usize) -> io::Res
 
 /// A `struct entry` for each descriptor of a process.
 pub(crate) fn table_entries(process: i32) -> io::Result<Vec<u8>> {
-    iterate(&loaded(&READERS)?.table_entries, process, 12)
+    iterate(&loaded(&READERS)?.table_entries, process, 13)
+}
+
+/// The references of a description, from the number in its row of the table. The iterator has one itself.
+pub(crate) fn references_in_table(stored: u64) -> u32 {
+    let unstored = loaded(&READERS).map_or(0, |readers| readers.unstored_references);
+    (stored as u32).wrapping_add(unstored).saturating_sub(1)
 }
 
 /// Like a read of its `maps`, this waits for the address space of the process.

@@ -19,6 +19,8 @@ pub struct TableEntry {
     pub flags: u32,
     /// The type of its file.
     pub kind: FileType,
+    /// How many descriptors, mappings and system calls under way refer to the description.
+    pub references: u32,
     /// `false` if its file has never had a lock or a lease in this kernel.
     pub may_have_locks: bool,
     /// Of a regular file or a directory of FUSE whose inode number is its node.
@@ -40,12 +42,12 @@ pub struct FuseHandle {
 pub fn table(process: i32) -> Option<Vec<TableEntry>> {
     prepare().ok()?;
     let bytes = fields::table_entries(process).ok()?;
-    let rows = bytes.as_chunks::<8>().0.as_chunks::<12>().0.iter();
+    let rows = bytes.as_chunks::<8>().0.as_chunks::<13>().0.iter();
     // The kernel also lists nothing for a process that has ended.
     (!bytes.is_empty()).then(|| rows.map(|row| parse(row.map(u64::from_ne_bytes))).collect())
 }
 
-fn parse(row: [u64; 12]) -> TableEntry {
+fn parse(row: [u64; 13]) -> TableEntry {
     const MINOR_BITS: u32 = 20;
     let [
         number,
@@ -60,6 +62,7 @@ fn parse(row: [u64; 12]) -> TableEntry {
         handle,
         node,
         device,
+        references,
     ] = row;
     let kind = FileType::from_raw_mode(mode as u32);
     TableEntry {
@@ -69,6 +72,7 @@ fn parse(row: [u64; 12]) -> TableEntry {
         position,
         flags: flags as u32 | (close_on_exec as u32 * OFlags::CLOEXEC.bits()),
         kind,
+        references: fields::references_in_table(references),
         may_have_locks: locks != 0,
         fuse: (device != 0 && (kind.is_file() || kind.is_dir())).then(|| FuseHandle {
             device: makedev(device as u32 >> MINOR_BITS, device as u32 % (1 << MINOR_BITS)),

@@ -108,6 +108,10 @@ impl SourcePart for AtSource {
         if let Some(found) = stopped.around.hidden_holder(files())? {
             return Err(refused(found));
         }
+        let mapped = sources().flat_map(|it| &it.plan.image.space.files);
+        if let Some(found) = stopped.around.late_receiver(&Vec::from_iter(files()), mapped) {
+            return Err(refused(found));
+        }
         if let Some(root) = self.root.upgrade()
             && let Some(rival) = root.guard_locks(&Vec::from_iter(files()), true)?
         {
