@@ -439,3 +439,92 @@ fn rules_from_outside_the_nest_confine_signals_to_other_nodes() {
     );
     assert_eq!(grandchild.ask(SENDERS), "[]");
 }
+
+#[test]
+fn the_keys_and_the_hang_up_of_a_terminal_reach_the_orphans_of_a_moved_job() {
+    let (lab, workshop) = (Lab::up("orphan-hup", &Options::default()), Workshop::new("orphan-hup"));
+    let run = lab.node("n1").run_as(RunSpec {
+        tty: Some(WindowSize { rows: 24, cols: 80 }),
+        ..agent_spec(&workshop, "shell")
+    });
+    let mut shell = Agent::attach(&workshop, "shell", run.pid);
+    does(
+        &mut shell,
+        &["signal.pthread_sigmask(signal.SIG_BLOCK, [1, 2, signal.SIGTTOU])"],
+    );
+    let mut job = shell.fork("job");
+    does(&mut job, &["os.setpgid(0, 0)"]);
+    lab.move_process(job.pid, "n2");
+    let [mut first, mut second] = ["first", "second"].map(|name| job.fork(name));
+    does(&mut shell, &[&format!("os.tcsetpgrp(0, {})", job.pid)]);
+    job.send("os._exit(0)");
+    assert_eq!(shell.ask("os.wait()[0]"), job.pid.to_string());
+    first.send("os._exit(0)");
+    let is_shown = format!("os.path.exists('/proc/{}')", first.pid);
+    until("the first is gone", || shell.ask(&is_shown) == "False");
+    // TIOCSTI types Ctrl-C.
+    does(&mut shell, &["import fcntl; fcntl.ioctl(0, 0x5412, b'\\x03')"]);
+    until("it has the key", || second.ask("2 in signal.sigpending()") == "True");
+    shell.send("os._exit(0)");
+    until("it has the hang-up", || {
+        second.ask("1 in signal.sigpending()") == "True"
+    });
+}
+
+#[test]
+fn a_signal_reaches_a_new_member_whose_parent_has_ended() {
+    let (lab, workshop) = (
+        Lab::up("group-orphan", &Options::default()),
+        Workshop::new("group-orphan"),
+    );
+    let [mut leader, mut child, mut listed, _] = spread_group(&lab, &workshop);
+    // The signal waits for the list of n3, and that of n2 gets old.
+    lab.signal_daemon("n3", SIGSTOP);
+    leader.send("os.kill(0, 40)");
+    let mut between = child.fork("between");
+    let orphans = [(&mut between, "deep"), (&mut listed, "near")].map(|(parent, name)| {
+        let orphan = parent.fork(name);
+        let is_in_time = parent.ask(SENDERS) == "[]" && child.ask(SENDERS) == "[]";
+        parent.send("os._exit(0)");
+        does(&mut child, &["os.wait()"]);
+        is_in_time.then_some(orphan)
+    });
+    lab.signal_daemon("n3", SIGCONT);
+    assert_eq!(leader.answer(), "None");
+    for mut orphan in orphans.into_iter().flatten() {
+        assert_eq!(orphan.ask(SENDERS), format!("[{}]", leader.pid));
+    }
+}
+
+#[test]
+fn the_end_of_a_moved_leader_hangs_up_an_orphan_on_a_third_node() {
+    let (lab, workshop) = (Lab::up("third-hup", &Options::default()), Workshop::new("third-hup"));
+    let run = lab.node("n1").run_as(RunSpec {
+        tty: Some(WindowSize { rows: 24, cols: 80 }),
+        ..agent_spec(&workshop, "leader")
+    });
+    let mut leader = Agent::attach(&workshop, "leader", run.pid);
+    does(
+        &mut leader,
+        &["signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])"],
+    );
+    // Only a process in the background can leave its terminal's node alone.
+    let mut job = leader.fork("job");
+    does(&mut job, &["os.setpgid(0, 0)"]);
+    lab.move_process(job.pid, "n3");
+    does(&mut job, &[&format!("os.setpgid(0, {})", leader.pid)]);
+    let mut orphan = job.fork("orphan");
+    job.send("os._exit(0)");
+    does(&mut leader, &["os.wait()"]);
+    lab.move_process(leader.pid, "n2");
+    let is_shown = format!("os.path.exists('/proc/{}')", orphan.pid);
+    until("the orphan has a surrogate", || leader.ask(&is_shown) == "True");
+    // The surrogate is no child of the leader, and does not keep its process away.
+    assert!(leader.ask("os.wait()").starts_with("ChildProcessError"));
+    let has_it = "signal.SIGHUP in signal.sigpending()";
+    assert_eq!(orphan.ask(has_it), "False");
+    leader.send("os._exit(0)");
+    until("it has the hang-up", || orphan.ask(has_it) == "True");
+    lab.move_process(orphan.pid, "n2");
+    assert_eq!(orphan.ask("os.getppid()"), "1");
+}

@@ -19,6 +19,7 @@ mod build;
 mod death_signals;
 mod exposure;
 mod first_forks;
+mod forks;
 mod gate;
 mod groups;
 mod lasting;
@@ -269,6 +270,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         death_signals: gate.death_signals.clone(),
         guarded_at: gate.guarded_at.clone(),
         reapers: gate.reapers.clone(),
+        forks: gate.forks.clone(),
         founders: gate.founders.clone(),
         recorder,
         store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone(), gate.views.clone()),

@@ -233,6 +233,8 @@ pub enum NestEvent {
     Exposed(Pid),
     /// Init needs to attach to this thread, so its escort must end.
     GiveWay(Pid),
+    /// A program has made a task since [`Nest::report_fork`].
+    Forked,
     /// Init has ended, and so has everything in the nest. No event follows.
     InitGone,
 }

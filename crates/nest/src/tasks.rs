@@ -83,6 +83,11 @@ pub fn has_ended(host: i32) -> bool {
     ProcDir::process(host).is_ending()
 }
 
+/// Whether a process is in the foreground group of its controlling terminal.
+pub fn is_in_foreground(host: i32) -> bool {
+    ProcDir::process(host).stat().is_ok_and(|it| it.tpgid == it.pgrp)
+}
+
 /// Whether a process is PID 1 of a namespace within the nest.
 pub fn is_inner_init(host: i32) -> bool {
     ProcDir::process(host).status().is_ok_and(|it| it.is_inner_init())

@@ -237,6 +237,15 @@ pub enum Request {
     AddStartFiles(u64, StartFiles),
     /// Asks for the record of a service. The answer is `StartFiles`.
     StartFiles(u64),
+    /// Asks which tasks some threads have lately made, also through tasks that have ended. The answer is `Offspring`.
+    Offspring {
+        /// The threads of one process.
+        makers: std::collections::BTreeSet<Pid>,
+        /// These are left out, with all that they have made.
+        known: std::collections::BTreeSet<Pid>,
+    },
+    /// Asks for one [`Event::Forked`]. The answer is `Done`.
+    ReportFork,
 }
 
 /// The files that a service has opened at its starts.
@@ -380,6 +389,8 @@ pub enum Answer {
     Written(Written),
     /// `None` if the service has no record.
     StartFiles(Option<StartFiles>),
+    /// Threads and processes, which may have ended.
+    Offspring(Vec<Pid>),
 }
 
 /// An event in the nest.
@@ -437,6 +448,8 @@ pub enum Event {
     Exposed(Pid),
     /// Init needs to attach to this thread, so its escort must end.
     GiveWay(Pid),
+    /// A program has made a task since [`Request::ReportFork`].
+    Forked,
 }
 
 /// A packet from init to the daemon.

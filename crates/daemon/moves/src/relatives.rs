@@ -6,12 +6,13 @@
 //! - A process that has ended needs its parent, which waits for it.
 //! - A keeper needs the leaders of its group and session. In an inner PID namespace it needs its ancestors, because it dies with PID 1.
 //! - A surrogate that stays needs its ancestors and leaders. It keeps the leaders' PIDs in use, so they could not be made again.
+//! - The leader of a session needs those in its terminal's foreground, because only they report the terminal's signals.
 //! - Below a subreaper, each task needs its parent. The subreaper would inherit it otherwise, and see its end.
 //!
 //! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
 
 use crate::memory::Arrivals;
-use dunlin_nest::tasks::task;
+use dunlin_nest::tasks::{is_in_foreground, task};
 use dunlin_peers::failure::log;
 use dunlin_peers::timers::{self, Condition, Timer, Watched};
 use dunlin_process::surroundings::nest_pid;
@@ -356,7 +357,7 @@ impl Relatives {
             }
             match self.tasks.hidden.kind(pid) {
                 None if !task.ended && !leaves => drop(living.insert(pid)),
-                None | Some(HiddenKind::Relative) => absent.push(pid),
+                None | Some(HiddenKind::Relative) => absent.push((pid, host)),
                 Some(HiddenKind::Departed | HiddenKind::Blank | HiddenKind::Keeper | HiddenKind::Leaving) => {}
             }
             // A keeper keeps the numbers of its group and session in use. If their leaders ended, they could not be
@@ -386,10 +387,13 @@ impl Relatives {
                 anchors.push(parent);
             }
         }
-        // A process here must be able to wait for its children.
-        for child in absent {
-            if tasks.get(&child).is_some_and(|task| living.contains(&task.parent)) && needed.insert(child) {
-                anchors.push(child);
+        // A process here must be able to wait for its children. A terminal here must reach its foreground.
+        for (pid, host) in absent {
+            let is_needed = tasks.get(&pid).is_some_and(|task| {
+                living.contains(&task.parent) || living.contains(&task.session) && is_in_foreground(host)
+            });
+            if is_needed && needed.insert(pid) {
+                anchors.push(pid);
             }
         }
         while let Some(anchor) = anchors.pop() {

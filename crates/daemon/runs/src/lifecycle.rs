@@ -94,7 +94,8 @@ impl Subsystem for RunsSubsystem {
     }
 
     fn start(&self) -> io::Result<()> {
-        signals::orphans::start(&self.signals)
+        signals::foreground::start(&self.signals);
+        signals::adoptions::start(&self.signals)
     }
 
     fn restore(&self) -> io::Result<()> {

@@ -7,8 +7,11 @@
 //! signal in place of its process. [`job_control`] keeps the stops and continuations of a process and
 //! of its surrogates consistent.
 
+pub(crate) mod adoptions;
 pub mod death_signals;
+pub mod foreground;
 mod groups;
+mod newcomers;
 pub mod notified;
 pub mod orphans;
 mod own_group;
@@ -72,7 +75,7 @@ struct SendSignal {
     sequence: Option<u64>,
     /// Set if the signal goes to a whole group.
     #[serde(default)]
-    listed: Option<groups::ListedChildren>,
+    listed: Option<newcomers::Listed>,
 }
 
 impl Request for SendSignal {
@@ -109,7 +112,7 @@ pub struct Sent<'a> {
     /// The sequence number of a job signal that a surrogate passes on (see [`job_control`]).
     pub sequence: Option<u64>,
     /// Set if the signal goes to a whole group.
-    listed: Option<&'a groups::ListedChildren>,
+    listed: Option<&'a newcomers::Listed>,
 }
 
 impl Sent<'_> {
@@ -141,6 +144,7 @@ impl Signals {
     /// Registers the requests of other nodes that this module answers.
     pub fn serve(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         groups::serve(self, handlers);
+        newcomers::serve(self, handlers);
         orphans::serve(self, handlers);
         own_group::serve(self, handlers);
         setpgid::serve(self, handlers);
@@ -239,6 +243,8 @@ fn deliver_to(signals: &Signals, from: Slot, pid: Pid, process: OwnedFd, sent: S
             last_applied.insert(from, number);
             Ok(done)
         });
+    // The sender looks for those of a member that has ended.
+    newcomers.retain(|_| matches!(delivered, Some(Ok(true))));
     for newcomer in newcomers {
         // It may have ended, or be another user's.
         let _ = send(signals, newcomer, Sent { listed: None, ..sent });

@@ -4,6 +4,7 @@
 //! threads do that. If all of them are busy, the daemon gets the call; it has threads for each user.
 
 use super::death_signals::{DeathSignals, PR_SET_PDEATHSIG};
+use super::forks::Forks;
 use super::groups::{SpreadGroups, names_program_here};
 use super::movers::Movers;
 use super::outbox::Outbox;
@@ -52,6 +53,7 @@ pub struct Gate {
     pub views: Arc<Views>,
     pub founders: Arc<Founders>,
     pub reapers: Arc<Reapers>,
+    pub forks: Arc<Forks>,
     pub death_signals: Arc<DeathSignals>,
     /// When a program has last made guard pages.
     pub guarded_at: Arc<Mutex<Option<Instant>>>,
@@ -81,6 +83,7 @@ impl Gate {
             guarded_at: Arc::default(),
             movers: Arc::default(),
             founders: Arc::default(),
+            forks: Arc::default(),
             groups: Arc::new(groups),
             is_open: Arc::default(),
             has_stand_ins: Arc::default(),

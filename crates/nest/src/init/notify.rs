@@ -58,6 +58,9 @@ pub fn run(
         if let Some(child) = steering.pending() {
             users.inherit(call.tid as i32, child);
             gate.founders.inherit(call.tid as i32, child);
+            if gate.forks.note(Pid(call.tid as i32), child) {
+                outbox.offer(crate::wire::Event::Forked);
+            }
         }
     };
     loop {

@@ -75,6 +75,7 @@ pub struct Server {
     pub death_signals: Arc<super::death_signals::DeathSignals>,
     pub guarded_at: Arc<std::sync::Mutex<Option<std::time::Instant>>>,
     pub reapers: Arc<super::reapers::Reapers>,
+    pub forks: Arc<super::forks::Forks>,
     /// The leases of this node.
     pub beats: Beats,
     /// The connected daemon, if there is one.
@@ -408,6 +409,7 @@ fn is_waiting(listener: &Listener, event: &Event) -> bool {
         | Event::Told(_)
         | Event::Exposed(_)
         | Event::GiveWay(_)
+        | Event::Forked
         | Event::Lease { .. } => false,
     }
 }

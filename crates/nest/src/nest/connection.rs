@@ -168,6 +168,7 @@ fn event_of(event: Event) -> Option<NestEvent> {
         Event::Lease { is_held, at_ms } => NestEvent::Lease { is_held, at_ms },
         Event::Exposed(tid) => NestEvent::Exposed(tid),
         Event::GiveWay(tid) => NestEvent::GiveWay(tid),
+        Event::Forked => NestEvent::Forked,
     })
 }
 

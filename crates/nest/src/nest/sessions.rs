@@ -4,6 +4,7 @@ use super::Nest;
 use super::failure::unexpected;
 use crate::wire::{Answer, Request};
 use dunlin_proto::ids::Pid;
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -45,6 +46,27 @@ impl Nest {
     /// Records that for a task in which the daemon makes the call.
     pub fn set_reaper(&self, pid: Pid, reaps: bool) -> io::Result<()> {
         self.note(Request::SetReaper(pid, reaps))
+    }
+
+    /// See [`Request::Offspring`]. An init of 0.2.0 knows of none.
+    pub fn offspring(&self, makers: BTreeSet<Pid>, known: BTreeSet<Pid>) -> io::Result<Vec<Pid>> {
+        const SINCE_VERSION: u32 = 10;
+        if self.0.version < SINCE_VERSION {
+            return Ok(Vec::new());
+        }
+        match self.0.connection.ask(Request::Offspring { makers, known }, &[])?.answer {
+            Answer::Offspring(all) => Ok(all),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// Has the next fork in the nest reported. An init of 0.2.0 reports none.
+    pub fn report_fork(&self) -> io::Result<()> {
+        const SINCE_VERSION: u32 = 10;
+        match self.0.version < SINCE_VERSION {
+            true => Ok(()),
+            false => self.note(Request::ReportFork),
+        }
     }
 
     /// A thread of a process that has called PR_SET_PDEATHSIG, and its signal. Later threads are preferred.

@@ -116,6 +116,7 @@ pub fn take(node: &Weak<Node>, workers: &Workers, events: impl Iterator<Item = N
                 node.tasks.events.record_at(at_ms, &What::Stopped);
             }
             NestEvent::Exposed(tid) => escorts::order(&node.tasks.nest, tid),
+            NestEvent::Forked => node.tasks.surrogates.may_adopt.fire(),
             NestEvent::GiveWay(tid) => escorts::give_way(&node.tasks.nest, tid),
             NestEvent::SurrogateChild { parent, ref siginfo } => {
                 if let Some((child, status)) = reports::ended_child(siginfo)

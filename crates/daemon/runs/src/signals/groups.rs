@@ -3,9 +3,10 @@
 //! The kernel carries the call out if this node has each member or its surrogate. Otherwise the daemon signals the members one
 //! after the other. Parents are first, so that none sees the end of its child before it has the signal itself.
 
-use super::{LAST_SIGNAL, Sent, Signals, number, send};
+use super::newcomers::{Listed, send_to_member};
+use super::{LAST_SIGNAL, Sent, Signals, number};
 use dunlin_nest::Response;
-use dunlin_nest::tasks::{Task, children_of, descendants_of, task};
+use dunlin_nest::tasks::{Task, task};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
@@ -32,42 +33,6 @@ struct ListGroup {
 }
 
 request!(ListGroup, "list-group", Vec<(Pid, Pid)>);
-
-/// The children of a member that the sender of a signal to its group knows, and signals itself.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct ListedChildren {
-    group: Pid,
-    children: BTreeSet<Pid>,
-}
-
-impl ListedChildren {
-    fn of(member: Pid, group: Pid, members: &BTreeMap<Pid, Pid>) -> ListedChildren {
-        let children = members.iter().filter(|it| *it.1 == member).map(|it| *it.0).collect();
-        ListedChildren { group, children }
-    }
-
-    /// The members that this one has forked since the listing, and their descendants. Ask just before it gets the signal,
-    /// because a later child may be the work of its handler.
-    pub(super) fn newcomers(&self, signals: &Signals, member: Pid) -> Vec<Pid> {
-        let is_new = |&(pid, host): &(Pid, i32)| {
-            !self.children.contains(&pid)
-                && signals.tasks.hidden.kind(pid).is_none()
-                && task(host).is_some_and(|it| it.group == self.group)
-        };
-        let children = signals
-            .tasks
-            .nest
-            .host_pid(member)
-            .ok()
-            .flatten()
-            .into_iter()
-            .flat_map(children_of);
-        let families = children
-            .filter(is_new)
-            .flat_map(|child| std::iter::once(child).chain(descendants_of(child.1)));
-        families.filter(is_new).map(|(pid, _)| pid).collect()
-    }
-}
 
 pub(super) fn serve(signals: &Arc<Signals>, handlers: &mut RequestHandlers) {
     handlers.add(signals, |signals, _, ListGroup { group }| {
@@ -103,12 +68,15 @@ pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Resp
     for _ in 0..MAX_ROUNDS {
         members.extend(members_here(signals, group));
         members.retain(|pid, _| done.insert(*pid));
+        let listed = group
+            .filter(|_| ![0, number::KILL].contains(&signal))
+            .map(|group| Listed {
+                group,
+                members: members.keys().copied().collect(),
+            });
+        let listed = listed.as_ref();
         for pid in parents_first(&members) {
-            let listed = group
-                .filter(|_| ![0, number::KILL].contains(&signal))
-                .map(|group| ListedChildren::of(pid, group, &members));
-            let listed = listed.as_ref();
-            match send(signals, pid, Sent { listed, ..sent }) {
+            match send_to_member(signals, pid, Sent { listed, ..sent }) {
                 Ok(()) => result = Ok(()),
                 Err(failure) if failure.kind == FailureKind::Forbidden => result = result.or(Err(Errno::PERM)),
                 Err(failure) if failure.kind == FailureKind::NoProcess => {}
@@ -134,8 +102,9 @@ struct KeyReport {
     listing: Listing,
 }
 
-/// The members of a group with their parents, as they were before any surrogate has passed the signal on.
-type Listing = Arc<OnceLock<BTreeMap<Pid, Pid>>>;
+/// The members of a group with their parents, as they were before any surrogate has passed the signal on. First
+/// come the tasks that the terminal has reached here, then the members elsewhere.
+type Listing = Arc<OnceLock<(BTreeSet<Pid>, BTreeMap<Pid, Pid>)>>;
 
 impl KeyReports {
     /// Also returns whether this is the first report of the key.
@@ -154,33 +123,24 @@ impl KeyReports {
 
 /// A terminal has signalled the group of a surrogate. Returns who gets the signal by this report: the surrogate's process,
 /// and with the first report also the members that the terminal has missed. `None` if the surrogate is gone.
-pub(super) fn receivers_of_terminal(
-    signals: &Signals,
-    surrogate: Pid,
-    signal: i32,
-) -> Option<Vec<(Pid, ListedChildren)>> {
+pub(super) fn receivers_of_terminal(signals: &Signals, surrogate: Pid, signal: i32) -> Option<(Vec<Pid>, Listed)> {
     let group = task(signals.tasks.nest.host_pid(surrogate).ok()??)?.group;
     let (listing, is_first) = signals.key_reports.add((group, signal), surrogate);
-    let (mut receivers, here) = (vec![surrogate], is_first.then(|| tasks(signals, Some(group))));
-    let members = listing.get_or_init(|| members_elsewhere(signals, Some(group)));
-    if let Some(here) = here {
+    let (here, members) = listing.get_or_init(|| {
+        let here = tasks(signals, Some(group)).into_keys().collect();
+        (here, members_elsewhere(signals, Some(group)))
+    });
+    let mut receivers = vec![surrogate];
+    if is_first {
         let passes_on = |pid: Pid| signal != number::HUP || follows_terminal(signals, pid);
         receivers.extend(
             parents_first(members)
                 .into_iter()
-                .filter(|pid| !(here.contains_key(pid) && passes_on(*pid))),
+                .filter(|pid| !(here.contains(pid) && passes_on(*pid))),
         );
     }
-    let listed = |pid: Pid| {
-        let mut listed = ListedChildren::of(pid, group, members);
-        // The process may arrive here meanwhile. The terminal has reached its children here.
-        let host = signals.tasks.nest.host_pid(pid).ok().flatten();
-        listed
-            .children
-            .extend(host.into_iter().flat_map(children_of).map(|it| it.0));
-        (pid, listed)
-    };
-    Some(receivers.into_iter().map(listed).collect())
+    let members = members.keys().chain(here).copied().collect();
+    Some((receivers, Listed { group, members }))
 }
 
 /// Whether a surrogate passes on the hang-ups and changes of its terminal.
@@ -219,7 +179,7 @@ fn members_here(signals: &Signals, group: Option<Pid>) -> Vec<(Pid, Pid)> {
 }
 
 /// Only the surrogates here tell of the members on a node that does not answer.
-fn members_elsewhere(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Pid> {
+pub(super) fn members_elsewhere(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Pid> {
     let replies = signals.tasks.peers.ask_others(&ListGroup { group }, ANSWER_WITHIN);
     let mut known = BTreeMap::new();
     if replies.iter().any(|(_, reply)| reply.is_err()) {

@@ -1,14 +1,14 @@
 //! Tells a subreaper on another node of the orphans that its surrogate has adopted here.
 //!
 //! That happens before the news of each end. So the subreaper has a child for as long as it has a descendant, and gets the
-//! exit status of each orphan. Linux tells nobody of an adoption, so a timer looks for the others.
+//! exit status of each orphan. Linux tells nobody of an adoption, so `adoptions` looks for the others.
 
 use super::{ATTEMPT_AFTER, Signals, WAITS_AT_MOST};
 use crate::locator::Place;
 use dunlin_nest::Response;
 use dunlin_nest::tasks::{children_of, descendants_of, task};
 use dunlin_peers::failure::{log, nest_failure};
-use dunlin_peers::timers::{self, Timer};
+use dunlin_peers::timers;
 use dunlin_peers::{Reached, RequestHandlers, request};
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
 use dunlin_sys::ptrace;
@@ -20,8 +20,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Gives a subreaper those of these children that it lacks.
 #[derive(Debug, Serialize, Deserialize)]
@@ -99,23 +97,6 @@ pub fn absent_reapers(signals: &Signals) -> Vec<Pid> {
     all.into_iter()
         .filter(|pid| signals.tasks.hidden.is_surrogate(*pid))
         .collect()
-}
-
-/// Starts to look for orphans whose adoption no end has announced.
-pub(crate) fn start(signals: &Arc<Signals>) -> io::Result<()> {
-    let mut told = BTreeSet::new();
-    let timer = Timer::new("orphans").polls(LOOK_EVERY, signals.tasks.hidden.when_any());
-    timer.run(signals, move |signals| {
-        let before = std::mem::take(&mut told);
-        for reaper in absent_reapers(signals) {
-            let host = signals.tasks.nest.host_pid(reaper).ok().flatten();
-            let children = host.into_iter().flat_map(children_of).map(|(child, _)| (reaper, child));
-            let programs = BTreeSet::from_iter(children.filter(|it| signals.tasks.hidden.kind(it.1).is_none()));
-            if programs.is_subset(&before) || announce(signals, reaper) {
-                told.extend(programs);
-            }
-        }
-    })
 }
 
 /// Tells one of those subreapers. Returns whether that has worked.

@@ -8,7 +8,7 @@
 //! stop or continuation becomes a job signal with a sequence number (see [`dunlin_tasks::surrogates::job_control`]).
 
 use crate::locator::Place;
-use crate::signals::{ChildChanged, Sent, Signals, groups, job_control, number, send};
+use crate::signals::{ChildChanged, Sent, Signals, groups, job_control, newcomers, number};
 use dunlin_nest::NestEvent;
 use dunlin_nest::tasks::task;
 use dunlin_peers::Reached;
@@ -53,6 +53,7 @@ pub fn act(signals: &Arc<Signals>, event: &NestEvent) -> Acted {
         | NestEvent::Told(_)
         | NestEvent::Exposed(_)
         | NestEvent::GiveWay(_)
+        | NestEvent::Forked
         | NestEvent::Lease { .. }
         | NestEvent::InitGone => {}
     }
@@ -101,16 +102,17 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
     if signal != number::CONT {
         // Only the leader of a session gets a SIGHUP of the kernel without its group.
         let is_to_group = code == SI_KERNEL && (signal == number::HUP || number::OF_KEYS.contains(&signal));
-        let Some(Some(receivers)) = is_to_group.then(|| groups::receivers_of_terminal(signals, pid, signal)) else {
+        let Some(Some((receivers, listed))) = is_to_group.then(|| groups::receivers_of_terminal(signals, pid, signal))
+        else {
             return pass_on(signals, pid, signal, Some(info), None);
         };
-        for (pid, listed) in &receivers {
+        for pid in receivers {
             let sent = Sent {
                 info: Some(info),
-                listed: Some(listed),
+                listed: Some(&listed),
                 ..Sent::bare(signal, Caller::SYSTEM)
             };
-            send_or_log(signals, *pid, sent);
+            send_or_log(signals, pid, sent);
         }
         return;
     }
@@ -170,7 +172,7 @@ fn pass_on(signals: &Arc<Signals>, pid: Pid, signal: i32, info: Option<&SigInfo>
 fn send_or_log(signals: &Signals, pid: Pid, sent: Sent<'_>) {
     let Sent { signal, sequence, .. } = sent;
     tracing::debug!(%pid, signal, ?sequence, "passing on what a surrogate was sent");
-    match send(signals, pid, sent) {
+    match newcomers::send_to_member(signals, pid, sent) {
         Ok(()) => {}
         Err(failure) if failure.kind == FailureKind::NoProcess => {}
         Err(failure) => tracing::warn!("signal {signal} to process {pid} is lost: {}", failure.message),

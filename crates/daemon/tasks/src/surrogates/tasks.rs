@@ -22,6 +22,7 @@ mod owned_pids;
 mod regroup;
 mod relatives;
 mod replace;
+mod successors;
 mod terminal;
 
 pub use children::ArrivingTree;
@@ -61,6 +62,9 @@ pub struct Surrogates {
     boot: u64,
     /// Held while one of the low PIDs is taken.
     low_pids: Mutex<()>,
+    successors: successors::Successors,
+    /// Fires when a surrogate may have become a subreaper, or such a one may have got a descendant.
+    pub may_adopt: timers::Trigger,
 }
 
 /// A task that an arriving process can be restored into.
@@ -81,6 +85,8 @@ impl Surrogates {
             installer,
             boot,
             low_pids: Mutex::default(),
+            successors: Default::default(),
+            may_adopt: Default::default(),
         }
     }
 
@@ -167,7 +173,9 @@ impl Surrogates {
         comm: &[u8],
     ) -> io::Result<()> {
         privileges::regain(&thread, at, place)?;
-        self.execute(thread, pid, at, place, &ProcDir::process(host), comm)
+        self.execute(thread, pid, at, place, &ProcDir::process(host), comm)?;
+        self.may_adopt.fire();
+        Ok(())
     }
 
     /// Turns a task into a surrogate again after a restore has failed at any step. The task must be stopped, and traced

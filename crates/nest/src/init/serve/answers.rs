@@ -184,6 +184,11 @@ impl Server {
                 Answer::Done.into()
             }
             Request::StartFiles(service) => Answer::StartFiles(self.recorder.start_files(service)).into(),
+            Request::Offspring { makers, known } => Answer::Offspring(self.forks.offspring(&makers, &known)).into(),
+            Request::ReportFork => {
+                self.forks.await_next();
+                Answer::Done.into()
+            }
             Request::Reapers => Answer::Reapers(self.reapers.all()).into(),
             Request::SetReaper(pid, reaps) => {
                 self.reapers.set(pid.0, reaps);

@@ -5,6 +5,7 @@ use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::core_flag::RLIMIT_CORE;
 use crate::surrogates::tasks::{INIT, POLL, Surrogates, TASK_TIMEOUT, other};
 use dunlin_nest::tasks::{children_of, is_inner_init, task};
+use dunlin_peers::failure::log;
 use dunlin_peers::timers;
 use dunlin_process::tracee::borrowed::Borrowed;
 use dunlin_process::tracee::fatal::{die_by, die_by_fault, fault_for};
@@ -30,6 +31,7 @@ impl Surrogates {
     /// still turning the surrogate into the process, this waits until that has failed, because a task can have only one
     /// tracer.
     pub fn end(&self, pid: Pid, status: ExitStatus) -> io::Result<()> {
+        log("keeping a surrogate in a foreground group", self.make_successor(pid));
         self.await_keepers(pid)?;
         let (end, pause) = (|| self.end_now(pid, status), Duration::from_millis(2));
         timers::retry(LONGEST_MOVE, pause, end, |ended| ended.as_ref().is_err_and(is_traced))

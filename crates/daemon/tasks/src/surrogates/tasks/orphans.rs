@@ -13,7 +13,7 @@ use std::io;
 
 /// How many surrogates try to make that of an orphan. Each may end meanwhile.
 const MAX_HELPERS: usize = 3;
-const NAME: &[u8] = b"dunlin-relative";
+pub(super) const NAME: &[u8] = b"dunlin-relative";
 
 /// A child of a subreaper's surrogate.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -36,6 +36,7 @@ impl Surrogates {
             self.set_subreaper(host, reaps)?;
             self.nest.set_reaper(reaper, reaps)?;
         }
+        self.may_adopt.fire();
         Ok(())
     }
 
@@ -156,7 +157,7 @@ impl Surrogates {
     }
 }
 
-fn plain_child(group: Group) -> ChildOptions<'static> {
+pub(super) fn plain_child(group: Group) -> ChildOptions<'static> {
     ChildOptions {
         group,
         is_sibling: false,
