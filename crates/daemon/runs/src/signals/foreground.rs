@@ -15,6 +15,9 @@ use dunlin_tasks::Tasks;
 use std::sync::Arc;
 use std::time::Duration;
 
+const PAGES_WITHIN: Duration = Duration::from_secs(60);
+const PAGES_LOOK_EVERY: Duration = Duration::from_millis(20);
+
 /// Lets each surrogate that ends get a successor, if its group needs one.
 pub(crate) fn start(signals: &Arc<Signals>) {
     let weak = Arc::downgrade(signals);
@@ -29,6 +32,10 @@ pub fn leader_has_arrived(tasks: &Arc<Tasks>, leader: Pid) {
         let Some(orphan) = tasks.surrogates.successor_of(leader) else {
             return;
         };
+        // A tracer cannot read the pages that are still to come.
+        timers::wait_until(PAGES_WITHIN, PAGES_LOOK_EVERY, || {
+            !tasks.residents.has_pages_elsewhere(leader)
+        });
         let make = |_: &mut _| tasks.surrogates.make_beside(leader, orphan);
         let made = tasks.job_control.while_not_captured(leader, Duration::ZERO, make);
         log("making a surrogate in a foreground group", made.unwrap_or(Ok(())));
