@@ -115,10 +115,13 @@ impl Nest {
     }
 
     /// Puts a task into the groups of version 1 that another has had. `others` is the text of that one's `/proc/PID/cgroup`.
+    ///
+    /// The groups of a run's limits are left out. They can only be emptied if the unified hierarchy lists all their tasks.
     pub fn join_old_groups(&self, host: i32, others: &str) -> io::Result<()> {
         let _turn = lock(&self.0.regrouping);
         let missing = cgroup::missing_old(&ProcDir::process(host).text("cgroup")?, others)?;
-        missing.iter().try_for_each(|(_, group)| cgroup::put(host, group))
+        let mut foreign = missing.iter().filter(|(_, group)| quota_of(group).is_none());
+        foreign.try_for_each(|(_, group)| cgroup::put(host, group))
     }
 
     /// Makes the groups of a new program, and opens `cgroup.procs` of each.
