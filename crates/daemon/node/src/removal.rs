@@ -13,12 +13,14 @@ use dunlin_peers::events;
 use dunlin_peers::members::{KEY, MEMBERS, NEXT_KEY, PROMISES, REFUSED, UNSTORED, twins};
 use dunlin_runs::logs;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::stall::closer;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::io;
 use std::io::ErrorKind::{DirectoryNotEmpty, NotFound, ResourceBusy, TimedOut};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -123,10 +125,28 @@ fn end_daemon(state: &Path) -> io::Result<()> {
         return Ok(());
     };
     // The PID may have been reused. The start time tells the processes apart.
-    end(pid, Signal::TERM, || {
+    let is_meant = || {
         let stat = ProcDir::process(pid.as_raw_nonzero().get()).stat().ok();
         stat.map(|stat| stat.start_time.to_string()).as_deref() == start
-    })
+    };
+    let closer = closer_of(pid.as_raw_nonzero().get()).filter(|_| is_meant());
+    end(pid, Signal::TERM, is_meant)?;
+    closer.map_or(Ok(()), await_end)
+}
+
+/// A pidfd of the child that closes a daemon's descriptors after its end.
+fn closer_of(daemon: i32) -> Option<OwnedFd> {
+    let is_closer = |it: &i32| {
+        ProcDir::process(*it)
+            .stat()
+            .is_ok_and(|it| it.comm == closer::NAME.to_bytes())
+    };
+    let children = ProcDir::process(daemon).children_of_thread(daemon).ok()?;
+    pidfd_open(
+        Pid::from_raw(children.into_iter().find(is_closer)?)?,
+        PidfdFlags::empty(),
+    )
+    .ok()
 }
 
 /// Kills the process that listens at a socket.
@@ -179,6 +199,10 @@ fn end(pid: Pid, signal: Signal, is_meant: impl Fn() -> bool) -> io::Result<()> 
         Err(Errno::SRCH) => return Ok(()),
         sent => sent?,
     }
+    await_end(process)
+}
+
+fn await_end(process: OwnedFd) -> io::Result<()> {
     let has_ended = dunlin_sys::poll::until(process, PollFlags::IN, Instant::now() + END_WITHIN)?;
     has_ended.then_some(()).ok_or_else(late)
 }
