@@ -14,8 +14,9 @@ from drive.report import Row, row
 VOLUME, PLAIN = "/srv/volume", "/srv/plain"
 WORKLOAD = WORKLOADS / "staying.py"
 FILE_JOBS = {"commits": "3,000 SQLite commits", "small_files": "1,000 small files", "cached_reads": "20,000 cached reads", "git_status": "5 git status"}
-# The mounts and bindfs end with the namespaces.
-BEHIND_BINDFS = ("unshare", "--mount", "--pid", "--fork", "--mount-proc", "sh", "-ec", 'mount -t tmpfs none "$0"; bindfs --xattr-none "$0" /dev/shm; exec "$@"')
+# The mounts and bindfs end with the namespaces. bindfs wants an empty mount point.
+BINDFS = 'mount -t tmpfs none /dev/shm; mount -t tmpfs none "$0"; bindfs --xattr-none "$0" /dev/shm; exec "$@"'
+BEHIND_BINDFS = ("unshare", "--mount", "--pid", "--fork", "--mount-proc", "sh", "-ec", BINDFS)
 Way = Callable[[], str]
 
 
