@@ -76,10 +76,12 @@ impl Surroundings<'_> {
                 own.push(entry.description);
                 let may_matter = entry.references > 1 && entry.kind != FileType::CharacterDevice;
                 if let Some(it) = files.at(entry.number).filter(|it| may_matter && is_parted(it)) {
+                    // The file service has just been lent a description of this node.
+                    let is_lent = matches!(it.kind, DescriptionKind::Served(_)) && entry.fuse.is_none();
                     parted.entry(entry.description).or_insert(Parted {
                         first: (pid, host, entry.number),
                         kind: &it.kind,
-                        unexplained: entry.references,
+                        unexplained: entry.references - u32::from(is_lent),
                     });
                 }
             }
