@@ -3,6 +3,7 @@
 use crate::file_root::does;
 use crate::support::agent::{Agent, agent_spec};
 use crate::support::{Workshop, until};
+use dunlin_lab::harness::Run;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{RunSpec, WindowSize};
 use std::process::Command;
@@ -282,22 +283,28 @@ fn the_scope_of_landlock_is_that_of_the_enforced_rules() {
     assert_eq!(grandchild.ask(SENDERS), format!("[{}, {}]", free.pid, unread.pid));
 }
 
+/// An agent on n1 that leads a session with a terminal.
+fn shell_with_terminal(lab: &Lab, workshop: &Workshop) -> (Agent, Run) {
+    let run = lab.node("n1").run_as(RunSpec {
+        tty: Some(WindowSize { rows: 24, cols: 80 }),
+        ..agent_spec(workshop, "shell")
+    });
+    (Agent::attach(workshop, "shell", run.pid), run)
+}
+
+/// A child that leads a process group, and keeps SIGHUP pending.
+fn job_that_blocks_hangups(shell: &mut Agent) -> Agent {
+    let mut job = shell.fork("job");
+    let blocks = "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])";
+    does(&mut job, &["os.setpgid(0, 0)", blocks]);
+    job
+}
+
 #[test]
 fn the_end_of_a_moved_shell_hangs_up_its_job_on_a_third_node() {
     let (lab, workshop) = (Lab::up("moved-hup", &Options::default()), Workshop::new("moved-hup"));
-    let run = lab.node("n1").run_as(RunSpec {
-        tty: Some(WindowSize { rows: 24, cols: 80 }),
-        ..agent_spec(&workshop, "shell")
-    });
-    let mut shell = Agent::attach(&workshop, "shell", run.pid);
-    let mut job = shell.fork("job");
-    does(
-        &mut job,
-        &[
-            "os.setpgid(0, 0)",
-            "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])",
-        ],
-    );
+    let (mut shell, _run) = shell_with_terminal(&lab, &workshop);
+    let mut job = job_that_blocks_hangups(&mut shell);
     lab.move_process(job.pid, "n3");
     lab.move_process(shell.pid, "n2");
     let mut far = job.fork("far");
@@ -338,19 +345,8 @@ fn the_last_signal_to_another_user_comes_before_the_end() {
 #[test]
 fn the_end_of_an_unmoved_shell_hangs_up_a_member_of_another_home() {
     let (lab, workshop) = (Lab::up("home-hup", &Options::default()), Workshop::new("home-hup"));
-    let run = lab.node("n1").run_as(RunSpec {
-        tty: Some(WindowSize { rows: 24, cols: 80 }),
-        ..agent_spec(&workshop, "shell")
-    });
-    let mut shell = Agent::attach(&workshop, "shell", run.pid);
-    let mut job = shell.fork("job");
-    does(
-        &mut job,
-        &[
-            "os.setpgid(0, 0)",
-            "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])",
-        ],
-    );
+    let (mut shell, _run) = shell_with_terminal(&lab, &workshop);
+    let mut job = job_that_blocks_hangups(&mut shell);
     lab.move_process(job.pid, "n2");
     let mut far = job.fork("far");
     lab.move_process(job.pid, "n1");

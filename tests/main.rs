@@ -13,6 +13,7 @@ mod connections;
 mod containers;
 mod copies;
 mod databases;
+mod death_signals;
 mod deaths;
 mod dependencies;
 mod drain_groups;

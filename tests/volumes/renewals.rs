@@ -1,4 +1,4 @@
-//! Listeners and inotify instances are made anew when their volume returns to the plain directory, and nobody notices.
+//! Listeners, named pipes and inotify instances are made anew when their volume returns to the plain directory, and nobody notices.
 
 use super::plain::{KINDS, until_plain};
 use super::{DATA, agent, move_with_volume, shell};
@@ -25,6 +25,12 @@ fn resident(lab: &Lab, workshop: &Workshop) -> Agent {
         )],
     );
     it
+}
+
+/// Waits until n2 has logged this reason against a return.
+fn until_put_off(lab: &Lab, why: &str) {
+    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
+    until("the return is put off", || log().contains(why));
 }
 
 #[test]
@@ -127,10 +133,7 @@ fn a_return_waits_until_a_watched_file_is_closed() {
         &["fd = libc.inotify_init1(0); libc.inotify_add_watch(fd, b'.', 8)"],
     );
     move_with_volume(&lab, it.pid, "n2");
-    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
-    until("the return is put off", || {
-        log().contains("a file that is being written")
-    });
+    until_put_off(&lab, "a file that is being written");
     assert_eq!(it.ask("select.select([fd], [], [], 0)[0]"), "[]");
     does(&mut it, &["log = open('log'); os.read(fd, 99)"]);
     until_plain(&mut it);
@@ -153,8 +156,7 @@ fn a_return_waits_until_a_listener_in_flight_has_arrived() {
             "a, b = socket.socketpair(); socket.send_fds(a, [b'x'], [s.fileno()]); unpin()",
         ],
     );
-    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
-    until("the return is put off", || log().contains("is in flight"));
+    until_put_off(&lab, "is in flight");
     does(
         &mut it,
         &["passed = socket.socket(fileno=socket.recv_fds(b, 1, 1)[1][0])"],
@@ -191,10 +193,10 @@ fn named_pipes_return_with_the_state_of_each_end() {
     );
     let state = it.ask("state()");
     does(&mut it, &["os.write(both, b'waits'); unpin()"]);
-    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
-    until("the return is put off", || {
-        log().contains("has a named pipe there that cannot change: its queue is not empty")
-    });
+    until_put_off(
+        &lab,
+        "has a named pipe there that cannot change: its queue is not empty",
+    );
     assert_eq!(it.ask("os.read(both, 9)"), "b'waits'");
     until_plain(&mut it);
     assert_eq!(it.ask("state()"), state);
@@ -233,9 +235,8 @@ fn nobody_goes_on_waiting_at_a_named_pipe_of_the_view() {
         });
     }
     does(&mut it, &["unpin()"]);
-    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
     let why = format!("process {} uses the view, and has a named pipe open", other.pid);
-    until("the return is put off", || log().contains(&why));
+    until_put_off(&lab, &why);
     shell(&lab, "n2", &format!("printf first >{DATA}/other"));
     assert_eq!(other.ask("reads.join() or got"), "['first']");
     until_plain(&mut it);
