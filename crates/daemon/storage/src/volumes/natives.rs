@@ -355,7 +355,8 @@ impl<'a> Search<'a> {
                 obstacle = Some(LOST);
             }
         }
-        // A stop ends that wait. The call then starts again, and finds the plain directory if the process is a user without it too.
+        // A stop interrupts a waiting open(2), which then finds the pipe of the plain directory. That works only for a process that
+        // stays stopped until the mounts have changed, so it must use the volume in another way too.
         let may_wait = is_view && (self.is_member(host) || self.held(dir.path("cwd")).is_some());
         let awaits_pipe = |thread| self.awaits_pipe(host, thread).is_some();
         if !may_wait && dir.threads().ok()?.into_iter().any(awaits_pipe) {

@@ -1,4 +1,4 @@
-//! Opens the ends of a named pipe in the plain directory, in the state that those of the view have.
+//! Opens the ends of a named pipe in the plain directory, with the flags and the poll(2) state of its ends in the view.
 
 use dunlin_peers::watcher::{readiness, reopen};
 use rustix::event::PollFlags;

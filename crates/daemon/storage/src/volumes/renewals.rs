@@ -34,7 +34,8 @@ struct Renewal {
     new: Option<New>,
 }
 
-/// Two have the number of their file in the view. The instances come last, so they do not report how the others are made.
+/// A listener and the end of a pipe have the number of their file in the view. The inotify instances are made last, so that
+/// their watches do not report the new socket files.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
     Listener(u64),
@@ -192,7 +193,7 @@ impl Renewal {
         }
     }
 
-    /// Those that do not change would keep the file of the view.
+    /// Fails if a process that is not stopped holds it too, because that process would keep the file of the view.
     fn check_holders(&self, all: &[Renewal]) -> io::Result<()> {
         let of_file = all.iter().filter(|it| it.kind == self.kind);
         let known = Vec::from_iter(of_file.flat_map(|it| it.all.iter().copied().chain(Descriptor::own(&it.old))));
