@@ -31,14 +31,14 @@ pub fn run(input: &[u8]) {
     for first in messages.into_iter().filter(|(_, message)| message.fits(PAGES)) {
         now += Now::from_millis(7);
         manager.tick(now);
-        member.tick(now);
+        member.tick(now, &mut |_| None);
         member.fault(now, first.1.page, Access::Write);
         let (mut inbox, mut steps) = (VecDeque::from([first]), 0);
         while let Some((from, message)) = inbox.pop_front() {
             steps += 1;
             assert!(steps < 10_000, "the messages do not end");
             manager.receive(now, from, message);
-            member.receive(now, from, message);
+            member.receive(now, from, message, &mut |_| None);
             while let Some(action) = manager.poll_action() {
                 if let ManagerAction::Send(HERE, message) = action {
                     inbox.push_back((HERE, message));

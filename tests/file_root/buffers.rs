@@ -44,6 +44,8 @@ fn a_read_reaches_memory_that_another_node_uses() {
     does(&mut child, &RAW_READS);
     for read in [
         "aio(at)",
+        // Two requests at one offset.
+        "submit(words(0, 0, fd << 32, ctypes.addressof(spare), 1, at), words(0, 0, fd << 32, address, size, at)) or events[6]",
         "pread32(fd, address, size, at)",
         "os.preadv(fd, [view[:10], view[10:]], at)",
         "(file.seek(at), file.readinto(view))[1]",

@@ -51,6 +51,46 @@ fn descriptors_and_mappings_of_all_nodes_agree_while_the_size_changes() {
 }
 
 #[test]
+fn a_direct_read_reaches_memory_that_another_node_keeps_taking() {
+    let (lab, workshop) = set_up("shm-direct");
+    let mut parent = sharer(&lab, "n1", &workshop, "parent");
+    run(
+        &mut parent,
+        "size = 1 << 20; m = view(libc.mmap(None, size, 3, 0x21, -1, 0), size)",
+    );
+    let mut child = parent.fork("child");
+    lab.move_process(child.pid, "n2");
+    // The directory of a lab may be in memory.
+    run(
+        &mut parent,
+        "fd = os.open('/var/tmp', os.O_TMPFILE | os.O_RDWR); os.write(fd, b'a' * size + b'b' * size); os.fsync(fd); \
+         fd = os.open(f'/proc/self/fd/{fd}', os.O_DIRECT)",
+    );
+    // MADV_POPULATE_READ and MADV_POPULATE_WRITE fetch the pages, and change nothing.
+    for advice in [22, 23] {
+        run(
+            &mut child,
+            &format!(
+                "stop = threading.Event(); taker = threading.Thread(target=lambda: \
+                 [libc.madvise(at(m), size, {advice}) for _ in iter(lambda: stop.wait(0.0002), True)]); taker.start()"
+            ),
+        );
+        for (half, letter) in [(0, 'a'), (1, 'b')].repeat(50) {
+            assert_eq!(
+                parent.ask(&format!("os.preadv(fd, [m], {half} * size) == size")),
+                "True"
+            );
+            assert_eq!(
+                child.ask(&format!("size - bytes(m).count(b'{letter}')")),
+                "0",
+                "{advice}"
+            );
+        }
+        run(&mut child, "stop.set(); taker.join()");
+    }
+}
+
+#[test]
 fn appends_of_all_nodes_survive_the_deaths_of_daemons() {
     let (lab, workshop) = set_up("shm-appends");
     let (mut all, stop) = (agents(&lab, &workshop), workshop.path("stop"));

@@ -21,7 +21,7 @@ mod sleepers;
 mod watches;
 
 pub use manager::{Entry, Manager, ManagerAction, Origin};
-pub use member::{Held, Member, MemberAction, Sent};
+pub use member::{CloseWrites, Held, Member, MemberAction, Sent};
 pub use runs::{LONGEST_RUN, PageRun, RunMap};
 pub use sleepers::{SleeperAction, Sleepers, WordState};
 pub use watches::{Watches, WordWatch};

@@ -39,6 +39,12 @@ enum member {
   INODE_NUMBER,
   INODE_MODE,
   SUPER_DEVICE,
+  MAPPING_PAGES,
+  NODE_SHIFT,
+  NODE_SLOTS,
+  FOLIO_REFERENCES,
+  FOLIO_MAPPINGS,
+  FOLIO_PINS,
 };
 
 /* As Field in fields.rs. */
@@ -101,6 +107,47 @@ int file_field(__u64 *arguments)
     return NUMBER(POINTER(inode, INODE_SUPER), SUPER_MAGIC);
   }
   return 0;
+}
+
+/* An XArray has 64 slots in a node. An entry that ends with the bits 10 is a node, or else names a sibling slot. */
+#define MAX_LEVELS 6
+#define IS_NODE(entry) (((entry) & 3) == 2 && (entry) > 4096)
+#define IS_SIBLING(entry) (((entry) & 3) == 2 && (entry) < 256)
+#define MAX_PAGES 32
+
+/* As folio_maybe_dma_pinned, but mappings do not count. A pin adds `bias` references to a folio of one page. */
+INLINE int is_pinned(__u64 pages, __u64 index, int bias)
+{
+  __u64 entry = read(pages, 8), slots = 0, shift = 0;
+  if (IS_NODE(entry) ? index >> (read(entry - 2 + OFFSET(NODE_SHIFT), 1) & 63) > 63 : index > 0)
+    return 0;
+#pragma nounroll
+  for (int level = 0; level < MAX_LEVELS && IS_NODE(entry); level++) {
+    shift = read(entry - 2 + OFFSET(NODE_SHIFT), 1) & 63;
+    slots = entry - 2 + OFFSET(NODE_SLOTS);
+    entry = read(slots + 8 * (index >> shift & 63), 8);
+  }
+  if (IS_SIBLING(entry))
+    entry = read(slots + 8 * (entry >> 2), 8);
+  if (!entry || entry & 3)
+    return 0;
+  __u64 odd = read(slots + 8 * ((index | 1) & 63), 8);
+  if (shift || IS_SIBLING(odd))
+    return (int)NUMBER(entry, FOLIO_PINS) > 0;
+  return (int)NUMBER(entry, FOLIO_REFERENCES) - (int)NUMBER(entry, FOLIO_MAPPINGS) >= bias;
+}
+
+/* Takes the first page, their number and the bias. Returns how many pages come before the first pinned one. */
+SEC("raw_tp/unpinned_pages")
+int unpinned_pages(__u64 *arguments)
+{
+  __u64 pages = POINTER(file_of(arguments[0]), FILE_MAPPING) + OFFSET(MAPPING_PAGES);
+  __u64 first = arguments[1], count = arguments[2], passed = 0;
+#pragma nounroll
+  for (; passed < MAX_PAGES && passed < count; passed++)
+    if (is_pinned(pages, first + passed, arguments[3]))
+      break;
+  return passed;
 }
 
 /* The list is read without its spinlock. A lock that is removed meanwhile leads to itself, which gives UNKNOWN. */

@@ -3,6 +3,10 @@
 //! The processes that use it have it mapped. [`SegmentMemory`] has a mapping of its own, which is registered with a
 //! userfaultfd(2) and never read. Pages are installed through it, so nothing depends on the address space of a program.
 
+mod pinned;
+
+pub use pinned::{first_pinned, sees_pins};
+
 use crate::uffd::{Features, Installed, Stop, Uffd, UffdError, Watch};
 use crate::{PAGE, PAGE_BYTES};
 use rustix::buffer::spare_capacity;

@@ -7,6 +7,8 @@ mod demand;
 mod pins;
 mod stays;
 
+pub use pins::CloseWrites;
+
 use super::repeat::Repeat;
 use super::{Access, Body, Now, PageMsg, PageRun, RunMap};
 use demand::Demand;
@@ -260,10 +262,10 @@ impl Member {
     }
 
     /// Does what was delayed, and repeats what was not answered in time.
-    pub fn tick(&mut self, now: Now) {
+    pub fn tick(&mut self, now: Now, close: CloseWrites<'_>) {
         for (run, (_, from, turn, body)) in self.delayed.select(|(at, ..)| *at <= now) {
             self.delayed.clear(run);
-            self.receive(now, from, PageMsg::new(run, turn, body));
+            self.receive(now, from, PageMsg::new(run, turn, body), close);
         }
         for (run, (access, _)) in self.wanted.select(|(_, repeat)| repeat.at <= now) {
             self.want(now, run, access);
@@ -306,10 +308,10 @@ impl Member {
     }
 
     /// Takes a message. If it is [`Body::Page`], its content must be at hand until all actions are carried out.
-    pub fn receive(&mut self, now: Now, from: Slot, message: PageMsg) {
+    pub fn receive(&mut self, now: Now, from: Slot, message: PageMsg, close: CloseWrites<'_>) {
         let mut pages = message.run();
         while let Some(run) = pages.take(|rest| self.alike(now, rest)) {
-            self.receive_alike(now, from, message.about(run));
+            self.receive_alike(now, from, message.about(run), close);
         }
     }
 
@@ -318,7 +320,7 @@ impl Member {
         self.pinned_alike(self.stays.alike(now, self.sent.alike(self.held.alike(run))))
     }
 
-    fn receive_alike(&mut self, now: Now, from: Slot, message: PageMsg) {
+    fn receive_alike(&mut self, now: Now, from: Slot, message: PageMsg, close: CloseWrites<'_>) {
         let (run, PageMsg { turn, body, .. }) = (message.run(), message);
         if !matches!(body, Body::Page { .. } | Body::Received | Body::Refused) && from != self.manager {
             // It has managed the segment before.
@@ -334,6 +336,16 @@ impl Member {
                 .or_else(|| self.pinned_until(now, message))
         {
             self.delayed.set(run, (until, from, turn, body));
+            return;
+        }
+        if let (Body::Pass { .. }, Ordering::Greater, Some(Access::Write)) = (body, order, held.access)
+            && let Some(written) = close(run)
+        {
+            self.delayed.set(written, (now + pins::RETRY, from, turn, body));
+            let others = [run.start..written.start, written.end..run.end].map(PageRun::from);
+            for run in others.into_iter().filter(|it| it.count() > 0) {
+                self.receive_alike(now, from, message.about(run), close);
+            }
             return;
         }
         match (body, order) {

@@ -36,12 +36,12 @@ fn shares(seed: u64, nodes: u16, pages: &[u64], micros: u64) -> Vec<f64> {
                 (from, _, it) if matches!(it.body, Body::Want(_) | Body::Dropped | Body::Arrived) => {
                     manager.receive(now, from, it)
                 }
-                (from, to, it) => members[usize::from(to.0)].receive(now, from, it),
+                (from, to, it) => members[usize::from(to.0)].receive(now, from, it, &mut |_| None),
             }
         }
         let mut sent = Vec::new();
         for (node, member) in members.iter_mut().enumerate() {
-            member.tick(now);
+            member.tick(now, &mut |_| None);
             let page = pages[steps[node] % pages.len()];
             let has_it = member.access(page) == Some(Access::Write);
             if has_it {

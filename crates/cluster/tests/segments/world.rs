@@ -231,7 +231,7 @@ impl World {
                     }
                     _ => {
                         if let Some(member) = &mut node.member {
-                            member.receive(self.now, from, message);
+                            member.receive(self.now, from, message, &mut |run| direct_read(&mut self.rng, run));
                         }
                     }
                 }
@@ -243,7 +243,7 @@ impl World {
                     return Ok(());
                 };
                 if let Some(member) = &mut node.member {
-                    member.tick(self.now);
+                    member.tick(self.now, &mut |run| direct_read(&mut self.rng, run));
                 }
                 if let Some(manager) = &mut node.manager {
                     manager.tick(self.now);
@@ -551,4 +551,9 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Now and then, the kernel still writes a page that is to leave.
+fn direct_read(rng: &mut Rng, run: PageRun) -> Option<PageRun> {
+    rng.chance(30).then(|| PageRun::one(run.start + rng.below(run.count())))
 }

@@ -6,6 +6,7 @@
 
 mod actions;
 mod managers;
+mod protection;
 mod robust;
 mod twins;
 mod words;
@@ -24,6 +25,7 @@ use dunlin_cluster::segment::{
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_sys::segment::SegmentMemory;
 use dunlin_sys::uffd::{Event, FaultKind, Uffd};
+use protection::close_writes;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
@@ -134,7 +136,7 @@ impl Local {
                 self.memory.punch(pages)?;
             }
         }
-        self.protect_new_spaces();
+        protection::protect_new(&mut self.spaces, &self.protected);
         self.act(now, None)
     }
 
@@ -169,7 +171,10 @@ impl Local {
             self.release(now);
         }
         self.sleepers.tick(now);
-        self.member.tick(now);
+        self.member.tick(
+            now,
+            &mut close_writes(&self.memory, &mut self.spaces, &mut self.protected),
+        );
         if let Some(manager) = &mut self.manager {
             manager.tick(now);
         }
@@ -216,7 +221,10 @@ impl Local {
                 manager.receive(now, from, message);
             }
             (Body::Want(_) | Body::Dropped | Body::Arrived | Body::Settled(_), None) => {}
-            _ => self.member.receive(now, from, message),
+            _ => {
+                let mut close = close_writes(&self.memory, &mut self.spaces, &mut self.protected);
+                self.member.receive(now, from, message, &mut close);
+            }
         }
     }
 

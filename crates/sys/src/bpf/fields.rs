@@ -10,6 +10,7 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::net::{AddressFamily, sockopt};
 use std::fs::File;
 use std::io::{self, Read};
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::LazyLock;
 
@@ -22,7 +23,7 @@ const ITERATOR: u32 = 28;
 /// The constant that stands for the first member's offset in a program.
 pub(crate) const FIRST_MEMBER: i32 = 0x7d11_0000;
 /// In the order of `enum member`. A second name is that of older kernels.
-const MEMBERS: [&str; 35] = [
+const MEMBERS: [&str; 41] = [
     "task_struct.files",
     "files_struct.fdt",
     "fdtable.fd",
@@ -58,6 +59,12 @@ const MEMBERS: [&str; 35] = [
     "inode.i_ino",
     "inode.i_mode",
     "super_block.s_dev",
+    "address_space.i_pages.xa_head",
+    "xa_node.shift",
+    "xa_node.slots",
+    "folio._refcount",
+    "folio._mapcount",
+    "folio._pincount",
 ];
 
 /// What [`read`] tells of a file, as `enum field`.
@@ -106,6 +113,7 @@ struct Readers {
     next_watch: io::Result<OwnedFd>,
     multicast_device: io::Result<OwnedFd>,
     file_field: io::Result<OwnedFd>,
+    unpinned_pages: io::Result<OwnedFd>,
     raw_mappings: io::Result<OwnedFd>,
     locked_mappings: io::Result<OwnedFd>,
     mapped_files: io::Result<OwnedFd>,
@@ -159,6 +167,7 @@ impl Readers {
             next_watch: program("next_watch", RAW_TRACEPOINT, (0, 0)),
             multicast_device: program("multicast_device", RAW_TRACEPOINT, (0, 0)),
             file_field: program("file_field", RAW_TRACEPOINT, (0, 0)),
+            unpinned_pages: program("unpinned_pages", RAW_TRACEPOINT, (0, 0)),
             raw_mappings: iterator("raw_mappings", "bpf_iter_task_vma"),
             locked_mappings: iterator("locked_mappings", "bpf_iter_task_vma"),
             mapped_files: iterator("mapped_files", "bpf_iter_task_vma"),
@@ -205,14 +214,16 @@ pub fn last_watch_number(instance: BorrowedFd<'_>) -> Option<i32> {
     if link.as_os_str() != "anon_inode:inotify" {
         return None;
     }
-    let next = run(&READERS.as_ref().ok()?.next_watch, instance, 0).ok()?;
+    let next = run(&READERS.as_ref().ok()?.next_watch, instance, [0; 3]).ok()?;
     next.saturating_sub(1).try_into().ok()
 }
 
 /// The index of the device in a socket's IP_MULTICAST_IF, or 0.
 pub(crate) fn multicast_device(socket: BorrowedFd<'_>) -> Option<u32> {
     match sockopt::socket_domain(socket).ok()? {
-        AddressFamily::INET | AddressFamily::INET6 => run(&READERS.as_ref().ok()?.multicast_device, socket, 0).ok(),
+        AddressFamily::INET | AddressFamily::INET6 => {
+            run(&READERS.as_ref().ok()?.multicast_device, socket, [0; 3]).ok()
+        }
         _ => None,
     }
 }
@@ -224,7 +235,13 @@ pub(crate) fn read(file: BorrowedFd<'_>, field: Field) -> io::Result<u32> {
     } else {
         0
     };
-    Ok(run(&readers.file_field, file, field as u64)?.wrapping_add(unstored))
+    Ok(run(&readers.file_field, file, [field as u64, 0, 0])?.wrapping_add(unstored))
+}
+
+/// How many of these pages of a file come before the first with `bias` references beside its mappings. At most 32.
+pub(crate) fn unpinned_pages(file: BorrowedFd<'_>, pages: Range<u64>, bias: u32) -> io::Result<u64> {
+    let arguments = [pages.start, pages.end - pages.start, bias.into()];
+    run(&loaded(&READERS)?.unpinned_pages, file, arguments).map(u64::from)
 }
 
 /// The output of an iterator that visits one process. A row has so many words, and the first one ascends.
@@ -310,9 +327,9 @@ fn loaded<T>(result: &io::Result<T>) -> io::Result<&T> {
 }
 
 /// Runs a program in the calling thread.
-fn run(program: &io::Result<OwnedFd>, file: BorrowedFd<'_>, argument: u64) -> io::Result<u32> {
+fn run(program: &io::Result<OwnedFd>, file: BorrowedFd<'_>, [a, b, c]: [u64; 3]) -> io::Result<u32> {
     const TEST_RUN: u32 = 10;
-    let arguments = [file.as_raw_fd() as u64, argument];
+    let arguments = [file.as_raw_fd() as u64, a, b, c];
     // The first word has the program and its result. The last two are the size and the address of its arguments.
     let mut attr = [
         loaded(program)?.as_raw_fd() as u64,
@@ -320,10 +337,10 @@ fn run(program: &io::Result<OwnedFd>, file: BorrowedFd<'_>, argument: u64) -> io
         0,
         0,
         0,
-        16,
+        size_of_val(&arguments) as u64,
         arguments.as_ptr() as u64,
     ];
-    // SAFETY: the kernel reads the 16 bytes of `arguments`, and writes only the result.
+    // SAFETY: the kernel reads `arguments`, and writes only the result.
     unsafe { call(TEST_RUN, &mut attr) }?;
     Ok((attr[0] >> 32) as u32)
 }

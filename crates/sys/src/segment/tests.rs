@@ -110,3 +110,8 @@ fn no_write_is_lost_when_a_page_is_taken() {
     // SAFETY: mapped above.
     unsafe { munmap(at as *mut _, PAGE_BYTES).unwrap() };
 }
+
+#[test]
+fn the_pins_of_this_kernel_are_seen() {
+    assert!(sees_pins());
+}

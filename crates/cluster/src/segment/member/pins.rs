@@ -8,9 +8,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// How often a message that waits for a pinned page is looked at.
-const RETRY: Duration = Duration::from_micros(500);
+pub(super) const RETRY: Duration = Duration::from_micros(500);
 /// How many pages a reader asks for at once.
 const AHEAD: u64 = 64;
+
+/// Is called with writable pages just before they leave. It keeps new writes from beginning, and returns some of the pages
+/// if the kernel may still write those, as in a direct read. They stay for now.
+pub type CloseWrites<'a> = &'a mut dyn FnMut(PageRun) -> Option<PageRun>;
 
 impl Member {
     /// Pins these pages up to the first one that is not here, and asks for that. Returns the first page that the reader
@@ -78,8 +82,25 @@ mod tests {
         let (now, manager) = (Now::ZERO, Slot(1));
         let mut member = Member::restore(now, 4, manager, true, RunMap::default(), RunMap::default(), |_| true);
         member.pin(now, 1, 1..3, Access::Read);
-        member.receive(now, manager, PageMsg::new((0..4).into(), 1, Body::Drop));
+        member.receive(now, manager, PageMsg::new((0..4).into(), 1, Body::Drop), &mut |_| None);
         assert_eq!(member.runs(9, |access| access.is_none()), [0..1, 3..4]);
+    }
+
+    #[test]
+    fn a_page_stays_until_its_direct_read_has_ended() {
+        let (now, manager) = (Now::ZERO, Slot(1));
+        let mut member = Member::restore(now, 4, manager, true, RunMap::default(), RunMap::default(), |_| true);
+        let pass = Body::Pass {
+            to: Slot(2),
+            access: Access::Write,
+            has_copy: false,
+        };
+        let mut reading = |run: PageRun| [0, 2].into_iter().find(|it| run.pages().contains(it)).map(PageRun::one);
+        member.receive(now, manager, PageMsg::new((0..4).into(), 1, pass), &mut reading);
+        member.tick(RETRY, &mut reading);
+        assert_eq!(member.runs(9, |access| access.is_some()), [0..1, 2..3]);
+        member.tick(2 * RETRY, &mut |_| None);
+        assert_eq!(member.runs(9, |access| access.is_some()), []);
     }
 
     #[test]
@@ -93,13 +114,13 @@ mod tests {
             access: Access::Read,
             has_copy: false,
         };
-        member.receive(now, manager, PageMsg::new((0..2).into(), 1, copy));
+        member.receive(now, manager, PageMsg::new((0..2).into(), 1, copy), &mut |_| None);
         assert_eq!(
             [0, 1].map(|page| member.access(page)),
             [Some(Access::Read), Some(Access::Write)]
         );
         assert_eq!(member.pin(now, 2, 0..1, Access::Write), 0);
-        member.receive(now, manager, PageMsg::new((0..1).into(), 2, Body::Drop));
+        member.receive(now, manager, PageMsg::new((0..1).into(), 2, Body::Drop), &mut |_| None);
         assert_eq!(member.access(0), None);
     }
 
@@ -117,12 +138,13 @@ mod tests {
                 turn: 1,
                 body: Body::Drop,
             },
+            &mut |_| None,
         );
-        member.tick(RETRY);
+        member.tick(RETRY, &mut |_| None);
         assert!(member.access(1).is_some());
         assert_eq!(member.pin(RETRY, 2, 0..3, Access::Read), 1);
         member.unpin(1);
-        member.tick(2 * RETRY);
+        member.tick(2 * RETRY, &mut |_| None);
         assert_eq!(
             (member.access(1), member.pin(2 * RETRY, 2, 0..3, Access::Read)),
             (None, 1)

@@ -4,9 +4,9 @@
 //! this daemon to read a message about another segment. So an action never waits: the segment *stalls*, and the action is
 //! tried again later. A page that waits for a [release](super::twins) stalls its segment, too.
 
-use super::Local;
+use super::{Local, protection};
 use crate::segments::message::{Payload, SegmentMsg, invalid, is_zero, place};
-use crate::segments::space::{Outcome, Space};
+use crate::segments::space::Space;
 use dunlin_cluster::segment::{Access, Body, LONGEST_RUN, Manager, ManagerAction, MemberAction, Now, PageMsg, PageRun};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::PAGE;
@@ -221,28 +221,8 @@ impl Local {
             .try_for_each(|page| insist(|| self.memory.zero(page)).map(drop))
     }
 
-    /// Makes writes to pages faults in all address spaces. Returns `false` if one of them is changing.
     fn protect(&mut self, run: PageRun) -> bool {
-        if !self.protect_new_spaces() {
-            return false;
-        }
-        let is_done =
-            self.protected.covers(run) || self.spaces.iter().all(|space| space.protect(run) != Outcome::Changing);
-        if is_done {
-            self.protected.set(run, ());
-        }
-        is_done
-    }
-
-    /// Gives new address spaces the write protection that the others have. Returns `false` if one of them is changing.
-    pub(super) fn protect_new_spaces(&mut self) -> bool {
-        for space in self.spaces.iter_mut().filter(|space| !space.is_protected) {
-            space.is_protected = self
-                .protected
-                .iter()
-                .all(|(run, ())| space.protect(run) != Outcome::Changing);
-        }
-        self.spaces.iter().all(|space| space.is_protected)
+        protection::protect(&mut self.spaces, &mut self.protected, run)
     }
 
     fn send(&mut self, to: Slot, message: PageMsg, content: Option<Vec<u8>>) {
