@@ -48,9 +48,6 @@ fn a_watch_on_any_node_reports_what_it_would_on_one_machine() {
 
     let (mut away, _run) = Agent::start_on(&lab, "n3", &workshop, "away");
     watch(&mut away);
-    until("the owner uses the view", || {
-        shell(&lab, "n1", &format!("stat -fc %T {DATA}")).starts_with("fuse")
-    });
     for place in ["n1", "n2", "n3"] {
         if place != "n1" {
             move_with_volume(&lab, owner, place);
@@ -63,5 +60,42 @@ fn a_watch_on_any_node_reports_what_it_would_on_one_machine() {
                 "changes of {node}, with the volume on {place}"
             );
         }
+    }
+}
+
+#[test]
+fn a_new_watch_of_a_plain_directory_misses_nothing_or_fails() {
+    let (lab, workshop) = (
+        Lab::up("volume-early", &Options::default()),
+        Workshop::new("volume-early"),
+    );
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut owner = agent(&lab, "n1", &workshop, &[DATA]);
+    let is_plain = || !shell(&lab, "n1", &format!("stat -fc %T {DATA}")).starts_with("fuse");
+    // The instance of the second one is relayed.
+    let watchers = ["native", "moved"].map(|name| Agent::start_on(&lab, "n3", &workshop, name));
+    let [(mut native, _first), (mut moved, _second)] = watchers;
+    lab.move_process(moved.pid, "n2");
+    let add = format!("watch('{DATA}'), ctypes.get_errno()");
+
+    let binds = format!("import socket; s = socket.socket(1, 2); s.bind('{DATA}/socket')");
+    does(&mut owner, &[&binds]);
+    for it in [&mut native, &mut moved] {
+        does(it, &WATCHES);
+        does(it, &["libc = ctypes.CDLL(None, use_errno=True)"]);
+        assert_eq!(it.ask(&add), "(-1, 28)");
+    }
+    does(&mut owner, &["s.close()"]);
+
+    for it in [&mut native, &mut moved] {
+        until("a plain directory", is_plain);
+        until("a watch", || !it.ask(&add).starts_with("(-1"));
+        does(
+            &mut owner,
+            &[&format!("os.mkdir('{DATA}/new'); os.rmdir('{DATA}/new')")],
+        );
+        shell(&lab, "n1", &format!("cd {DATA}; : >end; rm end"));
+        assert_eq!(it.ask("[name for _, _, name in events()][:2]"), "[b'new', b'new']");
+        does(it, &["queue.close()"]);
     }
 }

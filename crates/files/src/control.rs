@@ -220,6 +220,8 @@ pub enum VolumeOrder {
     Watched,
     /// The connect(2) of this node's programs to a socket file in the view waits while the connection lasts.
     HoldCallers,
+    /// Waits until a new watch of the view would report the changes of all nodes. Otherwise it fails with ENOSPC.
+    AwaitEchoes,
 }
 
 /// What a service must know of a volume.

@@ -35,6 +35,7 @@ mod transfers;
 mod twins;
 mod upkeep;
 pub(crate) mod waits;
+mod watches;
 
 pub(crate) use lanes::Route;
 
@@ -98,6 +99,7 @@ struct State {
     expected: HashMap<u32, Expectation>,
     upkeep: upkeep::Upkeep,
     callers: sockets::HeldCallers,
+    watch_refused_at: Option<Instant>,
     /// How many times were made up for files that may have changed.
     false_times: u32,
 }

@@ -317,9 +317,8 @@ impl CallContext<'_> {
     fn answer_in_turn(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
         use FileCall::{Allocate, Locate, Lock, Patch, Write};
         if let Some(movable) = self.movable {
-            let asks = !self.is_local && movable.is_bypassed.load(Ordering::Relaxed);
             if !matches!(call, FileCall::Forget(..) | FileCall::Close(_)) {
-                movable.echoes.note_call(self.holder, asks);
+                movable.echoes.note_call(self.holder, self.is_bypassed());
             }
             return self.with_echo(&movable.echoes, call, |call| {
                 self.carry_out_tracked(&movable.tracking, call)
@@ -462,6 +461,7 @@ impl CallContext<'_> {
             FileCall::Offset { opening, seek } => self.offsets.get(table, holder, opening, seek).map(Number),
             FileCall::AwaitOffsets(round) => Ok(self.offsets.await_round(table, holder, round)),
             FileCall::Lease(opening, wanted) => self.lease(opening, wanted).map(FileAnswer::Lease),
+            FileCall::Watch => self.admit_watch().map(done),
             FileCall::SettleOffsets => {
                 self.offsets.settle(table, Some(holder));
                 Ok(Done)

@@ -16,7 +16,7 @@ use dunlin_sys::mutex::lock;
 use rustix::io::{Errno, Result};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -118,6 +118,19 @@ impl CallContext<'_> {
     /// Whether the programs of several kernels may use this named pipe or socket file.
     pub(super) fn is_contested(&self, node: u64) -> bool {
         self.movable.is_some() && (self.ask_for_view() || self.table.has_several_holders(node))
+    }
+
+    /// Whether the caller is on another node, and programs here may change files unseen.
+    pub(super) fn is_bypassed(&self) -> bool {
+        !self.is_local && self.movable.is_some_and(|it| it.is_bypassed.load(Ordering::Relaxed))
+    }
+
+    /// See [`FileCall::Watch`].
+    pub(super) fn admit_watch(&self) -> Result<()> {
+        match self.is_bypassed() && self.ask_for_view() {
+            true => Err(Errno::NOSPC),
+            false => Ok(()),
+        }
     }
 
     fn ask_for_view(&self) -> bool {

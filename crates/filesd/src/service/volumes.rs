@@ -74,6 +74,12 @@ impl Service {
             VolumeOrder::Bypass => *bypass = Some(volume?.bypass(false)?),
             VolumeOrder::BypassAtStart => *bypass = Some(volume?.bypass(true)?),
             VolumeOrder::HoldCallers => *callers = Some(self.view(FileSet::Volume(id))?.hold_callers()),
+            VolumeOrder::AwaitEchoes => {
+                // Any other error of a volume's order becomes a text, but the program needs the number.
+                if let Err(error) = self.view(FileSet::Volume(id))?.prepare_watch() {
+                    return Ok(Fulfilled::Failed(error.raw_os_error()));
+                }
+            }
             VolumeOrder::Unpin => self.view(FileSet::Volume(id))?.unpin_all(),
             VolumeOrder::CheckBypass => return volume?.check_bypass().map(Fulfilled::Number),
             VolumeOrder::Renumber => *returned = Some(volume?.renumber()?),

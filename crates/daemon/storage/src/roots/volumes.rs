@@ -13,6 +13,7 @@ use dunlin_proto::volumes::{Volume, VolumeId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, mounts};
 use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -150,6 +151,16 @@ impl FileRoots {
     /// Gives the service an order about a volume.
     pub fn tend(self: &Arc<Self>, id: VolumeId, order: VolumeOrder) -> io::Result<Fulfilled> {
         Ok(self.link()?.ask(&Order::Volume(id, order), None)?.0)
+    }
+
+    /// Precedes a watch of a file on this device. Fails if that is a volume, and the watch would miss changes of its owner.
+    pub fn prepare_watch(self: &Arc<Self>, device: u64) -> Result<(), Errno> {
+        let volume = self.mounted_volumes().into_iter().find(|it| it.1 == device);
+        // A service of release 0.2.0 does not know the order.
+        match volume.and_then(|it| self.tend(it.0, VolumeOrder::AwaitEchoes).err()) {
+            Some(error) if Errno::from_io_error(&error) == Some(Errno::NOSPC) => Err(Errno::NOSPC),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// The directory that a mounted volume covers.

@@ -25,7 +25,8 @@ impl Kernel {
                 if replies::is_directory(found) {
                     view.boundaries.await_mounts(caller, WALK_PATIENCE);
                 }
-                result = view.before_use(caller, node.0, found).and(result);
+                let prepared = view.before_use(caller, node.0, found);
+                result = prepared.and_then(|()| view.before_watch(caller, found)).and(result);
             }
             replies::attributes(node.0, reply)(view, result);
         });
