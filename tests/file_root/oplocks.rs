@@ -307,3 +307,14 @@ fn a_mapping_waits_for_a_descriptor_in_flight_to_the_files_node() {
     does(&mut home, &["os.close(socket.recv_fds(a, 1, 1)[1][0])"]);
     assert!(!away.answer().contains("Error"));
 }
+
+#[test]
+fn each_read_on_the_files_node_has_the_last_store_if_the_file_was_opened_after_the_mapping() {
+    let (_it, [mut home, mut away]) = with_agents("root-stores-held", ["n1", "n2"]);
+    does(&mut away, &[MAPS]);
+    does(&mut home, &["fd = os.open('pages', 0)"]);
+    for byte in 2..20 {
+        does(&mut away, &["pages[0] += 1"]);
+        assert_eq!(home.ask("os.pread(fd, 1, 0)[0]"), byte.to_string());
+    }
+}

@@ -87,10 +87,19 @@ impl AccessWatch {
     /// Begins or ends a watch at which only those threads wait that open the file. It may be open with O_PATH. For a
     /// directory, its files are meant.
     pub fn hold_opens(&self, file: impl AsFd, is_watched: bool) -> io::Result<()> {
+        let events = if is_watched { libc::FAN_OPEN_PERM } else { BEFORE };
+        self.mark_by_link(change(is_watched), events | libc::FAN_EVENT_ON_CHILD, file)
+    }
+
+    /// Begins such a watch of a regular file, at which the threads wait too that read it. It ends in the same way.
+    pub fn hold_opens_and_reads(&self, file: impl AsFd) -> io::Result<()> {
+        self.mark_by_link(change(true), BEFORE, file)
+    }
+
+    fn mark_by_link(&self, how: u32, mask: u64, file: impl AsFd) -> io::Result<()> {
         let link = CString::new(format!("/proc/thread-self/fd/{}", file.as_fd().as_raw_fd()))?;
-        let (group, mask) = (self.0.as_raw_fd(), libc::FAN_OPEN_PERM | libc::FAN_EVENT_ON_CHILD);
         // SAFETY: the kernel reads a C string, which outlives the call.
-        check(unsafe { libc::fanotify_mark(group, change(is_watched), mask, libc::AT_FDCWD, link.as_ptr()) }.into())?;
+        check(unsafe { libc::fanotify_mark(self.0.as_raw_fd(), how, mask, libc::AT_FDCWD, link.as_ptr()) }.into())?;
         Ok(())
     }
 

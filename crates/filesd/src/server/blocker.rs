@@ -4,7 +4,7 @@
 
 use crate::daemon::Daemon;
 use dunlin_files::local::{Inode, awaited_call, link_of, stat_at};
-use dunlin_sys::fanotify::{AccessWatch, FileAccess};
+use dunlin_sys::fanotify::{AccessKind, AccessWatch, FileAccess};
 use dunlin_sys::holders::{Access, Descriptor, FileId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::nr;
@@ -90,6 +90,12 @@ impl OpenBlocker {
     pub fn block(&self, file: &OwnedFd) -> io::Result<()> {
         lock(&self.shared.state).files.insert(identify(file)?);
         self.group()?.hold_opens(file, true)
+    }
+
+    /// The same, and its reads count as [other calls](OpenBlocker::before_others).
+    pub fn block_with_reads(&self, file: &OwnedFd) -> io::Result<()> {
+        lock(&self.shared.state).files.insert(identify(file)?);
+        self.group()?.hold_opens_and_reads(file)
     }
 
     /// Blocks all files of a directory, also later ones.
@@ -223,8 +229,10 @@ impl Shared {
         let is_ours = ProcDir::process(event.tid)
             .status()
             .is_ok_and(|it| self.daemon.is_ours(it.tgid));
-        let is_meant =
-            || self.access == Access::Any || awaited_call(event.tid).is_some_and(|it| asks_for(self.access, it));
+        let is_meant = || {
+            event.kind == AccessKind::Opens
+                && (self.access == Access::Any || awaited_call(event.tid).is_some_and(|it| asks_for(self.access, it)))
+        };
         let Some(file) = identify(&event.file).ok().filter(|_| !is_ours && is_meant()) else {
             let Some(work) = lock(&self.state).before_others.clone().filter(|_| !is_ours) else {
                 return group.answer(&event, true);

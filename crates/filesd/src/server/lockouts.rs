@@ -3,7 +3,7 @@
 //! A client joins the file's *lockout* before its first oplock for writing. That is refused while a process here can map the file
 //! for writing. While the lockout lasts, an open(2) here with O_RDWR waits. For a program, the daemon ends
 //! that wait with a descriptor of a view, through which it takes turns too. Any other open(2) only waits until the clients have
-//! written their pages back.
+//! written their pages back, and so does each read of its descriptor.
 
 use super::blocker::{OpenBlocker, identify, locate};
 use super::link_of;
@@ -175,7 +175,11 @@ impl Lockouts {
             return Err(Errno::BUSY);
         }
         let lockout = lockouts.entry(identity).or_insert_with(|| {
-            if blocker.is_none_or(|it| it.block(&file).is_err()) {
+            let block = |it: &OpenBlocker| match table.is_of_file_root() {
+                true => it.block_with_reads(&file),
+                false => it.block(&file),
+            };
+            if blocker.is_none_or(|it| block(it).is_err()) {
                 tracing::warn!(
                     "without fanotify, programs here can map a file that another node has mapped for writing"
                 );

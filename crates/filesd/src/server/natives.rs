@@ -8,7 +8,7 @@ use super::table::{Table, stat_of};
 use super::turns::ClientInode;
 use crate::reactor;
 use dunlin_files::local::Inode;
-use dunlin_sys::holders::{self, Access, Others};
+use dunlin_sys::holders::{self, Access, Answer, Inquiry, Others};
 use dunlin_sys::mutex::lock;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Result;
@@ -40,12 +40,21 @@ struct Watched {
     has_reporter: bool,
 }
 
-/// Whether a process of this node can write a file that the service has `opened`. `None` if none has it open, or if the
-/// kernel does not tell. The kernel counts an open(2) before fanotify(7) holds it up.
+/// Whether a process of this node can write a file that the service has `opened`. `None` if none has it open. The
+/// kernel counts an open(2) before fanotify(7) holds it up.
 pub(super) fn have_open(table: &Table, opened: &OwnedFd) -> Option<bool> {
     let identity = identify(opened).ok()?;
     let own = table.descriptors(|it| it == identity).remove(&identity)?;
-    let has = |access| holders::count(opened.as_fd(), access, &own).is_some_and(|it| it != Others::NONE);
+    let has = |access| match holders::count(opened.as_fd(), access, &own) {
+        Some(others) => others != Others::NONE,
+        // A lockout has found no mapping that can write.
+        None => {
+            Inquiry::new([identity], access, &[])
+                .without_mappings()
+                .ask(opened.as_fd(), own.clone(), &|| 0)
+                != Answer::None
+        }
+    };
     has(Access::Any).then(|| has(Access::Write))
 }
 
