@@ -3,6 +3,7 @@
 use super::identities::NUMBERS;
 use super::{Apart, does};
 use crate::support::{agent::Agent, program, until};
+use dunlin_lab::harness::request;
 use dunlin_proto::ids::Pid;
 
 /// A new program tells which of these paths have equal devices.
@@ -81,6 +82,7 @@ fn subvolumes_keep_their_numbers_and_are_not_entered_unnoticed() {
     for line in [
         "du -sx top",
         "tar --one-file-system -cf all top",
+        "tar --one-file -cf all top",
         "rm -rf --one-file-system top",
     ] {
         let said = says(line);
@@ -142,4 +144,61 @@ fn what_a_program_has_of_another_file_system_moves() {
         }
     }
     assert_eq!(server.ask("os.pread(gone.fileno(), 9, 0)"), "b'n2n3n1'");
+}
+
+#[test]
+fn open_files_keep_the_numbers_that_no_rule_for_a_device_keeps() {
+    const LOOK: &str = "[(numbers(it.name), os.fstat(it.fileno())[1:3]) for it in files]";
+    let it = Apart::new("root-devices-open");
+    // A view has no mount of a single file, and tags all but the first mount of one.
+    it.at_home(
+        "mkdir memory; mount -t tmpfs none memory; touch memory/one memory/many single; mount --bind memory/one single; \
+         for name in a b c d; do mkdir $name; mount --bind memory $name; done",
+    );
+    let mut agent = it.agent("agent");
+    let opens = "files = [open(it) for it in 'single a/many b/many c/many d/many'.split()]";
+    does(&mut agent, &[NUMBERS, opens]);
+    let before = agent.ask(LOOK);
+    for node in ["n2", "n3", "n1", "n2"] {
+        it.lab.move_process(agent.pid, node);
+        assert_eq!(agent.ask(LOOK), before, "{node}");
+    }
+
+    // A program that was executed in the view knows the tags.
+    let (script, workshop) = (program("agent.py"), it.workshop.path(""));
+    let start = format!("os.spawnl(os.P_NOWAIT, '/usr/bin/python3', 'python3', {script:?}, {workshop:?}, 'late')");
+    let pid = Pid(agent.ask(&start).parse().unwrap());
+    let mut late = Agent::attach(&it.workshop, "late", pid);
+    does(&mut late, &[NUMBERS, opens]);
+    let refusal = format!("{:?}", it.lab.move_as(request(pid, "n1")));
+    assert!(refusal.contains("open under two mounts"), "{refusal}");
+    does(&mut late, &["del files[1:4]"]);
+    let before = late.ask(LOOK);
+    for node in ["n1", "n3"] {
+        it.lab.move_process(pid, node);
+        assert_eq!(late.ask(LOOK), before, "{node}");
+    }
+}
+
+#[test]
+fn an_open_directory_does_not_move_to_a_view_that_lacks_its_mount() {
+    let it = Apart::new("root-devices-lacking");
+    let [mut first, mut walker] = ["first", "walker"].map(|name| it.agent(name));
+    it.lab.move_process(first.pid, "n2");
+    // Beside a sandbox, the view makes no mount.
+    does(
+        &mut first,
+        &["os.popen('exec unshare -m sh -c \"echo; exec sleep infinity\"').readline()"],
+    );
+    it.at_home("mkdir late; mount -t tmpfs none late");
+    does(&mut walker, &["fd = os.open('late', 0); before = os.fstat(fd)"]);
+    let refusal = format!("{:?}", it.lab.move_as(request(walker.pid, "n2")));
+    assert!(
+        refusal.contains("own/late") && refusal.contains("another device number"),
+        "{refusal}"
+    );
+    it.lab.move_process(walker.pid, "n3");
+    assert_eq!(walker.ask("os.path.samestat(before, os.fstat(fd))"), "True");
+    does(&mut walker, &["os.close(fd)"]);
+    it.lab.move_process(walker.pid, "n2");
 }

@@ -11,6 +11,7 @@ mod identities;
 mod labs;
 mod locks;
 mod mapped;
+pub mod mapped_locks;
 mod offsets;
 mod open_files;
 mod oplocks;
@@ -41,10 +42,14 @@ pub struct Apart {
 
 impl Apart {
     pub fn new(name: &str) -> Apart {
+        Apart::with(name, Options::default())
+    }
+
+    pub fn with(name: &str, options: Options) -> Apart {
         let workshop = Workshop::new(name);
         let options = Options {
             files: Files::Own(vec![workshop.path("").components().collect()]),
-            ..Options::default()
+            ..options
         };
         let lab = Lab::up(name, &options);
         let made = lab.node("n1").run(&["mkdir", "-m", "1777", OWN]).wait();

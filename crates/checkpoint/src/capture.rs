@@ -22,6 +22,7 @@ mod handlers;
 mod hot_pages;
 mod locks;
 mod mapped;
+mod mapped_descriptions;
 mod mapped_locks;
 mod mappings;
 mod questions;
@@ -343,7 +344,7 @@ impl Source {
             .filter(|tid| source.plan.image.lineage.inner.seen(**tid).is_some());
         source.plan.image.threads = living.copied().map(placeholder).collect();
         source.plan.image.threads.sort_by_key(|t| (t.tid != pid, t.tid));
-        let numbering = crate::identities::read(&source.dir, &source.memory, &source.plan.image, &around.files);
+        let numbering = crate::identities::read((host, &source.dir), &source.memory, &source.plan.image, &around.files);
         source.plan.numbering = numbering.map_err(|error| give_up(host, &source.foothold, error.into()))?;
         // If a mapping is removed meanwhile, the freeze will notice it.
         source.plan.segments =

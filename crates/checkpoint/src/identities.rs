@@ -5,6 +5,7 @@
 
 mod calls;
 mod devices;
+pub(crate) mod held;
 mod installation;
 pub(crate) mod live;
 mod subject;
@@ -24,7 +25,7 @@ use std::io;
 
 /// Looks at a running process.
 pub(crate) fn read(
-    dir: &ProcDir,
+    (host, dir): (i32, &ProcDir),
     memory: &File,
     image: &ProcessImage,
     files: &NestFiles<'_>,
@@ -49,6 +50,7 @@ pub(crate) fn read(
         calls: code.filter_map(|it| Some((it.start, search.find(&it).ok()?))).collect(),
         is_switched_off,
         had_database: tables(&image.space).filter_map(read).any(|it| it.had_database),
+        held: held::read(host, &image.files, &Vec::new()),
     })
 }
 

@@ -273,6 +273,10 @@ impl Blank {
         }
         let changes = Vec::from_iter(loads.iter().map(|load| (load.essence.space.as_ref(), &load.stale[..])));
         let remade = mappings::correct_all(blanks, &changes, kit)?;
+        for (blank, load) in blanks.iter().zip(loads) {
+            kit.options = blank.tracee.options;
+            mappings::rejoin(blank, &load.essence.mapped_descriptions, blanks, kit)?;
+        }
         steps::mark("correcting mappings");
         let essences = Vec::from_iter(loads.iter().map(|load| load.essence));
         for (blank, essence) in blanks.iter_mut().zip(&essences) {
@@ -290,7 +294,6 @@ impl Blank {
             traits::correct(self, essence, kit)?;
         }
         steps::mark("correcting traits");
-        mappings::keep_locks(self, &essence.locked_mappings, kit)?;
         for run in &essence.file_pages {
             self.write_file_pages(run)?;
         }

@@ -135,7 +135,7 @@ pub fn compare_files(host: i32, files: &Files) -> Result<(), String> {
                 found.flags, description.flags
             ));
         }
-        let is_shared = matches!(&description.kind, DescriptionKind::Served(served) if served.shared_at.is_some());
+        let is_shared = matches!(&description.kind, DescriptionKind::Served(served) if served.has_shared_offset());
         if found.position != description.position && !is_shared {
             let (is, was) = (found.position, description.position);
             return Err(format!("descriptor {number} is at offset {is}, not {was}"));

@@ -79,6 +79,11 @@ impl Flag {
         Ok(Arc::new(Flag(eventfd(0, how)?)))
     }
 
+    /// Whether any [`Raised`] exists.
+    pub fn is_raised(&self) -> bool {
+        is_raised(std::slice::from_ref(&self.0))
+    }
+
     /// Raises it once more.
     pub fn raise(self: &Arc<Self>) -> Raised {
         let _ = rustix::io::write(&self.0, &1u64.to_ne_bytes());

@@ -459,7 +459,7 @@ impl CallContext<'_> {
                 is_to_hole,
             } => self.seek(opening, offset, is_to_hole).map(Number),
             FileCall::Offset { opening, seek } => self.offsets.get(table, holder, opening, seek).map(Number),
-            FileCall::AwaitOffsets(round) => Ok(self.offsets.await_round(table, holder, round)),
+            FileCall::AwaitOffsets(_) => Ok(self.offsets.tell(table, holder)),
             FileCall::Lease(opening, wanted) => self.lease(opening, wanted).map(FileAnswer::Lease),
             FileCall::Watch => self.admit_watch().map(done),
             FileCall::SettleOffsets => {

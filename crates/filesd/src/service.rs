@@ -276,12 +276,8 @@ impl Service {
                     .map(Fulfilled::Holder);
             }
             Order::TestOwnLock((device, inode), wanted) => {
-                let volumes = lock(&self.volumes)
-                    .clone()
-                    .into_values()
-                    .flat_map(|it| it.server(Duration::ZERO));
-                let mut servers = [self.server.clone()].into_iter().chain(volumes);
-                let found = servers
+                let found = self
+                    .servers()
                     .find_map(|it| it.find_holder(Inode(device, inode), wanted))
                     .ok_or(Errno::SRCH)?;
                 return Ok(Fulfilled::Holder(Some(found)));
@@ -299,13 +295,25 @@ impl Service {
             Order::Settle => {
                 let views = Vec::from_iter(lock(&self.views).values().cloned());
                 views.iter().for_each(View::settle);
-                self.server.offsets.settle(table, None);
+                if self.offsets.is_raised() {
+                    self.servers().for_each(|it| it.offsets.settle(&it.table, None));
+                }
                 watches.into_iter().for_each(|it| it.settle(None));
             }
-            Order::IsOffsetShared => return Ok(Fulfilled::Number(self.server.offsets.is_shared(table, &fd?).into())),
+            Order::IsOffsetShared => {
+                let file = fd?;
+                let is_shared = self.servers().any(|it| it.offsets.is_shared(&it.table, &file));
+                return Ok(Fulfilled::Number(is_shared.into()));
+            }
             Order::ShareOffset(set, handle, user, is_newer) => self.view(set)?.share_offset(handle, user, is_newer)?,
         }
         Ok(Fulfilled::Done)
+    }
+
+    /// That of the file root, and those of this node's volumes.
+    fn servers(&self) -> impl Iterator<Item = Arc<Server>> {
+        let volumes = lock(&self.volumes).clone().into_values();
+        std::iter::once(self.server.clone()).chain(volumes.flat_map(|it| it.server(Duration::ZERO)))
     }
 
     fn server_of(&self, set: FileSet) -> Result<Arc<Server>> {

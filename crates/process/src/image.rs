@@ -390,6 +390,17 @@ impl Plan {
     }
 }
 
+/// A mapping keeps the locks of its open file description after a close(2), also those that are taken later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MappedDescription {
+    /// The first address of the mapping.
+    pub start: u64,
+    /// A process that has the description, and the number of its descriptor.
+    pub descriptor: (Pid, i32),
+    /// Whether the description has a lock now.
+    pub is_locked: bool,
+}
+
 /// The state of a process that travels during the freeze.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Essence {
@@ -434,12 +445,15 @@ pub struct Essence {
     /// The descriptors that may be of databases, with the device and inode numbers of the source's kernel.
     #[serde(default)]
     pub identities: Vec<(i32, crate::files::FileId)>,
+    /// What the [plan's list](FileNumbering::held) lacks.
+    #[serde(default)]
+    pub held: crate::numbering::HeldNumbers,
     /// The numbers of the mapped files of its file root that a process which stays uses too.
     #[serde(default)]
     pub used_by_others: Vec<u64>,
-    /// The first addresses of the mappings that keep a lock, each with a descriptor of its open file description.
+    /// The mappings whose open file description a process of the move has as a descriptor.
     #[serde(default)]
-    pub locked_mappings: Vec<(u64, i32)>,
+    pub mapped_descriptions: Vec<MappedDescription>,
     /// The mappings that have protection keys.
     #[serde(default)]
     pub keyed: Vec<crate::memory::protection::KeyedRange>,

@@ -14,7 +14,14 @@ pub struct FileNumbering {
     pub is_switched_off: bool,
     /// Whether an earlier move has found a database open. The flag that tells one does not outlast a move.
     pub had_database: bool,
+    /// The files of its file root that it has open.
+    #[serde(default)]
+    pub held: HeldNumbers,
 }
+
+/// Files of a file root in the order of their [numbers](crate::files::FileRef::served), each with the device and inode numbers
+/// of the source's kernel.
+pub type HeldNumbers = Vec<(u64, (u64, u64))>;
 
 /// The mounts of a process, with the numbers that its node's kernel gives.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,8 +1,6 @@
-//! Finds a lock whose descriptor is closed, and which only a mapping keeps. Linux gives no access to such a description.
-//!
-//! Also finds the mappings that would keep a lock after a later close(2).
+//! Finds a lock that a mapping keeps, and whose descriptor is closed or stays behind. Linux gives no access to the description
+//! of a mapping.
 
-use dunlin_process::descriptors::glimpse::Glimpse;
 use dunlin_process::obstacle;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
@@ -16,7 +14,7 @@ use dunlin_sys::procfs::{self, ProcDir};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 
 /// A read of /proc/locks takes milliseconds. Most programs map no data but from these places.
 const USUAL: [&[u8]; 3] = [b"/usr/", b"/etc/", b"/dev/zero"];
@@ -46,55 +44,6 @@ pub(super) fn look_again(
     Ok(found.map(|mapping| refused(pid, mapping)))
 }
 
-/// See [`Essence::locked_mappings`](dunlin_process::image::Essence::locked_mappings). This makes no system call unless a
-/// descriptor has the inode number of a mapping.
-pub(super) fn with_descriptors(
-    host: i32,
-    listing: &[(Mapping, VmFlags)],
-    glimpses: &[Glimpse],
-    around: &Surroundings<'_>,
-) -> Vec<(u64, i32)> {
-    let (dir, root) = (ProcDir::process(host), around.files.file_root());
-    let root = root.filter(|it| it.view().is_some() || it.has_volumes());
-    let mapped = LazyCell::new(|| BTreeMap::from_iter(files_of(listing, |_| true).map(|it| (it.inode, it))));
-    let mut locked_nodes = BTreeMap::new();
-    let mut is_locked_in_view = |glimpse: &Glimpse| {
-        let (root, mapping) = (root?, mapped.get(&glimpse.inode()?)?);
-        let device = rustix::fs::makedev(mapping.device.0, mapping.device.1);
-        (root.is_view(device) || root.volume_of(device, &mapping.name).is_some()).then_some(())?;
-        let link = dir.path(&format!("fd/{}", glimpse.number));
-        let of_view = locked_nodes
-            .entry(device)
-            .or_insert_with(|| served::numbers(&link, LOCKED_NODES));
-        of_view
-            .as_ref()
-            .is_none_or(|all| all.contains(&mapping.inode))
-            .then_some(())?;
-        let handle = served::handle_of(take_descriptor(host, glimpse.number).ok()?.as_fd()).ok()?;
-        Some(served::numbers(&link, LOCKED_HANDLES)?.contains(&handle))
-    };
-    let is_locked = |glimpse: &&Glimpse| {
-        let is_of_description = |it: &Lock| matches!(it.kind, LockKind::Flock | LockKind::OpenFile);
-        match glimpse.info.locks.iter().any(is_of_description) {
-            true => glimpse.inode().is_some_and(|it| mapped.contains_key(&it)),
-            false => is_locked_in_view(glimpse) == Some(true),
-        }
-    };
-    let tag = |number| holders::description_tag(take_descriptor(host, number).ok()?.as_fd());
-    let locked = BTreeMap::from_iter(
-        glimpses
-            .iter()
-            .filter(is_locked)
-            .filter_map(|it| Some((tag(it.number)?, it.number))),
-    );
-    let all = (!locked.is_empty())
-        .then(|| holders::mapped_descriptions(host))
-        .flatten();
-    let each = all.into_iter().flatten();
-    each.filter_map(|(start, tag)| Some((start, *locked.get(&tag)?)))
-        .collect()
-}
-
 /// Searches only for the files that have too many locks for the kernel's help.
 fn find_native<'a>(
     host: i32,
@@ -109,7 +58,7 @@ fn find_native<'a>(
     search(host, files_of(listing, |it| uncertain.contains(&it.start)), around)
 }
 
-/// A locked mapping whose description is in no descriptor table of the nest.
+/// A locked mapping whose description is in no descriptor table of the move.
 fn find_unshown<'a>(
     host: i32,
     locked: &[LockedMapping],
@@ -125,7 +74,7 @@ fn find_unshown<'a>(
             let file = holders::identify(
                 ProcDir::process(host).path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end)),
             )?;
-            let processes = [&[host][..], &around.moving, &around.openers(file)].concat();
+            let processes = [&[host][..], &around.moving].concat();
             let mut copies =
                 holders::descriptors_of(processes, file).flat_map(|it| take_descriptor(it.process, it.number));
             (!copies.any(|it| holders::description_tag(it.as_fd()) == Some(locked.description))).then_some(mapping)
@@ -138,7 +87,7 @@ fn find_in_views<'a>(host: i32, listing: &'a [(Mapping, VmFlags)], around: &Surr
         .files
         .file_root()
         .filter(|it| it.view().is_some() || it.has_volumes())?;
-    let mut locked_nodes = BTreeMap::new();
+    let (mut locked_nodes, mapped) = (BTreeMap::new(), LazyCell::new(|| holders::mapped_descriptions(host)));
     files_of(listing, |_| true).find(|mapping| {
         let file = (rustix::fs::makedev(mapping.device.0, mapping.device.1), mapping.inode);
         if !root.is_view(file.0) && root.volume_of(file.0, &mapping.name).is_none() {
@@ -153,9 +102,16 @@ fn find_in_views<'a>(host: i32, listing: &'a [(Mapping, VmFlags)], around: &Surr
         }
         let mut hidden = served::numbers(&link, LOCKED_HANDLES).unwrap_or_default();
         if !hidden.is_empty() {
-            let processes = [&[host][..], &around.moving, &around.openers(file)].concat();
-            let copies = holders::descriptors_of(processes, file).flat_map(|it| take_descriptor(it.process, it.number));
-            for shown in copies.flat_map(|it| served::handle_of(it.as_fd())) {
+            let copies = |processes: Vec<i32>| {
+                holders::descriptors_of(processes, file).flat_map(|it| take_descriptor(it.process, it.number))
+            };
+            let is_mapped = |it: &OwnedFd| {
+                let tag = holders::description_tag(it.as_fd());
+                mapped.iter().flatten().any(|it| Some(it.1) == tag)
+            };
+            let staying = copies(around.openers(file)).filter(|it| !is_mapped(it));
+            let all = copies([&[host][..], &around.moving].concat()).chain(staying);
+            for shown in all.flat_map(|it| served::handle_of(it.as_fd())) {
                 hidden.retain(|it| *it != shown);
             }
         }
@@ -217,8 +173,8 @@ fn of_descriptions() -> Vec<Lock> {
 
 /// The obstacle may pass, because the lock may have ended meanwhile.
 fn refused(pid: Pid, mapping: &Mapping) -> Obstacle {
-    let why = "its file has a lock whose descriptor is closed, and a move would release that";
-    let hint = "keep the descriptor open for as long as the lock is needed";
+    let why = "its file has a lock whose descriptor is closed or stays behind, and the moved mapping would not keep it";
+    let hint = "keep the descriptor open in this process for as long as the lock is needed";
     obstacle::passing(obstacle::mapping(
         pid,
         (mapping.start, mapping.end),

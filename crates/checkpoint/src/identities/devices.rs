@@ -3,7 +3,7 @@
 use dunlin_process::files::{KERNEL_TREES, identify, proc_fd, relative};
 use dunlin_process::numbering::{FileSystems, MountedDevice};
 use dunlin_sys::procfs::{ProcDir, mounts};
-use dunlin_sys::stat_shim::table::{Numbers, Rule, shown};
+use dunlin_sys::stat_shim::table::{Numbers, Rule, rule_for, shown};
 use dunlin_sys::stat_shim::tags;
 use rustix::fs::{self, Mode, OFlags, ResolveFlags};
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use std::path::Path;
 const MAX_MOUNTS: usize = 512;
 /// How many descriptors are searched for subvolumes.
 const MAX_DESCRIPTORS: usize = 64;
-const VIEW: &str = "fuse.dunlin";
+pub(super) const VIEW: &str = "fuse.dunlin";
 /// How the types begin of file systems that can show the same files on two nodes.
 const SPANNING: [&str; 10] = [
     "fuse", "nfs", "cifs", "smb", "9p", "ceph", "virtiofs", "gfs2", "ocfs2", "lustre",
@@ -110,6 +110,8 @@ fn top_of(dir: &ProcDir, point: &[u8]) -> Option<Numbers> {
 pub(super) struct Pairing {
     pairs: Vec<(MountedDevice, MountedDevice)>,
     root: Option<(Numbers, Numbers)>,
+    /// The working directory, if its inode numbers differ at most by a tag.
+    cwd: Option<(Numbers, Numbers)>,
     /// All mounts of the source.
     mounts: Vec<MountedDevice>,
     /// See [`FileSystems::subvolumes`].
@@ -143,9 +145,12 @@ impl Pairing {
                 merged.insert(new.device);
             }
         }
+        let cwd = there
+            .cwd
+            .zip(here.cwd)
+            .filter(|(old, new)| (old.1 ^ new.1) & !tags::BITS == 0);
         // A view can show several devices as one. Then the one keeps its number on which the process works.
-        if let Some((old, new)) = there.cwd.zip(here.cwd)
-            && (old.1 ^ new.1) & !tags::BITS == 0
+        if let Some((old, new)) = cwd
             && (tags::subvolume_in(new.1) != Some(old.0) || merged.contains(&new.0))
             && pairs.iter().all(|it| it.0.device != old.0)
             && let Some(pair) = pairs.iter_mut().find(|it| it.1.device == new.0 && it.1.kind == VIEW)
@@ -160,6 +165,7 @@ impl Pairing {
         Pairing {
             pairs,
             root: there.root.zip(here.root),
+            cwd,
             mounts: there.mounts.clone(),
             subvolumes: there.subvolumes.clone(),
             merged,
@@ -202,7 +208,8 @@ impl Pairing {
         let root = self.root.map(|(old, new)| (new, shown(earlier, old)));
         let root = root.filter(|(new, seen)| new.1 != seen.1 && shown(&rules, *new).0 == seen.0);
         let root = root.filter(|(new, seen)| new.1 == 1 || seen.1 == 1);
-        root.map(|(new, seen)| Rule::of_file(new, seen))
+        let mut all: Vec<Rule> = root
+            .map(|(new, seen)| Rule::of_file(new, seen))
             .into_iter()
             .chain(pairs.iter().filter_map(|(old, new)| rule_of_top(old, new, earlier)))
             .chain(
@@ -211,7 +218,19 @@ impl Pairing {
                     .flat_map(|(old, new)| self.rules_of_subvolumes(old, new, earlier)),
             )
             .chain(rules)
-            .collect()
+            .collect();
+        // The rules of a volume keep its numbers.
+        if let Some((old, new)) = self
+            .cwd
+            .filter(|(old, new)| old.1 != new.1 || rule_for(earlier, *old).is_some_and(|it| it.mask == u64::MAX))
+            && renumbered.iter().all(|it| it.device != old.0)
+            && let (seen, now) = (shown(earlier, old), shown(&all, new))
+            && now.0 == seen.0
+            && now.1 != seen.1
+        {
+            all.insert(0, Rule::of_file(new, seen));
+        }
+        all
     }
 
     /// A process that was executed in a view knows the files of subvolumes with their tags, and any other without.

@@ -1,7 +1,8 @@
 //! Gives a blank its shim, and the rules for this node.
 
 use super::calls::Program;
-use super::devices::Pairing;
+use super::devices::{Pairing, VIEW};
+use super::held::Held;
 use super::installation::{Calls, DOING, Installation};
 use super::subject::{Subject, is_code, tables};
 use dunlin_process::error::{During, RestoreError};
@@ -10,8 +11,9 @@ use dunlin_process::image::{Essence, ProcessImage};
 use dunlin_process::memory::edits::PageStore;
 use dunlin_process::numbering::FileNumbering;
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::space::{MappingKind, Space};
+use dunlin_process::space::{Mapping, MappingKind, Space};
 use dunlin_process::tracee::Tracee;
+use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::registers::from_words;
@@ -34,6 +36,7 @@ pub(crate) struct Arriving<'a> {
 #[derive(Default)]
 pub(crate) struct Translation {
     pairing: Pairing,
+    held: Held,
     calls: Calls,
     is_switched_off: bool,
     had_database: bool,
@@ -45,7 +48,9 @@ impl Translation {
     /// The blank must have its mappings and its directories. It gets its first shim now, if it is sure to need one.
     pub fn prepare(blank: &Arriving<'_>, source: &FileNumbering) -> Result<Translation, RestoreError> {
         let here = super::devices::read(&ProcDir::process(blank.tracee.host)).during(blank.tracee.pid, DOING)?;
+        let is_view = |device| here.mounts.iter().any(|it| it.device == device && it.kind == VIEW);
         let mut prepared = Translation {
+            held: Held::prepare(blank.tracee.host, &blank.image.files, &source.held, is_view),
             pairing: Pairing::new(&source.file_systems, &here),
             calls: Calls::sent(&blank.image.space, &source.calls),
             is_switched_off: source.is_switched_off,
@@ -76,10 +81,13 @@ impl Translation {
             let fits = |new: &Space| {
                 installation.has_room_in(new) && tables(old).eq(tables(new)) && executed(old).eq(executed(new))
             };
+            let is_remade = |it: &&Mapping| essence.mapped_descriptions.iter().any(|other| other.start == it.start);
+            let remade = old.mappings.iter().filter(|it| is_code(it)).filter(is_remade);
             let mut written = essence
                 .file_pages
                 .iter()
-                .map(|it| it.address..it.address.saturating_add(it.bytes.len() as u64));
+                .map(|it| it.address..it.address.saturating_add(it.bytes.len() as u64))
+                .chain(remade.map(|it| it.start..it.end));
             essence.space.as_ref().is_none_or(fits)
                 && written.all(|range| patched.range(range).next().is_none())
                 && essence.file_pages_dropped.iter().all(|page| !patched.contains(page))
@@ -97,7 +105,7 @@ impl Translation {
             Some((at, earlier)) => (Some(at), Some(earlier)),
             None => (None, legacy_table(pid, &subject, essence)?),
         };
-        let mut next = self.next_table(&subject, essence, earlier.as_ref());
+        let (mut next, unkept) = self.next_table(pid, &subject, essence, earlier.as_ref());
         if earlier.is_none() && next.rules.is_empty() {
             return Ok(());
         }
@@ -111,6 +119,9 @@ impl Translation {
                 "it may get no stat shim",
                 "start it without --no-stat-shim, or keep it on this node",
             );
+        }
+        if let Some(unkept) = unkept {
+            return Err(RestoreError::Obstacles(vec![unkept]));
         }
         let mut installation = match planned {
             Some((assumed, planned)) if assumed == table => planned,
@@ -146,7 +157,14 @@ impl Translation {
         self.planned.as_ref()?.1.twin(address, call)
     }
 
-    fn next_table(&self, subject: &Subject<'_>, essence: &Essence, earlier: Option<&Table>) -> Table {
+    /// It comes with the obstacle if it cannot keep the numbers of an open file.
+    fn next_table(
+        &mut self,
+        pid: Pid,
+        subject: &Subject<'_>,
+        essence: &Essence,
+        earlier: Option<&Table>,
+    ) -> (Table, Option<Obstacle>) {
         let seen = earlier.map_or(&[][..], |it| &it.rules);
         let mut devices = match earlier.is_some() || self.pairing.changes_numbers() {
             true => self.pairing.rules(seen),
@@ -163,16 +181,20 @@ impl Translation {
         let each = |&(number, FileId(device, inode)): &(i32, FileId)| {
             Some((subject.identify(number)?, table::shown(seen, (device, inode))))
         };
-        let files = BTreeSet::from_iter(essence.identities.iter().filter_map(each)).into_iter();
+        let (held, unkept) = self
+            .held
+            .changed((pid, subject.host), (subject.files, &essence.held), [seen, &devices]);
+        let files = BTreeSet::from_iter(essence.identities.iter().filter_map(each).chain(held)).into_iter();
         let is_renumbered = |here| table::rule_for(&devices, here).is_some_and(|it| it.renumbering != 0);
         let files = files.filter(|(here, shown)| table::shown(&devices, *here) != *shown && !is_renumbered(*here));
-        Table {
+        let next = Table {
             rules: files
                 .map(|(here, shown)| Rule::of_file(here, shown))
                 .chain(devices.iter().copied())
                 .collect(),
             had_database: !essence.identities.is_empty(),
-        }
+        };
+        (next, unkept)
     }
 
     fn plan(&mut self, blank: &Arriving<'_>, table: Option<u64>) -> Result<Installation, RestoreError> {

@@ -7,8 +7,8 @@
 mod clear;
 mod correct;
 mod demand;
+mod descriptions;
 mod forked;
-mod locked;
 mod origin;
 mod properties;
 mod segments;
@@ -16,8 +16,8 @@ mod segments;
 pub use clear::clear;
 pub use correct::{Remade, correct_all, drop_pages};
 pub use demand::{demand, demanded, registered, userfaultfds};
+pub use descriptions::rejoin;
 pub use forked::{Forked, inherit};
-pub use locked::keep_locks;
 pub use origin::map_origin;
 pub use properties::{describe, guard, lock_later_ones, seal};
 

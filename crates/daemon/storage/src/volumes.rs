@@ -8,6 +8,7 @@ mod commands;
 mod deleted;
 mod handover;
 mod images;
+mod mapped_descriptions;
 mod natives;
 mod paths;
 mod pipe_ends;

@@ -72,6 +72,13 @@ pub enum SessionState {
     Permit { holder: u64, node: u64, writes: bool },
     /// An opening of a directory has these names yet to list, among others, from this offset on.
     Unlisted { opening: u64, offset: u64, names: Vec<u64> },
+    /// A client has a copy of the offset of an opening, and has been told of no later round than this one.
+    Offset {
+        holder: u64,
+        opening: u64,
+        offset: u64,
+        round: u64,
+    },
 }
 
 /// The number of a [`SessionState::Node`] or a [`SessionState::Opening`].
@@ -177,7 +184,7 @@ impl Server {
         Ok(all)
     }
 
-    /// The same for the locks and the oplocks. The calls must be held.
+    /// The same for the locks, the oplocks and the shared offsets. The calls must be held.
     pub fn held_locks(&self) -> Result<Vec<(Option<Inode>, SessionState)>> {
         let (sessions, mut all) = (lock(&self.sessions).clone(), Vec::new());
         let about = |file: &OwnedFd| Result::Ok((Some(Inode::of(&stat_of(file)?)), fs::fcntl_getfl(file)?.bits()));
@@ -220,6 +227,7 @@ impl Server {
                 all.push((file(node)?, SessionState::Permit { holder, node, writes }));
             }
         }
+        all.extend(self.offsets.holdings(&self.table).into_iter().map(|it| (None, it)));
         Ok(all)
     }
 
@@ -275,6 +283,12 @@ impl Server {
                 let (mut rest, none) = (lock(&opening.unlisted), Default::default());
                 rest.get_or_insert(Unlisted { offset, names: none }).names.extend(names);
             }
+            SessionState::Offset {
+                holder,
+                opening,
+                offset,
+                round,
+            } => self.offsets.inherit(&self.table, (holder, opening), offset, round)?,
             SessionState::Record { of, lock } => locks::set(&*self.table.records(of).ok_or(Errno::INVAL)?, lock)?,
             SessionState::Claim { holder, node } => {
                 self.oplocks.lockouts.join(&self.table, (holder, node), &open(0)?)?

@@ -7,18 +7,18 @@ use super::table::Table;
 use super::tracking::Tracking;
 use super::turnstile::{Pass, Passage, Turnstile};
 use super::{CallContext, Server};
-use dunlin_files::barrier::Flag;
 use dunlin_files::errno;
 use dunlin_files::wire::{FileCall, FileReply, FileRequest, Greeting, MAX_FRAME};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
+use dunlin_sys::holders;
 use dunlin_sys::mutex::lock;
 use rustix::io::{Errno, Result};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[derive(Default)]
 pub(crate) struct Movable {
@@ -48,7 +48,7 @@ impl Server {
     pub fn for_volume(&self, directory: OwnedFd, movable: Movable) -> io::Result<Arc<Server>> {
         Ok(Arc::new(Server {
             table: Table::new(directory)?,
-            offsets: Offsets::new(Flag::new()?),
+            offsets: Offsets::new(self.offsets.flag.clone()),
             coherence: None,
             guards: Default::default(),
             oplocks: self.oplocks.clone(),
@@ -70,6 +70,11 @@ impl Server {
         {
             // A call that has a pass waits for this one.
             return Ok(None);
+        }
+        if let FileCall::AwaitOffsets(round) = *call
+            && let Some(holder) = self.holder_of(from)
+        {
+            self.offsets.await_round(&self.table, holder, round);
         }
         let Some(movable) = &self.movable else { return Ok(None) };
         movable.tracking.await_credit(call);
@@ -131,6 +136,23 @@ impl CallContext<'_> {
             true => Err(Errno::NOSPC),
             false => Ok(()),
         }
+    }
+
+    /// The plain directory has other offsets in a listing than the view. So a client lists through a description that it shares
+    /// with a program there only when that has the view too. EBUSY if it gets none in time.
+    pub(super) fn await_common_offsets(&self, opening: u64, directory: &OwnedFd) -> Result<()> {
+        const WITHIN: Duration = Duration::from_secs(2);
+        let deadline = Instant::now() + WITHIN;
+        while self.offsets.has_copy(self.holder, opening)
+            && holders::references(directory.as_fd()) != Some(1)
+            && self.ask_for_view()
+        {
+            if Instant::now() > deadline {
+                return Err(Errno::BUSY);
+            }
+            std::thread::sleep(WITHIN / 200);
+        }
+        Ok(())
     }
 
     fn ask_for_view(&self) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! No event tells of lseek(2). So the offsets are read at each barrier, and whenever a client's wait ends.
 
+use super::SessionState;
 use super::table::Table;
 use dunlin_files::barrier::{Flag, Raised};
 use dunlin_files::local::offset_in;
@@ -19,7 +20,7 @@ use std::time::Duration;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 pub(crate) struct Offsets {
-    flag: Arc<Flag>,
+    pub(super) flag: Arc<Flag>,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -71,14 +72,20 @@ impl Offsets {
         lock(&self.state).is_changed = true;
     }
 
-    /// See [`FileCall::AwaitOffsets`](dunlin_files::wire::FileCall::AwaitOffsets).
-    pub(super) fn await_round(&self, table: &Table, holder: u64, confirmed: u64) -> FileAnswer {
+    /// The wait of [`FileCall::AwaitOffsets`](dunlin_files::wire::FileCall::AwaitOffsets).
+    pub(super) fn await_round(&self, table: &Table, holder: u64, confirmed: u64) {
         let mut state = lock(&self.state);
         let client = state.clients.entry(holder);
         client.and_modify(|it| it.confirmed = it.confirmed.max(Some(confirmed)));
         drop(state);
         self.changed.notify_all();
-        let mut state = lock_after(&self.state, &self.changed, LOOK_EVERY, |it| it.round == confirmed);
+        let waits = |it: &State| it.round == confirmed && table.has_holder(holder);
+        drop(lock_after(&self.state, &self.changed, LOOK_EVERY, waits));
+    }
+
+    /// Its answer.
+    pub(super) fn tell(&self, table: &Table, holder: u64) -> FileAnswer {
+        let mut state = lock(&self.state);
         state.look(table);
         let openings = state.clients.get(&holder).into_iter().flat_map(|it| &it.openings);
         FileAnswer::Offsets(state.round, openings.map(|(opening, at)| (*opening, *at)).collect())
@@ -108,6 +115,28 @@ impl Offsets {
     pub(super) fn prune(&self, table: &Table) {
         lock(&self.state).look(table);
         self.changed.notify_all();
+    }
+
+    /// What the next server of a volume needs.
+    pub fn holdings(&self, table: &Table) -> Vec<SessionState> {
+        let mut state = lock(&self.state);
+        state.look(table);
+        let (round, mut all) = (state.round, Vec::new());
+        for (&holder, client) in &state.clients {
+            all.extend(client.openings.iter().map(|(&opening, &offset)| SessionState::Offset {
+                holder,
+                opening,
+                offset,
+                round,
+            }));
+        }
+        all
+    }
+
+    /// Takes one of those. The rounds go on from `round`, because the client confirms them by their numbers.
+    pub(super) fn inherit(&self, table: &Table, (holder, opening): (u64, u64), offset: u64, round: u64) -> Result<()> {
+        lock(&self.state).round = round;
+        self.get(table, holder, opening, Some(offset)).map(drop)
     }
 
     /// Whether a client has a copy of the offset of this opening.

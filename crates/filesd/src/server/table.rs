@@ -263,7 +263,13 @@ impl Table {
 
     /// Holds the node of a file of the nest that a moving process uses.
     pub fn lend_node(&self, holder: u64, file: OwnedFd) -> Result<u64> {
-        self.add_node(holder, 0, InodeEntry::of(file)?.0)
+        let (node, mount) = (InodeEntry::of(file)?.0, self.root.key.mount);
+        // A volume is one mount. A file of its plain directory comes on another if no path leads to it.
+        let twin = lock(&self.inner).numbers.get(&Key { mount, ..node.key }).copied();
+        match twin.filter(|it| !self.is_of_file_root() && self.hold_node(holder, *it).is_ok()) {
+            Some(number) => Ok(number),
+            None => self.add_node(holder, 0, node),
+        }
     }
 
     pub(super) fn has_several_holders(&self, number: u64) -> bool {

@@ -5,9 +5,10 @@ use super::table::stat_of;
 use dunlin_files::local::Inode;
 use dunlin_files::wire::{FileAnswer, FileCall, OWN_OFFSET};
 use dunlin_sys::mutex::{lock, lock_after};
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, tell};
 use rustix::io::Result;
 use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
@@ -113,6 +114,16 @@ impl CallContext<'_> {
         let Some(Some(all)) = guard.as_deref_mut() else {
             return self.carry_out(call);
         };
+        // No client seeks between the note and the write.
+        let shared = match call {
+            FileCall::Write {
+                opening,
+                offset: Some(OWN_OFFSET),
+                ..
+            } => Some(self.table.opening(opening)?),
+            _ => None,
+        };
+        let _offset = shared.as_ref().map(|it| lock(&it.offset));
         // A call that fails may have done a part of its work.
         if let Some((file, effect)) = self.effect_of(&call)? {
             let dirt = all.entry(file).or_default();
@@ -140,9 +151,12 @@ impl CallContext<'_> {
                 offset,
                 ref bytes,
             } => {
-                let stat = stat_of(&self.table.opening(opening)?.file)?;
+                let file = &self.table.opening(opening)?.file;
+                let stat = stat_of(file)?;
                 let effect = match offset.unwrap_or(stat.stx_size) {
-                    OWN_OFFSET => Effect::Tail(0),
+                    // A program of the plain directory can seek at any time.
+                    OWN_OFFSET if self.movable.is_some_and(|it| it.is_bypassed.load(Relaxed)) => Effect::Tail(0),
+                    OWN_OFFSET => Effect::Tail(tell(file)?),
                     offset => Effect::Range(offset, bytes.len() as u64),
                 };
                 Ok(Some((Inode::of(&stat), effect)))

@@ -55,6 +55,8 @@ impl Volume {
         } else if !self.disk.is_layer {
             self.disk.check_fold()?;
         }
+        // The new descriptions get their offsets from this node's copies.
+        server.offsets.settle(&server.table, None);
         server.table.prepare_renumbering();
         Ok((server.table.count_renumbered() * renumbering::ROW_BYTES) as u64)
     }

@@ -161,6 +161,7 @@ impl Sender<'_> {
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             }
         }
+        self.check_offsets()?;
         let before = renaming::pair(old, &now);
         distrust(&mut self.dirt, before.files.keys());
         Ok(self.plan_for(Difference { before, now }))
@@ -445,7 +446,18 @@ impl Sender<'_> {
         Ok(same.map(|(found, _, look)| (found, look)))
     }
 
+    fn check_offsets(&self) -> io::Result<()> {
+        let server = self.original.server;
+        match self.feed.is_recent || server.offsets.holdings(&server.table).is_empty() {
+            true => Ok(()),
+            false => Err(io::Error::other(
+                "a descriptor of one of its files was passed to another node, and release 0.2.0 would lose its offset",
+            )),
+        }
+    }
+
     fn seal(&mut self) -> io::Result<()> {
+        self.check_offsets()?;
         let server = self.original.server;
         server
             .clients()?

@@ -3,7 +3,7 @@
 use crate::files::{FileRef, FileRoot, NestFiles, cached_type, identify, is_everywhere, is_on_nfs, proc_fd};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::rights::Rights;
-use rustix::fs::{FileType, Mode, OFlags, SeekFrom, fstat, seek, stat, tell};
+use rustix::fs::{FileType, Mode, OFlags, SeekFrom, fcntl_getfl, fstat, seek, stat, tell};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -24,8 +24,11 @@ pub enum PassedFile {
         file: Box<FileRef>,
         /// The number of the description.
         opening: u64,
-        /// A copy of the offset, if that cannot be shared.
+        /// In a volume: a copy of the offset, for a node that cannot share it.
         offset: Option<u64>,
+        /// In a volume: whether the sender uses the offset of the opening.
+        #[serde(default)]
+        shares_offset: bool,
     },
 }
 
@@ -46,38 +49,41 @@ impl PassedFile {
             std::fs::read_link(&link)?.into_os_string().into_encoded_bytes(),
             root.of_node(node)?,
         );
-        if !NestFiles::new(nest, &[]).with_root(Some(&*of_node)).serves(fd, &path)? && !is_on_nfs(fd) {
+        let in_nest = NestFiles::new(nest, &[]).with_root(Some(&*of_node));
+        if !in_nest.serves(fd, &path)? && !is_on_nfs(fd) {
             return Ok(None);
         }
         let volume = identify(&link).and_then(|(device, _)| root.volume_of(device, &path));
-        // The next owner of a volume would not get the offset.
-        let is_shared = volume.is_none();
-        let files = volume.map_or(Ok(of_node), |volume| root.of_volume(volume))?;
-        let file = Box::new(FileRef {
-            volume,
-            ..NestFiles::lend(&*files, &link)?
+        let files = volume.map_or(Ok(of_node.clone()), |volume| root.of_volume(volume))?;
+        // The plain directory is another mount than the server's, and a move or a change to the view must find the same opening.
+        let file = Box::new(match volume {
+            Some(_) => in_nest.describe(&link)?,
+            None => NestFiles::lend(&*files, &link)?,
         });
-        if is_shared && files.view().is_some() {
-            files.share_offset(fd, true)?;
-        }
+        // The log of a volume spares each barrier the question for its offset.
+        let only_appends = volume.is_some() && fcntl_getfl(fd)?.contains(OFlags::WRONLY | OFlags::APPEND);
+        let is_opening = files.view().is_none() || files.is_native(fd);
+        let shares_offset = !only_appends && (is_opening || files.share_offset(fd, true)?);
         let (opening, _) = files.lend_description(file.served.unwrap_or_default(), fd, 0)?;
         Ok(Some(PassedFile::Served {
             node,
             file,
             opening,
-            offset: (!is_shared).then(|| tell(fd)).transpose()?,
+            offset: volume.map(|_| tell(fd)).transpose()?,
+            shares_offset,
         }))
     }
 
     /// Its description on this node. Writes to it have these rights.
     pub fn open(&self, flags: OFlags, root: &dyn FileRoot, rights: &Rights) -> io::Result<OwnedFd> {
-        let (node, file, opening, offset) = match self {
+        let (node, file, opening, mut offset, shares_offset) = match self {
             PassedFile::Served {
                 node,
                 file,
                 opening,
                 offset,
-            } => (*node, file, *opening, *offset),
+                shares_offset,
+            } => (*node, file, *opening, *offset, *shares_offset),
             PassedFile::Device(device) => {
                 let path = DEVICES
                     .into_iter()
@@ -108,8 +114,8 @@ impl PassedFile {
                 let found = files.find(number, &file.path)?;
                 let fd = files.open_blank(&found, flags - OFlags::LARGEFILE)?;
                 files.bind(&[(files.handle_of(fd.as_fd())?, opening, rights)])?;
-                if offset.is_none() {
-                    files.share_offset(fd.as_fd(), false)?;
+                if (offset.is_none() || shares_offset) && files.share_offset(fd.as_fd(), false)? {
+                    offset = None;
                 }
                 fd
             }

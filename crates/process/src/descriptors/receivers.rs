@@ -122,7 +122,7 @@ fn is_parted(description: &Description) -> bool {
         DescriptionKind::Socket(_) | DescriptionKind::Unix(_) | DescriptionKind::Raw(_) => true,
         DescriptionKind::Nameless(_) => true,
         DescriptionKind::Named(_) => has_offset,
-        DescriptionKind::Served(served) => has_offset && served.shared_at.is_none(),
+        DescriptionKind::Served(served) => has_offset && !served.has_shared_offset(),
         _ => false,
     }
 }

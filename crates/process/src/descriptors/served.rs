@@ -44,6 +44,9 @@ pub struct Served {
     /// Its lease, and whether that is for writing.
     #[serde(default)]
     pub lease: Option<bool>,
+    /// In a volume, and only in the freeze: whether it uses the offset of its opening, as processes of other nodes may.
+    #[serde(default)]
+    pub shares_offset: bool,
 }
 
 impl Served {
@@ -54,6 +57,7 @@ impl Served {
             records: Vec::new(),
             shared_at: None,
             lease: None,
+            shares_offset: false,
         }
     }
 
@@ -71,7 +75,13 @@ impl Served {
             records: Vec::new(),
             shared_at: Some(node),
             lease: offset::lease_of(look),
+            shares_offset: false,
         })
+    }
+
+    /// Whether its offset is that of the opening, and so does not travel.
+    pub fn has_shared_offset(&self) -> bool {
+        self.shared_at.is_some() || self.shares_offset
     }
 
     /// The files of the node that keeps the description.
@@ -205,6 +215,7 @@ impl Kind for Served {
         if let opening @ Some(_) = self.known_opening(look, frozen) {
             return Ok(Ok(Captured::State(Served {
                 opening,
+                shares_offset: false,
                 ..self.clone()
             })));
         }
@@ -216,8 +227,9 @@ impl Kind for Served {
             refused => return Ok(refused),
         };
         let (root, number) = (served.root(&look.around.files)?, served.file.served);
-        let is_native_file =
-            served.file.kind() == FileType::RegularFile.as_raw_mode() && root.is_native(look.handle()?);
+        let is_native = root.is_native(look.handle()?);
+        let is_native_file = is_native && served.file.kind() == FileType::RegularFile.as_raw_mode();
+        served.shares_offset = root.shares_offset(look.handle()?)?;
         if root.view().is_none() || is_native_file {
             frozen.lend_later(
                 root,
@@ -226,7 +238,7 @@ impl Kind for Served {
             );
             return Ok(Ok(Captured::State(served)));
         }
-        if served.shared_at.is_some() {
+        if served.has_shared_offset() && !is_native {
             root.share_offset(look.handle()?, true)?;
         }
         let (opening, records) = root.lend_description(number.unwrap_or_default(), look.handle()?, look.host)?;
@@ -246,8 +258,9 @@ impl Kind for Served {
     }
 
     fn set_offset(&self, fd: &OwnedFd, offset: u64) -> io::Result<()> {
+        // The view would take any other copy than 0 for a seek.
         if self.shared_at.is_none() {
-            seek(fd, SeekFrom::Start(offset))?;
+            seek(fd, SeekFrom::Start(if self.shares_offset { 0 } else { offset }))?;
         }
         Ok(())
     }

@@ -27,6 +27,13 @@ pub struct TableEntry {
     pub fuse: Option<FuseHandle>,
 }
 
+impl TableEntry {
+    /// The [short tag](super::description_tag) of its description, as `tag` in fields.bpf.c makes it.
+    pub fn description_tag(&self) -> u32 {
+        (self.description >> 7) as u32
+    }
+}
+
 /// An open file, as its FUSE server knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FuseHandle {

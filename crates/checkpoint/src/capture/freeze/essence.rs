@@ -9,7 +9,8 @@ mod tasks;
 
 use crate::capture::freeze::Frozen;
 use crate::capture::traits::Tunables;
-use crate::capture::{Run, Source, demanded, mapped, mapped_locks, read_traits, relatives, shared};
+use crate::capture::{Run, Source, demanded, mapped, mapped_descriptions, read_traits, relatives, shared};
+use crate::identities::held;
 use dunlin_process::confinement::landlock;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
@@ -34,6 +35,7 @@ impl Source {
     fn add_pages(&mut self, mut essence: Essence) -> Result<WithStale, CaptureError> {
         let pages = self.search_pages(&essence.threads)?;
         essence.identities = self.subject().read();
+        essence.held = held::read(self.host, &self.plan.image.files, &self.plan.numbering.held);
         (essence.file_pages, essence.file_pages_dropped, essence.guards) = (pages.changed, pages.dropped, pages.guards);
         essence.hot_pages = self.hot_pages(&essence.threads);
         self.shorten(&mut essence);
@@ -81,7 +83,12 @@ impl Frozen {
             Ok(())
         });
         steps::mark("written pages");
-        read.and_then(|()| essences.into_iter().rev().collect())
+        let mut essences: Vec<WithStale> = read.and_then(|()| essences.into_iter().rev().collect())?;
+        let found = mapped_descriptions::find(&Vec::from_iter(all.iter().map(|it| &it.source)));
+        for ((essence, _), found) in essences.iter_mut().zip(found) {
+            essence.mapped_descriptions = found;
+        }
+        Ok(essences)
     }
 
     /// Calls `work` for each process with its input, on all CPUs.
@@ -184,10 +191,11 @@ impl Frozen {
         steps::mark("shared memory");
         Ok(Essence {
             identities: Vec::new(),
+            held: Vec::new(),
             objects,
             adjustments,
             used_by_others,
-            locked_mappings: mapped_locks::with_descriptors(host, &self.source.listing, &self.source.glimpses, around),
+            mapped_descriptions: Vec::new(),
             keyed,
             ldt: match dunlin_process::settings::PROCESS.has_segments(&traits.settings) {
                 true => ldt::read(self.leader()?, &self.source.foothold.arena)?,

@@ -4,6 +4,7 @@ use crate::restore::blank::Blank;
 use dunlin_process::descriptors::{Common, Description, DescriptionKind, Files, Kit, Recipient, Stowed};
 use dunlin_process::error::{During, RestoreError};
 use dunlin_sys::holders;
+use rustix::fs::{SeekFrom, seek};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
@@ -70,7 +71,7 @@ pub(super) fn unstow_changed(old: &Files, new: &Files, common: &mut Common) -> i
 fn can_stay(before: &Description, now: &Description) -> bool {
     let kinds = (&before.kind, &now.kind);
     before.flags == now.flags
-        && matches!(kinds, (DescriptionKind::Served(before), DescriptionKind::Served(now)) if now.has_file_of(before))
+        && matches!(kinds, (DescriptionKind::Served(before), DescriptionKind::Served(now)) if now.has_file_of(before) && !now.shares_offset)
 }
 
 /// Makes the descriptions of views stand for those that other nodes keep.
@@ -89,7 +90,8 @@ pub(super) fn bind(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreEr
                 by_node
                     .entry((served.shared_at, served.file.volume))
                     .or_insert((pid, served, BTreeMap::new()));
-            of_node.insert(description.key, (opening, process.rights));
+            let shared_offset = served.has_shared_offset().then_some(description.position);
+            of_node.insert(description.key, (opening, process.rights, shared_offset));
         }
     }
     for (pid, served, descriptions) in by_node.into_values() {
@@ -105,7 +107,7 @@ pub(super) fn bind(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreEr
                 .ok_or(RestoreError::Unsound { pid, why })
         };
         let mut all = Vec::new();
-        for (key, (opening, rights)) in &descriptions {
+        for (key, (opening, rights, _)) in &descriptions {
             let handle = match kit.common.stowed.get(key) {
                 Some(stowed) => stowed.handle,
                 None => root.handle_of(own(key)?.as_fd()).during(pid, STEP)?,
@@ -113,8 +115,10 @@ pub(super) fn bind(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreEr
             all.push((handle, *opening, *rights));
         }
         root.bind(&all).during(pid, STEP)?;
-        for key in descriptions.keys().filter(|_| served.shared_at.is_some()) {
-            root.share_offset(own(key)?.as_fd(), false).during(pid, STEP)?;
+        for (key, offset) in descriptions.iter().filter_map(|(key, it)| Some((key, it.2?))) {
+            if !root.share_offset(own(key)?.as_fd(), false).during(pid, STEP)? {
+                seek(own(key)?, SeekFrom::Start(offset)).during(pid, STEP)?;
+            }
         }
     }
     Ok(())

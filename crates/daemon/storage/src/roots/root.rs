@@ -13,6 +13,7 @@ use dunlin_sys::holders::{self, FuseHandle};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, makedev, statx};
+use rustix::io::Errno;
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -323,7 +324,7 @@ impl FileRoot for Root {
             .then(|| device_of(description))
             .flatten();
         let path = || std::fs::read_link(proc_fd(&description)).unwrap_or_default();
-        // The next owner of a volume would not get the offset.
+        // Its description stays on no node. See `FileRoot::shares_offset`.
         if has_volumes && device.is_some_and(|it| self.volume_of(it, path().as_os_str().as_bytes()).is_some()) {
             return Ok(OffsetPlace {
                 node: peers.own(),
@@ -411,8 +412,26 @@ impl FileRoot for Root {
         }))
     }
 
-    fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()> {
+    fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<bool> {
+        /// The first version of the file service whose barrier covers volumes.
+        const SINCE_VERSION: u32 = 2;
+        if self.volume.is_some() && self.roots.service()?.version < SINCE_VERSION {
+            return Ok(false);
+        }
         let (view, link) = self.in_view()?;
-        view.share_offset(link, description, is_newer)
+        match view.share_offset(link, description, is_newer) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::OPNOTSUPP) => Ok(false),
+            told => told.map(|()| true),
+        }
+    }
+
+    fn shares_offset(&self, description: BorrowedFd<'_>) -> io::Result<bool> {
+        let Some(view) = self.volume.as_ref().filter(|_| self.roots.peers.barrier.has_offsets()) else {
+            return Ok(false);
+        };
+        Ok(match self.is_native(description) {
+            true => self.link()?.lend(&Order::IsOffsetShared, description)? == 1,
+            false => view.shares_offset(description)? == Some(true),
+        })
     }
 }

@@ -1,6 +1,7 @@
 //! Opens the files in the plain directory that replace those which stopped processes have of the view.
 
 use super::deleted::DeletedFiles;
+use super::mapped_descriptions::is_left_mapped;
 use super::natives::{Held, Search, Shown, User, is_deleted, is_pipe_end};
 use super::seats::access_for;
 use super::switch::place_of;
@@ -155,6 +156,13 @@ impl<'a> Reopener<'a> {
             );
             let (locked, new) = ((!locks.is_empty()).then_some((old, locks)), None);
             place.insert(Description { locked, new });
+        }
+        if self.descriptions[&opening]
+            .locked
+            .as_ref()
+            .is_some_and(|it| is_left_mapped(user, [&taken, &it.0]))
+        {
+            return Err(io::Error::other("has a private mapping that keeps a lock there"));
         }
         for lock in guarded {
             let (volume, pid, is_leaving) = (Some(self.id), user.pid.0, false);

@@ -37,11 +37,14 @@ pub(super) struct Usher<'a> {
     openings: Vec<(Descriptor, u64, Option<OwnedFd>)>,
     /// The files of the view, by the mount namespace, the path and the number. The workers of a server have the same ones.
     found: BTreeMap<(u64, PathBuf, u64), OwnedFd>,
+    /// Whether this node shares any offset with another, and the new blanks that are to do so.
+    has_offsets: bool,
+    shared: Vec<OwnedFd>,
 }
 
 impl<'a> Usher<'a> {
-    pub fn new(id: VolumeId, volume: &'a VolumeMount, top: &'a OwnedFd, link: Link) -> Usher<'a> {
-        let (nodes, openings, found) = Default::default();
+    pub fn new(id: VolumeId, volume: &'a VolumeMount, top: &'a OwnedFd, link: Link, has_offsets: bool) -> Usher<'a> {
+        let (nodes, openings, found, shared) = Default::default();
         Usher {
             id,
             volume,
@@ -50,6 +53,8 @@ impl<'a> Usher<'a> {
             nodes,
             openings,
             found,
+            has_offsets,
+            shared,
         }
     }
 
@@ -119,6 +124,11 @@ impl<'a> Usher<'a> {
         let opened = self.open(view, user, &mut seats, &mut blanks);
         let blanks = Vec::from_iter(blanks.into_iter().map(|(handle, opening)| (handle, opening, &rights)));
         view.0.bind_openings(&self.link, &blanks).and(opened)?;
+        for blank in std::mem::take(&mut self.shared) {
+            // The view would take any other copy than 0 for a seek.
+            fs::seek(&blank, SeekFrom::Start(0))?;
+            view.0.share_offset(&self.link, blank.as_fd(), false)?;
+        }
         for (mapping, flags, file) in &user.mappings {
             let access = access_for(mapping, flags);
             seats
@@ -149,6 +159,9 @@ impl<'a> Usher<'a> {
                     let blank = view.0.open_blank(&self.link, &found, flags - OFlags::LARGEFILE)?;
                     blanks.push((handle_of(blank.as_fd())?, self.openings[at].1));
                     fs::seek(&blank, SeekFrom::Start(info.position))?;
+                    if self.has_offsets && self.is_offset_shared(it)? {
+                        self.shared.push(blank.try_clone()?);
+                    }
                     self.openings[at].2 = Some(blank);
                     Seat::Open(self.copy_of(at)?)
                 }
@@ -159,6 +172,11 @@ impl<'a> Usher<'a> {
             seats.locks.extend(records(info).map(|lock| (it.number, lock)));
         }
         Ok(())
+    }
+
+    fn is_offset_shared(&self, it: &Descriptor) -> io::Result<bool> {
+        let native = take_descriptor(it.process, it.number)?;
+        Ok(self.link.lend(&Order::IsOffsetShared, native.as_fd())? == 1)
     }
 
     fn copy_of(&self, at: usize) -> io::Result<OwnedFd> {

@@ -78,15 +78,17 @@ impl Switch<'_> {
                 .examine(user, &search)
                 .map_err(|why| self.unfit(user.pid, why))?;
         }
+        let mapped = self.mapped_descriptions(&all)?;
         let mut renewals = Renewals::examine(self, &all, &reopener)?;
         let bypass = self.of.announce_bypass(self.id, VolumeOrder::Bypass)?;
-        let seats = match self.volume.is_layer {
+        let mut seats = match self.volume.is_layer {
             true => self.enter_layer((&all, &search), &mut reopener, &mut renewals)?,
             false => {
                 *stage = Stage::Changing;
                 self.uncover((&all, &mut search), &mut reopener, &mut renewals)?
             }
         };
+        mapped.rejoin(seats.iter_mut().map(|it| Some(&mut it.0)).collect())?;
         let renumbering = renumber(self.id, &bypass)?.with_copies(reopener.deleted.inodes());
         let mut numbers = Return::new(self.ways()?, renumbering);
         renewals.commit(self.volume);

@@ -117,7 +117,9 @@ impl Switch<'_> {
     fn go_to_view(&mut self) -> Result<(), Refusal> {
         let mut all = self.halt()?;
         let (processes, halted_at, mut search) = (all.len(), Instant::now(), self.search()?);
-        let mut usher = Usher::new(self.id, self.volume, &self.top, self.of.roots.link()?);
+        let mapped = self.mapped_descriptions(&all)?;
+        let has_offsets = self.of.tasks.peers.barrier.has_offsets();
+        let mut usher = Usher::new(self.id, self.volume, &self.top, self.of.roots.link()?, has_offsets);
         for (_, user) in &all {
             search.meet(user.host)?;
             usher
@@ -134,8 +136,13 @@ impl Switch<'_> {
         in_sandboxes(&all).try_for_each(cover)?;
         let ways = self.ways()?;
         // A process that ran on would slow the change of the others.
-        for (halted, user) in &mut all {
-            let seats = usher.seats(user).map_err(CaptureError::from);
+        let mut seats = Vec::from_iter(all.iter().map(|it| usher.seats(&it.1)));
+        log(
+            "keeping the locks of mappings",
+            mapped.rejoin(seats.iter_mut().map(|it| it.as_mut().ok()).collect()),
+        );
+        for ((halted, user), seats) in all.iter_mut().zip(seats) {
+            let seats = seats.map_err(CaptureError::from);
             let done = seats.and_then(|it| halted.reseat(it, Numbering::View(ways), &self.of.tasks.installer));
             // The volume then stays on this node, and names the process.
             if let Err(why) = done {
