@@ -203,15 +203,35 @@ fn a_move_that_fails_leaves_a_connection_as_it_was() {
 /// The options of so many connections are compared before the freeze.
 #[test]
 fn options_that_are_set_during_a_move_travel() {
-    let (lab, _workshop, mut program) = one("sock-seals");
+    options_travel("sock-seals", "put = lambda end, value: end.setsockopt(*option, value)");
+}
+
+/// The code loads eax, ebx, ecx, edx, esi and edi for `int 0x80`.
+#[test]
+fn so_do_those_that_are_set_at_the_32_bit_entry() {
+    let code = "import struct; page = mmap.mmap(-1, 4096, mmap.MAP_PRIVATE | 0x40, 7); \
+                page.write(bytes.fromhex('5389f889f387ca4489c64489cfcd805bc3')); \
+                at = ctypes.addressof(ctypes.c_char.from_buffer(page)); narrow = ctypes.CFUNCTYPE(ctypes.c_int)(at); \
+                put = lambda end, value: struct.pack_into('6I', page, 64, end.fileno(), *option, at + 84, 4, value) or ";
+    options_travel(
+        "sock-narrow",
+        &format!("{code} narrow(366, end.fileno(), *option, at + 84, 4)"),
+    );
+    options_travel("sock-socketcall", &format!("{code} narrow(102, 14, at + 64)"));
+}
+
+/// `put` defines the function that sets the option.
+fn options_travel(name: &str, put: &str) {
+    let (lab, _workshop, mut program) = one(name);
     for command in [
+        put,
         "import threading, itertools, time",
         "door = socket.create_server(('127.0.0.1', 0))",
         "ends = [end for _ in range(70) for end in (socket.create_connection(door.getsockname()), door.accept()[0])]",
         "option = (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)",
         "last, lost, lock = dict.fromkeys(ends, 0), [], threading.Lock()",
         "def check(end): end.getsockopt(*option) == last[end] or lost.append(end.fileno())",
-        "def change(end): check(end); last[end] += 600_000; end.setsockopt(*option, last[end])",
+        "def change(end): check(end); last[end] += 600_000; put(end, last[end])",
         "def step(end): lock.acquire(); change(end); lock.release(); time.sleep(0.004)",
         "_ = threading.Thread(target=lambda: any(map(step, itertools.cycle(ends))), daemon=True).start()",
     ] {

@@ -1,6 +1,7 @@
 //! Attaches programs to devices, to control groups and to netfilter. A *link* is the descriptor of an attachment.
 
 use super::{call, info};
+use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
@@ -77,6 +78,14 @@ pub(crate) fn attach_to_cgroup(program: BorrowedFd<'_>, cgroup: BorrowedFd<'_>, 
     let mut attr = [program.as_raw_fd() as u32, cgroup.as_raw_fd() as u32, hook, 0];
     // SAFETY: the array has no pointers. The result is a new descriptor that nobody else has.
     unsafe { call(LINK_CREATE, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd as i32)) }
+}
+
+/// Attaches a program to a raw tracepoint, for all tasks of the machine.
+pub(crate) fn attach_to_tracepoint(program: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
+    const RAW_TRACEPOINT_OPEN: u32 = 17;
+    let mut attr = [name.as_ptr() as u64, program.as_raw_fd() as u64];
+    // SAFETY: the kernel reads `name`, a C string. The result is a new descriptor that nobody else has.
+    unsafe { call(RAW_TRACEPOINT_OPEN, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd as i32)) }
 }
 
 /// Attaches a program behind all input chains of netfilter, for IPv4 or IPv6, in the calling thread's network

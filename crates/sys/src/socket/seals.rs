@@ -1,7 +1,8 @@
 //! Tells whether setsockopt(2) was called for a socket.
 //!
 //! A *seal* is a number that the kernel keeps with a socket. A BPF program removes it at the beginning of each
-//! setsockopt(2), see Documentation/bpf/prog_cgroup_sockopt.rst. The kernel does not run the program for 32-bit calls.
+//! setsockopt(2), see Documentation/bpf/prog_cgroup_sockopt.rst. The kernel does not run the program for 32-bit calls,
+//! which a 64-bit program can make too. [`NarrowCalls`] notices those.
 
 use crate::bpf::{self, Instruction, Map};
 use std::fs::File;
@@ -47,6 +48,73 @@ impl Seals {
     }
 }
 
+/// Notices setsockopt(2) at the 32-bit entry, by any task and for any socket. Each system call of the machine takes a little
+/// longer while this exists.
+#[derive(Debug)]
+pub struct NarrowCalls {
+    flag: Map,
+    _link: OwnedFd,
+}
+
+impl NarrowCalls {
+    /// The numbers of setsockopt(2) and socketcall(2) at that entry.
+    pub const NUMBERS: [i32; 2] = [366, 102];
+
+    /// Needs the kernel's tracepoints of system calls.
+    pub fn watch() -> io::Result<NarrowCalls> {
+        const ARRAY: u32 = 2;
+        const RAW_TRACEPOINT: u32 = 17;
+        let flag = Map::make([ARRAY, 4, 4, 1, 0])?;
+        let program = bpf::load("dunlin_narrow", RAW_TRACEPOINT, 0, &narrow_program(&flag))?;
+        let _link = bpf::attach_to_tracepoint(program.as_fd(), c"sys_enter")?;
+        Ok(NarrowCalls { flag, _link })
+    }
+
+    /// Whether one may have begun. The tracepoint does not tell the entry, so a getuid(2) can count too.
+    pub fn has_seen_one(&self) -> bool {
+        !matches!(self.flag.get(&[0; 4]), Ok(Some(flag)) if flag == [0; 4])
+    }
+}
+
+fn op(code: u8, to: u8, from: u8, offset: i16, immediate: i32) -> Instruction {
+    Instruction {
+        code,
+        registers: to | from << 4,
+        offset,
+        immediate,
+    }
+}
+
+fn narrow_program(flag: &Map) -> Vec<Instruction> {
+    /// The offset of `bx` in `struct pt_regs`, and its value in a socketcall(2) for setsockopt(2).
+    const FIRST_ARGUMENT_AT: i32 = 40;
+    const SETSOCKOPT: i32 = 14;
+    const PROBE_READ_KERNEL: i32 = 113;
+    let [direct, multiplexed] = NarrowCalls::NUMBERS;
+    vec![
+        // The context has the registers and the call's number.
+        op(0x79, 2, 1, 8, 0),
+        op(0x15, 2, 0, 9, direct),
+        op(0x55, 2, 0, 11, multiplexed),
+        // bpf_probe_read_kernel(stack, 4, &registers->bx)
+        op(0x79, 3, 1, 0, 0),
+        op(0x07, 3, 0, 0, FIRST_ARGUMENT_AT),
+        op(0xbf, 1, 10, 0, 0),
+        op(0x07, 1, 0, 0, -8),
+        op(0xb7, 2, 0, 0, 4),
+        op(0x85, 0, 0, 0, PROBE_READ_KERNEL),
+        op(0x61, 2, 10, -8, 0),
+        op(0x55, 2, 0, 3, SETSOCKOPT),
+        // flag[0] = 1
+        op(0x18, 1, 2, 0, flag.as_fd().as_raw_fd()),
+        op(0, 0, 0, 0, 0),
+        op(0x62, 1, 0, 0, 1),
+        // return 0
+        op(0xb7, 0, 0, 0, 0),
+        op(0x95, 0, 0, 0, 0),
+    ]
+}
+
 fn key(socket: BorrowedFd<'_>) -> [u8; 4] {
     socket.as_raw_fd().to_ne_bytes()
 }
@@ -55,12 +123,6 @@ fn program(map: &Map) -> Vec<Instruction> {
     /// The offset of `optlen` in `struct bpf_sockopt`.
     const LENGTH_AT: i16 = 32;
     const SK_STORAGE_DELETE: i32 = 108;
-    let op = |code, to: u8, from: u8, offset, immediate| Instruction {
-        code,
-        registers: to | from << 4,
-        offset,
-        immediate,
-    };
     vec![
         // context->optlen = 0, so that the kernel uses the caller's own buffer
         op(0xb7, 2, 0, 0, 0),

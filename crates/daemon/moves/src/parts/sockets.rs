@@ -133,7 +133,7 @@ impl SourcePart for AtSource {
 
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
         // The seals end here, because they would slow down the calls that follow.
-        let sealed = take(&mut self.sealed);
+        let sealed = take(&mut self.sealed).close();
         let (early, captured) = EarlyLook::at(&self.datapath, &self.planned, &sealed).beside(|| rest(stopped));
         self.early = early;
         captured

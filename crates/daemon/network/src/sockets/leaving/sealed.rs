@@ -10,7 +10,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::socket::seals::Seals;
+use dunlin_sys::socket::seals::{NarrowCalls, Seals};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -23,6 +23,7 @@ const FEW: usize = 32;
 #[derive(Default)]
 pub struct Sealed {
     seals: Option<Seals>,
+    narrow_calls: Option<NarrowCalls>,
     keys: BTreeSet<u64>,
 }
 
@@ -44,10 +45,10 @@ impl Sealed {
         if connections.len() < FEW {
             return Sealed::default();
         }
-        let mut seal = || -> io::Result<Seals> {
+        let mut seal = || -> io::Result<(Seals, NarrowCalls)> {
             // A socket belongs to the group of its maker. That is this daemon for one that came by a move.
             let own = dunlin_sys::cgroup::own().ok_or(io::ErrorKind::NotFound)?;
-            let seals = Seals::new(&[cgroup, &own])?;
+            let (seals, narrow_calls) = (Seals::new(&[cgroup, &own])?, NarrowCalls::watch()?);
             // Each copy is closed at once, because it would keep a connection open after the program's close(2).
             connections.retain(|key, (host, number, _)| {
                 take_descriptor(*host, *number)
@@ -62,14 +63,28 @@ impl Sealed {
                 take_descriptor(*host, *number)
                     .is_ok_and(|fd| seals.is_intact(fd.as_fd(), *key) && has_options(fd.as_fd(), socket))
             });
-            Ok(seals)
+            Ok((seals, narrow_calls))
         };
         let seals =
             seal().inspect_err(|error| tracing::info!(%error, "the freeze compares the options of all connections"));
+        let (seals, narrow_calls) = seals.ok().unzip();
         Sealed {
-            seals: seals.ok(),
+            seals,
+            narrow_calls,
             keys: connections.into_keys().collect(),
         }
+    }
+
+    /// The processes have stopped. A 32-bit call names no socket to the daemon, so it breaks all seals.
+    pub fn close(mut self) -> Sealed {
+        if let Some(narrow_calls) = self.narrow_calls.take() {
+            if narrow_calls.has_seen_one() {
+                self.keys.clear();
+            }
+            // Detaching it rewrites the kernel's code, which the freeze need not wait for.
+            let _ = dunlin_sys::threads::spawn("seals", move || drop(narrow_calls));
+        }
+        self
     }
 
     /// Whether this is the planned connection with this key, and no option was set since the comparison.
@@ -84,7 +99,7 @@ fn await_calls(host: i32) -> io::Result<()> {
     for tid in ProcDir::process(host).threads()? {
         if ProcDir::thread(host, tid)
             .call()
-            .is_none_or(|(call, _)| call == nr::SETSOCKOPT)
+            .is_none_or(|(call, _)| call == nr::SETSOCKOPT || NarrowCalls::NUMBERS.map(i64::from).contains(&call))
         {
             Pause::begin(tid)
                 .map_err(io::Error::other)?
