@@ -7,10 +7,12 @@ use crate::obstacle::obstacle;
 use dunlin_proto::containers::PROFILE;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::peergroups::peer_label;
 use dunlin_sys::procfs::ProcDir;
 use std::fmt::Display;
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::os::unix::net::UnixStream;
 use std::sync::OnceLock;
 
 /// The file in /proc that has a label, and what users call it.
@@ -95,14 +97,35 @@ pub fn is_confined(dir: &ProcDir) -> bool {
     present().any(|file| dir.bytes(file).map_or(true, |label| confines(&label)))
 }
 
-/// Fails if the same holds for the caller of an accepted unix connection. Its server would see the label of a daemon.
+/// Whether a server could take the task for more than it is, if this process made a connection for it.
+pub fn would_hide_caller(dir: &ProcDir) -> bool {
+    is_confined(dir) || shows_peers() && !matches!(container_profile(dir), Ok(None))
+}
+
+/// Whether the kernel answers SO_PEERSEC. AppArmor does that only with its mediation of unix sockets.
+fn shows_peers() -> bool {
+    static SHOWS: OnceLock<bool> = OnceLock::new();
+    let label = || peer_label(UnixStream::pair()?.0);
+    *SHOWS.get_or_init(|| !attributes().is_empty() && !label().is_ok_and(|it| it.is_empty()))
+}
+
+/// The same for the caller of an accepted unix connection, as an error.
 pub fn check_caller(connection: BorrowedFd<'_>) -> io::Result<()> {
-    if !attributes().is_empty() && confines(&dunlin_sys::peergroups::peer_label(connection)?) {
+    if !attributes().is_empty() && matters_to_server(&peer_label(connection)?) {
         return Err(io::Error::other(
             "its security label cannot reach another node; hint: run caller and server on one node",
         ));
     }
     Ok(())
+}
+
+/// The profile of a container allows unix sockets, but a server may grant a container less than others.
+fn matters_to_server(label: &[u8]) -> bool {
+    confines(label) || of_container(&text(label)).is_some()
+}
+
+fn text(label: &[u8]) -> String {
+    String::from_utf8_lossy(label).trim_end_matches(['\0', '\n']).to_owned()
 }
 
 /// The files with the labels that are in force.
@@ -111,7 +134,6 @@ fn present() -> impl Iterator<Item = &'static str> {
 }
 
 fn confines(label: &[u8]) -> bool {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end_matches(['\0', '\n']).to_owned();
     let label = text(label);
     // AppArmor forbids nothing in these modes, and the profile of a container allows unix sockets.
     let is_lenient =
@@ -192,6 +214,14 @@ mod tests {
             assert!(!confines(label.as_bytes()), "{label}");
         }
         assert!(!is_confined(&ProcDir::own()));
+    }
+
+    #[test]
+    fn no_server_sees_the_daemon_in_place_of_a_container() {
+        let label = format!("{PROFILE} (enforce)\0");
+        assert!(matters_to_server(label.as_bytes()) && !confines(label.as_bytes()));
+        assert!(!matters_to_server(b"") && !matters_to_server(b"unconfined\0"));
+        assert!(!would_hide_caller(&ProcDir::own()));
     }
 
     #[test]
