@@ -4,7 +4,6 @@ use crate::support::agent::Agent;
 use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::ExitStatus;
-use dunlin_sys::procfs::ProcDir;
 use std::time::Duration;
 
 const SIGKILL: i32 = 9;
@@ -20,14 +19,7 @@ fn with_pipe(name: &str, options: &Options) -> (Lab, Workshop, Agent) {
 
 /// Has a process exit with 7, and waits until it is reaped. That needs no daemon.
 fn exit(agent: &mut Agent) {
-    let nest = agent.ask("os.readlink('/proc/self/ns/pid')");
-    let pids = std::fs::read_dir("/proc").unwrap().flatten();
-    let mut all = pids.flat_map(|entry| entry.file_name().to_string_lossy().parse().map(ProcDir::process));
-    let process = all.find(|dir| {
-        dir.link("ns/pid").is_ok_and(|it| format!("'{}'", it.display()) == nest)
-            && dir.status().is_ok_and(|it| it.ns_pids.last() == Some(&agent.pid.0))
-    });
-    let process = process.unwrap();
+    let process = agent.on_machine();
     agent.send("os._exit(7)");
     until("the process is reaped", || process.stat().is_err());
 }
@@ -118,4 +110,46 @@ fn the_last_signals_of_a_moved_child_arrive_before_its_end() {
         child.send("[os.kill(os.getppid(), 40) for _ in range(50)]; os._exit(7)");
         assert_eq!(parent.answer(), "(7, 50)");
     }
+}
+
+#[test]
+fn only_the_end_of_a_writer_waits_for_a_pipe_that_cannot_grow() {
+    let (lab, _workshop, mut parent) = with_pipe("exit-full", &Options::default());
+    let [mut writer, mut killed, mut other] = ["writer", "killed", "other"].map(|name| parent.fork(name));
+    other.ask("os.close(w)");
+    for child in [&mut writer, &mut killed, &mut other] {
+        child.ask("os.close(r)");
+    }
+    // Each move of a writer enlarges the pipe for its output, and the parent fills the rest.
+    parent.ask("os.set_blocking(r, False); filler = os.open(f'/proc/self/fd/{w}', os.O_WRONLY | os.O_NONBLOCK)");
+    let fill = "os.write(filler, bytes(16 << 20))";
+    for node in ["n2", "n3", "n2", "n3"] {
+        lab.move_process(writer.pid, node);
+        parent.ask(fill);
+        writer.ask("os.write(w, bytes(4096))");
+    }
+    for child in [&writer, &killed, &other] {
+        lab.move_process(child.pid, "n2");
+    }
+    parent.ask(fill);
+    assert_eq!(parent.ask("fcntl.fcntl(r, fcntl.F_GETPIPE_SZ) >> 20"), "16");
+    writer.ask("os.write(w, b'last')");
+    exit(&mut writer);
+    exit(&mut other);
+    lab.kill(killed.pid, SIGKILL);
+    let wait = |pid, flags| format!("os.waitid(os.P_PID, {pid}, os.WEXITED | {flags})");
+    assert_eq!(parent.ask(&format!("{}.si_status", wait(other.pid, "0"))), "7");
+    assert_eq!(parent.ask(&format!("{}.si_status", wait(killed.pid, "0"))), "9");
+    assert_eq!(parent.ask(&wait(writer.pid, "os.WNOHANG")), "None");
+    lab.signal_daemon("n2", SIGKILL);
+    lab.start_daemon("n2");
+    parent.send(&format!(
+        "import threading; waiter = threading.Thread(target=lambda: {}); waiter.start()",
+        wait(writer.pid, "0")
+    ));
+    assert_eq!(parent.ask("waiter.join(4), waiter.is_alive()"), "(None, True)");
+    assert_eq!(
+        parent.ask("len(os.read(r, 4096)), waiter.join(), os.read(r, 32 << 20)[-4:]"),
+        "(4096, None, b'last')"
+    );
 }

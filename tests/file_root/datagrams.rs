@@ -2,10 +2,16 @@
 
 use super::sockets::{DOOR, agent};
 use super::{Apart, does};
+use crate::support::agent::Agent;
 use crate::support::until;
+use dunlin_lab::Options;
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::socket::unix_name::name_of;
 use std::os::unix::net::UnixDatagram;
 
 const NEW: &str = "new = lambda: socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)";
+/// connect(2) with AF_UNSPEC.
+const DISSOLVE: &str = "dissolve = lambda it: ctypes.CDLL(None).connect(it.fileno(), bytes(2), 2)";
 
 #[test]
 fn the_datagrams_of_a_moved_client_name_their_sender() {
@@ -165,7 +171,10 @@ fn a_moved_server_answers_each_sender_at_its_name() {
     let [near, _] = &mut clients;
     // There are more of these than stand-ins, and they leave before their answers.
     near.send("any(c.bind('') or c.sendto(b'', door) or c.close() for c in (new() for _ in range(50)))");
-    does(&mut server, &["for _ in range(50): s.sendto(*s.recvfrom(9))"]);
+    for _ in 0..50 {
+        let sent = server.ask("s.sendto(*s.recvfrom(9))");
+        assert!(sent == "0" || sent.starts_with("ConnectionRefusedError"), "{sent}");
+    }
     assert_eq!(near.answer(), "False");
     does(near, &["os.chmod(door + '.n1', 0o700); every[2].close()"]);
     for (name, error) in [(".n1", "Permission"), ("-n1", "ConnectionRefused")] {
@@ -202,6 +211,74 @@ fn a_moved_server_learns_that_an_abstract_name_is_closed() {
         until("an answer fails", || {
             server.ask("s.sendto(b'y', name)").starts_with("ConnectionRefusedError")
         });
+    }
+}
+
+#[test]
+fn the_first_answer_to_a_name_that_was_closed_long_before_fails() {
+    let it = Apart::new("door-closed-name");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &[NEW, "s = new(); s.bind(door)"]);
+    it.lab.move_process(server.pid, "n2");
+    does(
+        &mut client,
+        &[NEW, r"c = new(); c.bind('\0gone'); c.sendto(b'x', door)"],
+    );
+    does(&mut server, &["text, name = s.recvfrom(9)"]);
+    does(&mut client, &["c.close()"]);
+    until("the stand-in is closed", || stand_ins(&it, "n2", "@gone") == 0);
+    assert!(server.ask("s.sendto(text, name)").starts_with("ConnectionRefusedError"));
+}
+
+/// How many sockets of a node's daemon have this name, in whichever network namespace.
+fn stand_ins(it: &Apart, node: &str, name: &str) -> usize {
+    let daemon = it.lab.daemon(node).unwrap().pid;
+    let numbers = dunlin_sys::procfs::ProcDir::process(daemon).numbers("fd").unwrap();
+    let sockets = numbers.into_iter().flat_map(|it| take_descriptor(daemon, it));
+    let names = sockets.filter_map(|it| name_of(rustix::net::getsockname(it).ok()?));
+    names.filter(|it| *it == name.replace('@', "\0").as_bytes()).count()
+}
+
+#[test]
+fn a_moved_server_connects_to_an_abstract_name_and_lets_go_of_it() {
+    let it = Apart::new("door-link");
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    does(&mut server, &[NEW, DISSOLVE, "s = new(); s.bind(door)"]);
+    does(
+        &mut client,
+        &[NEW, "a = new(); a.bind(''); b = new(); b.bind(door + '.b')"],
+    );
+    let talks = |server: &mut Agent, client: &mut Agent, peer: &str| {
+        does(server, &["s.send(b'to')"]);
+        does(client, &[&format!("{peer}.sendto(*{peer}.recvfrom(9))")]);
+        assert_eq!(server.ask("s.recv(9)"), "b'to'");
+        until("strangers are refused", || {
+            client.ask("new().connect(door)").starts_with("PermissionError")
+        });
+    };
+    let hears_all = |server: &mut Agent, client: &mut Agent| {
+        does(server, &["dissolve(s)"]);
+        until("strangers get in", || client.ask("new().connect(door)") == "None");
+        does(client, &["[it.sendto(b'x', door) for it in (new(), b, a)]"]);
+        assert_eq!(
+            server.ask("(names := [s.recvfrom(9)[1] for _ in range(3)])"),
+            client.ask("[None, b.getsockname(), a.getsockname()]")
+        );
+        does(server, &["s.sendto(b'answer', names[2])"]);
+        assert_eq!(client.ask("a.recv(9)"), "b'answer'");
+    };
+    it.lab.move_process(server.pid, "n2");
+    hears_all(&mut server, &mut client);
+    for (index, peer) in [(2, "a"), (1, "b"), (1, "b"), (2, "a")] {
+        does(&mut server, &[&format!("s.connect(names[{index}])")]);
+        talks(&mut server, &mut client, peer);
+        hears_all(&mut server, &mut client);
+    }
+    for node in ["n3", "n1"] {
+        does(&mut server, &["s.connect(names[2])"]);
+        it.lab.move_process(server.pid, node);
+        talks(&mut server, &mut client, "a");
+        hears_all(&mut server, &mut client);
     }
 }
 
@@ -306,6 +383,53 @@ fn a_move_waits_for_the_datagram_of_a_local_sender() {
     does(&mut sender, &["near.close()"]);
     it.lab.move_process(client.pid, "n3");
     assert_eq!(client.ask("c.recv(9)"), "b'far'");
+}
+
+#[test]
+fn the_datagrams_that_local_senders_bring_in_a_freeze_follow() {
+    let slow = Options {
+        rate_bits: Some(8_000_000),
+        ..Options::default()
+    };
+    let it = Apart::with("door-latecomers", slow);
+    let [mut server, mut client] = ["server", "client"].map(|name| agent(&it, name));
+    let (mut sender, _run) = Agent::start_on(&it.lab, "n2", &it.workshop, "sender");
+    does(&mut server, &[NEW, "s = new(); s.bind(door)"]);
+    does(&mut sender, &[NEW, r"u = new(); u.bind('\0sender')"]);
+    it.lab.move_process(client.pid, "n2");
+    does(
+        &mut client,
+        &[
+            NEW,
+            r"c = new(); c.bind('\0client'); c.sendto(b'far', door)",
+            // These bytes travel in the freeze, after the capture.
+            "r, w = os.pipe(); fcntl.fcntl(w, fcntl.F_SETPIPE_SZ, 1 << 20); os.write(w, os.urandom(1 << 20))",
+        ],
+    );
+    does(&mut server, &["_ = s.sendto(*s.recvfrom(9))"]);
+    assert_eq!(client.ask("c.recv(9, socket.MSG_PEEK)"), "b'far'");
+    let (process, mut before) = (client.on_machine(), it.lab.received_bytes("n3"));
+    std::thread::scope(|scope| {
+        scope.spawn(|| it.lab.move_process(client.pid, "n3"));
+        // The plan is large too, but the process runs while that travels.
+        until("the pipe's bytes travel", || {
+            let received = it.lab.received_bytes("n3");
+            if process.stat().is_ok_and(|it| it.state != 't') {
+                before = received;
+            }
+            received > before + (200 << 10)
+        });
+        it.lab.signal_daemon("n3", 19);
+        let sent = sender.ask(r"u.sendto(b'one', '\0client'), new().sendto(b'', '\0client')");
+        it.lab.signal_daemon("n3", 18);
+        assert_eq!(sent, "(3, 0)");
+    });
+    assert_eq!(
+        client.ask("c.recv(9), c.recvfrom(9), c.recvfrom(9)"),
+        r"(b'far', (b'one', b'\x00sender'), (b'', None))"
+    );
+    let late = sender.ask(r"u.sendto(b'two', '\0client')");
+    assert!(late.starts_with("ConnectionRefusedError"), "{late}");
 }
 
 #[test]

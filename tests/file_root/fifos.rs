@@ -367,3 +367,36 @@ fn what_a_moved_writer_leaves_beside_its_reader_goes_to_one_that_waits() {
     );
     assert_eq!(home.ask("open(r).read()"), "'left'");
 }
+
+#[test]
+fn early_closes_of_a_full_pipe_lose_no_byte_until_a_reader_is_refused() {
+    let (_it, [mut home, mut away]) = pair("fifo-crowded", ["n1", "n2"]);
+    // The writer waits for its turn, because it could overtake a return within microseconds.
+    does(
+        &mut home,
+        &[
+            "both = os.open('a', os.O_RDWR | os.O_NONBLOCK); count = 0",
+            "page = lambda n: b'%4095d\\n' % n",
+            "exec('def fill():\\n global count\\n while select.select([], [both], [], 0)[1]: os.write(both, page(count)); count += 1')",
+        ],
+    );
+    let mut lines = 0;
+    loop {
+        does(&mut home, &["fill()"]);
+        let opened = away.ask("(r := os.open('a', os.O_NONBLOCK)) and 0");
+        if opened != "0" {
+            assert!(opened.contains("No buffer space"), "{opened}");
+            break;
+        }
+        let line = away.ask("select.select([r], [], []) and int(os.read(r, 4096))");
+        assert_eq!(line, lines.to_string());
+        lines += 1;
+        does(&mut home, &["fill()"]);
+        // The next open(2) waits until the close has arrived.
+        does(&mut away, &["os.close(r); os.close(os.open('b', os.O_NONBLOCK))"]);
+    }
+    assert!(lines > 2, "{lines}");
+    let rest = format!("os.read(both, 1 << 24) == b''.join(map(page, range({lines}, count)))");
+    assert_eq!(home.ask(&rest), "True");
+    does(&mut away, &["r = os.open('a', os.O_NONBLOCK)"]);
+}

@@ -6,6 +6,7 @@ use dunlin_lab::Lab;
 use dunlin_lab::harness::Run;
 use dunlin_proto::control::RunSpec;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::procfs::ProcDir;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use std::io::Write;
@@ -53,6 +54,18 @@ impl Agent {
     pub fn start_on(lab: &Lab, node: &str, workshop: &Workshop, name: &str) -> (Agent, Run) {
         let run = lab.node(node).run_as(agent_spec(workshop, name));
         (Agent::attach(workshop, name, run.pid), run)
+    }
+
+    /// Its directory in the /proc of this machine, until it moves.
+    pub fn on_machine(&mut self) -> ProcDir {
+        let nest = self.ask("os.readlink('/proc/self/ns/pid')");
+        let pids = std::fs::read_dir("/proc").unwrap().flatten();
+        let mut all = pids.flat_map(|entry| entry.file_name().to_string_lossy().parse().map(ProcDir::process));
+        let found = all.find(|dir| {
+            dir.link("ns/pid").is_ok_and(|it| format!("'{}'", it.display()) == nest)
+                && dir.status().is_ok_and(|it| it.ns_pids.last() == Some(&self.pid.0))
+        });
+        found.unwrap()
     }
 
     /// Starts a program on n1 that outlives the daemons.

@@ -16,14 +16,19 @@ pub const MAX_PIPE_BYTES: u64 = 16 << 20;
 /// limit for the whole machine (`/proc/sys/fs/pipe-max-size`) for a moment. Daemons on one machine do this one after
 /// another.
 pub fn resize(pipe: &OwnedFd, size: usize) -> io::Result<usize> {
+    resize_and(pipe, size, |capacity| capacity)
+}
+
+/// The same, but `then` gets the capacity. It may give that to other pipes by a plain fcntl(2).
+pub fn resize_and<T>(pipe: &OwnedFd, size: usize, then: impl FnOnce(usize) -> T) -> io::Result<T> {
     match fcntl_setpipe_size(pipe, size) {
         Err(rustix::io::Errno::PERM) if size as u64 <= MAX_PIPE_BYTES => {}
-        answer => return Ok(answer?),
+        answer => return Ok(then(answer?)),
     }
     let _turn = Turn::wait()?;
     let before = std::fs::read_to_string(LIMIT)?;
     std::fs::write(LIMIT, MAX_PIPE_BYTES.to_string())?;
-    let answer = fcntl_setpipe_size(pipe, size);
+    let answer = fcntl_setpipe_size(pipe, size).map(then);
     let stays = |error| io::Error::other(format!("{LIMIT} stays at {MAX_PIPE_BYTES}: {error}"));
     std::fs::write(LIMIT, before.trim()).map_err(stays)?;
     Ok(answer?)

@@ -74,9 +74,12 @@ pub struct Enclosures {
     /// The settings of the proxy before that change.
     #[serde(default)]
     pub settings_before: Option<TtyState>,
-    /// The abstract names at which the origin has found no socket for a datagram of this exchange.
+    /// The abstract names at which the origin has found no socket since the last exchange.
     #[serde(default)]
     pub closed_names: Vec<Vec<u8>>,
+    /// The abstract name to which a program has connected its datagram socket. It is empty after AF_UNSPEC.
+    #[serde(default)]
+    pub peer: Option<Vec<u8>>,
 }
 
 /// Brings the output of a proxy to the origin, and asks for input.

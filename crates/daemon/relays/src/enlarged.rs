@@ -64,6 +64,12 @@ pub(crate) fn double(pipe: BorrowedFd<'_>) -> io::Result<bool> {
     let Ok(capacity) = resize(&pipe.try_clone_to_owned()?, 2 * before) else {
         return Ok(false);
     };
+    note(pipe, before, capacity);
+    Ok(true)
+}
+
+/// Notes that the daemon has enlarged a pipe.
+pub(crate) fn note(pipe: BorrowedFd<'_>, before: usize, capacity: usize) {
     let earlier = find(pipe).filter(|it| it.capacity == before);
     if let Some(Descriptor { file, .. }) = Descriptor::own(pipe) {
         let new = Enlarged {
@@ -74,7 +80,6 @@ pub(crate) fn double(pipe: BorrowedFd<'_>) -> io::Result<bool> {
         };
         replace(file, Some(new));
     }
-    Ok(true)
 }
 
 /// Gives a pipe its capacity back if its content fits. Returns whether it is still enlarged.

@@ -13,6 +13,7 @@
 mod census;
 mod closes;
 mod enlarged;
+mod exits;
 mod kinds;
 mod lifecycle;
 pub mod localhost;
@@ -29,7 +30,9 @@ mod socket_calls;
 pub mod streams;
 mod transfer;
 
+pub use exits::PendingOutput;
 pub use kinds::acceptor::HeldAcceptors;
+pub use kinds::datagrams::latecomers::HeldDatagrams;
 pub use lifecycle::RelaysSubsystem;
 
 use dunlin_cluster::relay::{Directions, Exchange};
@@ -154,6 +157,7 @@ impl Relays {
         fifo::origin::serve(self, handlers);
         fifo::waiters::serve(self, handlers);
         fifo::unread::serve(self, handlers);
+        datagrams::latecomers::serve(self, handlers);
         fifo::volumes::serve(self, handlers);
         localhost::serve(self, handlers);
         passing::serve(self, handlers);
@@ -264,23 +268,6 @@ impl Relays {
                 flushes.iter().all(|(proxy, ticket)| proxy.is_flushed(*ticket))
             }))
         }
-    }
-
-    /// Flushes what processes here have written, before the news that one of them has ended. The result waits for that, and
-    /// tells whether it was done in time. What is late is still delivered. `None` if there is nothing to wait for.
-    pub fn flush_output(&self) -> Option<impl FnOnce() -> bool + Send + use<>> {
-        let soon = Instant::now() + FLUSH_WITHIN;
-        // Nothing announces the close of a proxy without bytes, such as a listener.
-        let has_no_bytes = |role: Role| !role.reads() && !role.writes();
-        let mut flushes = self.flush(|proxy| proxy.has_output() || has_no_bytes(proxy.original.role));
-        (!flushes.is_empty()).then_some(move || {
-            flushes.retain(|(proxy, ticket)| {
-                let is_late = |deadline| matches!(proxy.await_flush(*ticket, deadline), Err(FlushError::Late));
-                let later = || proxy.unanswered_since().map_or(soon, |since| since + SILENT_AT_MOST);
-                is_late(soon) && is_late(later())
-            });
-            flushes.is_empty()
-        })
     }
 
     /// Waits until other nodes have no proxies of pipes or sockets here, apart from the streams of runs and what belongs

@@ -41,6 +41,7 @@ impl Passed {
                 .proxies(|it| it.id == carrier)
                 .iter()
                 .any(|it| it.may_have_left.load(SeqCst));
+            relays.proxy(carrier).inspect(|it| proxy.writers.add(it.writers.all()));
             proxy.may_have_left.fetch_or(is_left, SeqCst);
         }
     }
@@ -135,12 +136,16 @@ impl Relays {
             });
             opened.or_else(|error| {
                 tracing::error!(%error, "a descriptor does not pass a relayed socket; hint: run both processes on one node");
-                let fd = reopen(memfd_create("dunlin: not passed", MemfdFlags::CLOEXEC)?, OFlags::PATH)?;
-                Ok(Passed { fd, proxy: None })
+                dead_descriptor().map(|fd| Passed { fd, proxy: None })
             })
         };
         (0..enclosure.descriptors).map(fetch).collect()
     }
+}
+
+/// A descriptor on which each call fails.
+pub(crate) fn dead_descriptor() -> io::Result<OwnedFd> {
+    reopen(memfd_create("dunlin: not passed", MemfdFlags::CLOEXEC)?, OFlags::PATH)
 }
 
 fn open(

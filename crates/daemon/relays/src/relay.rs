@@ -8,6 +8,8 @@ pub(crate) mod export;
 pub(crate) mod proxy;
 pub(crate) mod pump;
 pub(crate) mod record;
+mod writer_search;
+pub(crate) mod writers;
 
 use crate::Relays;
 use crate::messages::CloseRelay;

@@ -60,7 +60,7 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
             connect(relays, waiting, (socket, kind, Some(name)), file)
         }
         (Some((socket, kind, own)), SocketAct::Connect(file) | SocketAct::Send(file, ..)) => match own {
-            Some(_) if is_confined(waiting) => Ok(SocketVerdict::Failed(Errno::ACCESS.raw_os_error())),
+            Some(_) if is_confined(waiting, kind) => Ok(SocketVerdict::Failed(Errno::ACCESS.raw_os_error())),
             Some(own) => unconnected::prepare(relays, waiting, (socket, own), file),
             None => connect(relays, waiting, (socket, kind, None), file),
         },
@@ -83,19 +83,31 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
     }));
 }
 
-/// Whether the caller has a security label of its own. The server would see that of its daemon instead.
-fn is_confined(waiting: &WaitingCall) -> bool {
-    labels::is_confined(&ProcDir::thread(waiting.call.process, waiting.call.thread))
+/// Whether the caller has a security label of its own. The server would see that of its daemon instead. AppArmor shows no
+/// profile with a datagram.
+fn is_confined(waiting: &WaitingCall, kind: SocketType) -> bool {
+    let caller = ProcDir::thread(waiting.call.process, waiting.call.thread);
+    match kind {
+        SocketType::DGRAM => labels::is_confined(&caller),
+        _ => labels::would_hide_caller(&caller),
+    }
 }
 
 /// The socket of a call and its type, if it can be relayed. The last part is for a datagram socket with a name.
 fn socket_of(relays: &Relays, waiting: &WaitingCall) -> Option<(OwnedFd, SocketType, Option<Unconnected>)> {
     let socket = take_descriptor(waiting.call.process, waiting.call.descriptor).ok()?;
     let inode = Inode::of(&socket).ok()?.number;
-    if let Some(proxy) = relays
-        .proxies(|it| it.near.number == inode && it.is_unconnected())
-        .pop()
+    let proxy = relays
+        .proxies(|it| it.near.number == inode && it.is::<Datagrams>())
+        .pop();
+    // The program may just have dissolved its connection.
+    if let Some(proxy) = proxy.as_ref().filter(|it| !it.is_unconnected())
+        && proxy.follow_peer(&relays.nest, || socket.try_clone().ok()).is_ok()
+        && proxy.has_untold_peer()
     {
+        let _ = fifo::flush(relays, |it| it.id == proxy.id);
+    }
+    if let Some(proxy) = proxy.filter(|it| it.is_unconnected()) {
         let is_of_root = proxy.far_node() == waiting.call.root && waiting.still_waits();
         return is_of_root.then_some((socket, SocketType::DGRAM, Some(Unconnected::Relayed(proxy))));
     }
@@ -140,7 +152,7 @@ fn connect(
     if call.volume.is_none() && acceptor::takes_caller(relays, (call.root, file), call.process) {
         return Ok(SocketVerdict::Local);
     }
-    if is_confined(waiting) {
+    if is_confined(waiting, kind) {
         return Ok(SocketVerdict::Failed(Errno::ACCESS.raw_os_error()));
     }
     if kind == SocketType::DGRAM && !flush_datagrams(relays, (call.root, file)) && call.act != SocketAct::Connect(file)

@@ -12,7 +12,7 @@ use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::MoveId;
-use dunlin_relays::{HeldAcceptors, Relays};
+use dunlin_relays::{HeldAcceptors, HeldDatagrams, Relays};
 use std::sync::Arc;
 
 #[derive(Clone)]
@@ -29,6 +29,7 @@ impl Part for RelaysPart {
         Box::new(Leaving {
             relays: self.0.clone(),
             acceptors: HeldAcceptors::default(),
+            datagrams: HeldDatagrams::default(),
             hosts: Vec::new(),
         })
     }
@@ -41,6 +42,7 @@ impl Part for RelaysPart {
 struct Leaving {
     relays: Arc<Relays>,
     acceptors: HeldAcceptors,
+    datagrams: HeldDatagrams,
     /// The PIDs of the stopped processes on this machine.
     hosts: Vec<i32>,
 }
@@ -59,28 +61,35 @@ impl SourcePart for Leaving {
 
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
         self.hosts = stopped.iter().map(|it| it.source.host).collect();
+        for Source { host, plan, .. } in stopped.iter().map(|it| &it.source) {
+            self.datagrams.add(&self.relays, *host, &plan.image.files);
+        }
         let processes = rest(stopped)?;
         // Processes that stay may share their proxies, and their memory may just have become a segment.
-        for image in stopped.iter().map(|frozen| &frozen.source.plan.image) {
-            self.relays.order_by_segments(&image.files, &image.space)?;
+        for Source { pid, plan, .. } in stopped.iter().map(|it| &it.source) {
+            self.relays.order_by_segments(&plan.image.files, &plan.image.space)?;
+            self.relays.note_writer(*pid, &plan.image.files);
         }
         Ok(processes)
     }
 
     fn abort(&mut self) {
-        self.acceptors = HeldAcceptors::default();
+        (self.acceptors, self.datagrams) = Default::default();
         self.relays.note_stay(&std::mem::take(&mut self.hosts));
     }
 
     fn commit(&mut self, _: &[Frozen]) {
         self.acceptors.leave();
+        self.datagrams.leave(&self.relays);
     }
 }
 
 impl DestinationPart for RelaysPart {
     fn complete(&mut self, process: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
+        let tracee = &process.blank.tracee;
+        self.0.note_writer(tracee.pid, process.blank.files());
         self.0
-            .join_fifos(process.blank.tracee.host, process.blank.files())
+            .join_fifos((tracee.pid, tracee.host), process.blank.files())
             .map_err(during("its named pipes"))?;
         let ordered = self.0.order_by_segments(process.blank.files(), process.blank.space());
         ordered.map_err(during("its relayed descriptors"))

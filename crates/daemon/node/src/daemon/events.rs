@@ -11,6 +11,7 @@ use dunlin_peers::timers::{self, Next, Timer, Watched};
 use dunlin_process::tracee::freezer;
 use dunlin_proto::control::ExitStatus;
 use dunlin_proto::ids::Pid;
+use dunlin_relays::PendingOutput;
 use dunlin_runs::signals::orphans;
 use dunlin_runs::signals::reports::{self, Acted};
 use dunlin_sys::critical::Section;
@@ -197,7 +198,11 @@ fn handle(node: &Arc<Node>, pid: Pid, event: ProcessEvent, put_off: &PutOff) {
 
 /// A wait for what must reach other nodes before this event. On one machine, a parent has its child's last signal,
 /// output and orphans before wait(2) returns. `None` if the event is no such end, or nothing is on its way.
-fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce(&Node) + Send + use<>> {
+fn precursors(
+    node: &Node,
+    pid: Pid,
+    event: &ProcessEvent,
+) -> Option<impl FnOnce(&Node, Section) -> Section + Send + use<>> {
     let ((ended, status), user) = match event {
         ProcessEvent::Ended(status) => ((pid, *status), node.tasks.exits.ended(pid).map(|it| it.uid)),
         ProcessEvent::Event(NestEvent::SurrogateChild { siginfo, .. }) => {
@@ -222,7 +227,7 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
     } else {
         Vec::new()
     };
-    (output.is_some() || has_signals || lacks_status || !reapers.is_empty()).then_some(move |node: &Node| {
+    (output.is_some() || has_signals || lacks_status || !reapers.is_empty()).then_some(move |node: &Node, section| {
         // If it has ended while there was no daemon, init has the report of its reaper.
         if lacks_status && let Err(error) = node.moves.relatives.pass_on(&[], Instant::now() + SIGNALS_WITHIN) {
             tracing::warn!(%ended, %error, "the exit status of a process may be lost");
@@ -241,16 +246,39 @@ fn precursors(node: &Node, pid: Pid, event: &ProcessEvent) -> Option<impl FnOnce
         for reaper in reapers {
             orphans::announce(&node.runs.signals, reaper);
         }
-        if output.is_some_and(|has_arrived| !has_arrived()) {
-            tracing::warn!(%ended, "the end of a process may overtake its output");
+        match output {
+            // A child that has stayed may have inherited a proxy from its parent.
+            Some(output) => await_output(output, (ended, status), &[ended, pid], section),
+            None => section,
         }
     })
+}
+
+/// Waits for the output of a process. On one machine, a full pipe would have kept one of `writers` from ending by itself.
+fn await_output(
+    mut output: PendingOutput,
+    (ended, status): (Pid, ExitStatus),
+    writers: &[Pid],
+    section: Section,
+) -> Section {
+    if output.await_origins() {
+        return section;
+    }
+    if matches!(status, ExitStatus::Signal { .. }) || !output.narrow_to(writers) {
+        tracing::warn!(%ended, "the end of a process may overtake its output");
+        return section;
+    }
+    tracing::warn!(%ended, "the end of a process waits until its output is read");
+    // The daemon may end meanwhile. Init reports the end to the next one.
+    drop(section);
+    output.await_readers();
+    Section::begin()
 }
 
 /// Handles an end after `wait`. That gets a thread of its own, because the workers pass on what it waits for.
 fn handle_after(
     node: &Arc<Node>,
-    wait: impl FnOnce(&Node) + Send + 'static,
+    wait: impl FnOnce(&Node, Section) -> Section + Send + 'static,
     (pid, end): (Pid, ProcessEvent),
     put_off: &PutOff,
 ) {
@@ -261,8 +289,7 @@ fn handle_after(
     let section = Section::begin();
     // If no thread could be started, the end comes back.
     let _ = timers::spawn("waiting end", move || {
-        let _section = section;
-        wait(&there);
+        let _section = wait(&there, section);
         // A process that had only left under an earlier daemon may be back by now.
         if let Ok(end) = take.recv()
             && before.is_none_or(|before| before == incarnation(&there))

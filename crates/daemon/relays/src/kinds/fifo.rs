@@ -30,12 +30,12 @@ use dunlin_peers::watcher::{readiness, reopen};
 use dunlin_process::descriptors::{DescriptionKind, Files};
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_process::relaying::{Holder, Inode, Original, Role};
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
-use rustix::fs::{Access, AtFlags, CWD, OFlags, accessat};
+use rustix::fs::{Access, AtFlags, CWD, OFlags, accessat, fcntl_getfl};
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -133,16 +133,21 @@ fn rendezvous_at(relays: &Relays, file: (u64, u64)) -> Option<Arc<Proxy>> {
 
 impl Relays {
     /// Joins the named pipes of a blank with their origin, before its old copy closes them.
-    pub fn join_fifos(&self, host: i32, files: &Files) -> io::Result<()> {
+    pub fn join_fifos(&self, (pid, host): (Pid, i32), files: &Files) -> io::Result<()> {
         for (description, number) in files.descriptions.iter().zip(files.numbers()) {
             let (DescriptionKind::Fifo(_), Some(number)) = (&description.kind, number) else {
                 continue;
             };
-            let file = reopen(take_descriptor(host, number)?, OFlags::PATH)?;
+            let fd = take_descriptor(host, number)?;
+            let file = reopen(&fd, OFlags::PATH)?;
             let (device, _) = identify(proc_fd(&file)).ok_or(Errno::NOENT)?;
             if let Some((_, root)) = self.roots.devices().into_iter().find(|it| it.0 == device) {
                 let rendezvous = enter(self, (root, file), ProcDir::process(host).status()?.uids[3], None)?;
+                note_users(self, &rendezvous, &[pid]);
                 flush(self, |it| it.id == rendezvous.id).map_err(|error| io::Error::other(error.in_words()))?;
+                if !fcntl_getfl(&fd)?.contains(OFlags::WRONLY) && unread::lacks_room(self, &rendezvous) {
+                    return Err(io::Error::other(unread::NO_ROOM));
+                }
             }
         }
         Ok(())
@@ -168,8 +173,14 @@ pub(crate) fn before_open(relays: &Relays, call: &SocketCall, number: u64, flags
             .lend(|| accessat(CWD, proc_fd(&file), access, AtFlags::EACCESS))??;
         pass_closes_on(relays, call.thread, user);
         let rendezvous = enter(relays, (call.root, file), user, Some(opener))?;
+        if writes {
+            note_users(relays, &rendezvous, &lineage(call.process, relays.nest.init_pid()));
+        }
         // If the origin is silent, the rendezvous goes on asking.
-        let _ = flush(relays, |it| it.id == rendezvous.id);
+        if flush(relays, |it| it.id == rendezvous.id).is_ok() && reads && unread::lacks_room(relays, &rendezvous) {
+            tracing::warn!(user, "a named pipe is not opened: {}", unread::NO_ROOM);
+            return Err(Errno::NOBUFS.into());
+        }
         Ok(())
     };
     match (!flags.contains(OFlags::PATH)).then(prepare) {
@@ -182,6 +193,21 @@ pub(crate) fn before_open(relays: &Relays, call: &SocketCall, number: u64, flags
             Errno::NFILE.raw_os_error()
         })),
     }
+}
+
+/// Notes possible [writers](crate::relay::writers) for the present relay of a rendezvous, and for later ones.
+fn note_users(relays: &Relays, rendezvous: &Proxy, pids: &[Pid]) {
+    for proxy in relays.proxies(|it| file_of(it).is_some() && file_of(it) == file_of(rendezvous)) {
+        proxy.writers.add(pids.iter().copied());
+    }
+}
+
+/// A process and its ancestors below init, who may wait for it before they end.
+fn lineage(host: i32, init: i32) -> Vec<Pid> {
+    const MAX_DEPTH: usize = 16;
+    let status = |host: i32| ProcDir::process(host).status().ok().filter(|_| host != init);
+    let all = std::iter::successors(status(host), |it| status(it.ppid)).take(MAX_DEPTH);
+    all.map(|it| Pid(it.nest_pid())).collect()
 }
 
 /// Programs take turns by closing one pipe and opening another. So the origin must hear of the close first.

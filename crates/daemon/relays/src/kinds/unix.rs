@@ -28,14 +28,20 @@ pub(super) struct NearSocket {
 impl NearSocket {
     /// Starts the pump.
     pub fn start(&self, relays: &Relays, proxy: Arc<Proxy>) -> io::Result<()> {
-        let diagnosis = diagnosis_beside(proxy.far.as_fd())?;
-        self.diagnosis.get_or_init(|| diagnosis);
+        self.diagnosis(&proxy)?;
         pump::start(relays, Readers::of(proxy.near), proxy)
+    }
+
+    fn diagnosis(&self, proxy: &Proxy) -> io::Result<&OwnedFd> {
+        match self.diagnosis.get() {
+            Some(diagnosis) => Ok(diagnosis),
+            None => diagnosis_beside(proxy.far.as_fd()).map(|new| self.diagnosis.get_or_init(|| new)),
+        }
     }
 
     /// `None` if it is closed.
     pub fn find(&self, proxy: &Proxy) -> io::Result<Option<Relations>> {
-        let diagnosis = self.diagnosis.get().ok_or(io::ErrorKind::Unsupported)?;
+        let diagnosis = self.diagnosis(proxy)?;
         let look = || relations(diagnosis.as_fd(), proxy.near.number);
         // A socket that is being closed looks shut down, and then empty. It is not found a second time.
         let confirm = |found: Relations| match found.shutdown & 3 {

@@ -6,12 +6,13 @@
 use super::Kind;
 use super::buffers::Buffers;
 use super::record::ProxyRecord;
+use super::writers::Writers;
 use crate::messages::CloseRelay;
 use crate::{Relays, kind_of};
 use dunlin_cluster::relay::{Near, Update};
 use dunlin_nest::{Entry, Nest};
 use dunlin_peers::watcher::{Watcher, readiness, reopen};
-use dunlin_process::relaying::{Holder, Inode, Original};
+use dunlin_process::relaying::{Holder, Inode, Original, Role};
 use dunlin_proto::ids::{SegmentId, Slot};
 use dunlin_proto::stream::StreamRef;
 use dunlin_sys::mutex::{IgnorePoison, lock};
@@ -62,7 +63,8 @@ pub(crate) struct Proxy {
     /// Whether output may have left the proxy that has not reached the original.
     pub is_sending: AtomicBool,
     /// Whether the original could not be enlarged for the last exchange.
-    pub is_full: AtomicBool,
+    is_full: AtomicBool,
+    pub writers: Writers,
     /// Whether a freeze may have captured it.
     pub may_have_left: AtomicBool,
     /// Whether an earlier daemon has made it.
@@ -85,6 +87,8 @@ struct Flushes {
     done: u64,
     /// Since when flushes have been open without the end of one.
     open_since: Option<Instant>,
+    /// Whether the original has been full since the last flush.
+    was_full: bool,
     /// Why the proxy could not be left at the last flush.
     obstacle: Option<FlushError>,
 }
@@ -131,6 +135,7 @@ impl Proxy {
             update: Mutex::default(),
             is_sending: AtomicBool::new(true),
             is_full: AtomicBool::new(false),
+            writers: Writers::of(&record.writers),
             may_have_left: AtomicBool::new(saved.is_some()),
             is_restored: saved.is_some(),
             passed_by: OnceLock::new(),
@@ -151,6 +156,7 @@ impl Proxy {
         }
         let mut record = ProxyRecord::new(self.id, (self.original, self.stream), self.near);
         record.segments = lock(&self.segments).clone();
+        record.writers = self.writers.all();
         self.kind.save(record, &|record, more| {
             let fds = [&self.buffers.parts(&self.far)[..], more].concat();
             nest.shelf().keep(self.id, &record, &fds)
@@ -298,7 +304,7 @@ impl Proxy {
 
     pub fn end_flush(&self, ticket: u64, obstacle: Option<FlushError>) {
         let mut flushes = lock(&self.flushes);
-        (flushes.done, flushes.obstacle) = (ticket, obstacle);
+        (flushes.done, flushes.obstacle, flushes.was_full) = (ticket, obstacle, false);
         flushes.open_since = (flushes.asked > ticket).then(Instant::now);
         self.flushed.notify_all();
     }
@@ -306,6 +312,23 @@ impl Proxy {
     /// Since when a flush has waited for the origin. `None` if it waits for a reader there, who may never come.
     pub fn unanswered_since(&self) -> Option<Instant> {
         lock(&self.flushes).open_since.filter(|_| !self.is_full.load(SeqCst))
+    }
+
+    /// Whether a parent can read a child's output from it. The caller of a run reads to the end.
+    pub fn carries_output(&self) -> bool {
+        self.stream.is_none() && matches!(self.original.role, Role::Writer | Role::FifoWriter | Role::Peer)
+    }
+
+    pub fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, SeqCst);
+        if is_full {
+            lock(&self.flushes).was_full = true;
+        }
+    }
+
+    /// Whether the open flush has had to wait for a reader at the origin.
+    pub fn awaits_reader(&self) -> bool {
+        lock(&self.flushes).was_full
     }
 
     pub fn is_flushed(&self, ticket: u64) -> bool {

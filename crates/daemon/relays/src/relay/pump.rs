@@ -2,6 +2,7 @@
 
 use super::carrier::{Carried, Step};
 use super::proxy::{FlushError, Proxy};
+use super::writer_search;
 use crate::readers::Readers;
 use crate::transfer::{Inspector, WINDOW_BYTES};
 use crate::{CHECK_EVERY, RETRY_AFTER, Relays, directions};
@@ -246,7 +247,10 @@ impl Host<'_> {
             .ask(self.proxy.far_node(), enclosing.as_ref().unwrap_or(request))
             .map_err(io::Error::other)?;
         let is_full = request.is_urgent && reply.as_ref().is_some_and(|reply| !reply.output.has_room());
-        self.proxy.is_full.store(is_full, SeqCst);
+        self.proxy.set_full(is_full);
+        if request.is_urgent {
+            writer_search::start(self.relays, self.proxy);
+        }
         if let Some(reply) = &reply {
             self.programs.is_broken = reply.is_broken;
             if self.side.hear(reply.enclosures.as_ref(), reply.output.delivered)? {

@@ -3,7 +3,7 @@
 use crate::openers::Opener;
 use dunlin_nest::Record;
 use dunlin_process::relaying::{Inode, Original};
-use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_proto::ids::{Pid, SegmentId, Slot};
 use dunlin_proto::stream::StreamRef;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -22,6 +22,8 @@ pub(crate) struct ProxyRecord {
     pub segments: BTreeSet<SegmentId>,
     #[serde(default)]
     pub stream: Option<StreamRef>,
+    #[serde(default)]
+    pub writers: Vec<Pid>,
     /// The node that logs the output of a spread run.
     #[serde(default)]
     pub logger: Option<Slot>,
@@ -33,7 +35,7 @@ pub(crate) struct ProxyRecord {
 
 impl Record for ProxyRecord {
     const KIND: &'static str = "relay-proxy";
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 }
 
 impl ProxyRecord {
@@ -44,6 +46,7 @@ impl ProxyRecord {
             near,
             segments: BTreeSet::new(),
             stream,
+            writers: Vec::new(),
             logger: None,
             openers: Vec::new(),
             stand_ins: None,
@@ -56,6 +59,6 @@ impl ProxyRecord {
 pub(crate) enum StandsFor {
     /// The name of a sender. Answers reach it only if that is abstract.
     Sender(Vec<u8>),
-    /// The file with this number, for one datagram.
+    /// The file with this number, for one datagram or as the peer.
     File(u64),
 }

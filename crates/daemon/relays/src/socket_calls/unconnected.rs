@@ -2,6 +2,7 @@
 
 use super::waits::{await_sender, when_full};
 use crate::Relays;
+use crate::kinds::datagrams::LinkedTo;
 use crate::kinds::datagrams::stand_ins::StandIns;
 use crate::named::origin;
 use crate::named::senders::{self, SenderName};
@@ -15,14 +16,14 @@ use dunlin_process::files::proc_fd;
 use dunlin_process::relaying::{Inode, Original, Relaying, Role};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::rights::Rights;
-use dunlin_sys::socket::unix_name::path_of;
+use dunlin_sys::socket::unix_name::{name_of, path_of};
 use dunlin_sys::socket::unix_peer::connect_as;
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_passcred;
-use rustix::net::{SocketAddrUnix, SocketType, getpeername};
+use rustix::net::{SocketAddrUnix, SocketType, getpeername, getsockname};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -145,15 +146,12 @@ pub(super) fn prepare(
         Ok,
     )?;
     if connects {
-        relays.roots.bind_socket(
-            proxy.far.as_fd(),
-            (FileSet::Root(call.root), file),
-            &peer.unwrap_or_default(),
-        )?;
-        set_socket_passcred(&proxy.far, true)?;
-        waiting.answer(SocketVerdict::Relayed);
-        await_sender(call, &proxy.far, near);
-        return Ok(SocketVerdict::Relayed);
+        proxy.set_peer(LinkedTo::Coming);
+        let peer = offer_peer(relays, waiting, &proxy, (file, &peer.unwrap_or_default()));
+        // If the call has failed, the pump dissolves the connection of the original.
+        proxy.set_peer(*peer.as_ref().unwrap_or(&LinkedTo::Far));
+        proxy.watcher.wake();
+        return peer.map(|_| SocketVerdict::Relayed);
     }
     let stand_in = proxy.add_stand_in(&relays.nest, StandsFor::File(file), |it| {
         relays
@@ -167,6 +165,29 @@ pub(super) fn prepare(
     Ok(SocketVerdict::Relayed)
 }
 
+/// Binds a far end to a file, and lets the connect(2) go on. The first far end can have only one name.
+fn offer_peer(
+    relays: &Relays,
+    waiting: &WaitingCall,
+    proxy: &Proxy,
+    (file, name): (u64, &[u8]),
+) -> io::Result<LinkedTo> {
+    let call = &waiting.call;
+    let bind = |socket: BorrowedFd<'_>| relays.roots.bind_socket(socket, (FileSet::Root(call.root), file), name);
+    let stand_in = match name_of(getsockname(&proxy.far)?) {
+        Some(_) => Some(proxy.add_stand_in(&relays.nest, StandsFor::File(file), bind)?),
+        None => {
+            bind(proxy.far.as_fd())?;
+            set_socket_passcred(&proxy.far, true)?;
+            None
+        }
+    };
+    waiting.answer(SocketVerdict::Relayed);
+    await_sender(call, stand_in.as_ref().map_or(&proxy.far, |it| &it.socket), proxy.near);
+    stand_in.iter().for_each(|it| it.is_watched.store(false, SeqCst));
+    Ok(stand_in.map_or(LinkedTo::Far, |it| LinkedTo::StandIn(it.inode)))
+}
+
 /// Makes a proxy of the program's socket.
 fn adopt(relays: &Relays, opening: &mut Opening<'_>, socket: OwnedFd) -> io::Result<Arc<Proxy>> {
     let (near, stand_ins, far) = (
@@ -177,6 +198,7 @@ fn adopt(relays: &Relays, opening: &mut Opening<'_>, socket: OwnedFd) -> io::Res
     senders::answer_by(&far, socket)?;
     let proxy = opening.proxy(near, far)?;
     stand_ins.attach(&proxy)?;
+    proxy.set_peer(LinkedTo::Nobody);
     proxy.keep(&relays.nest)?;
     relays.add(proxy.clone()).map(|()| proxy)
 }

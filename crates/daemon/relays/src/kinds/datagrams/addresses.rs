@@ -1,29 +1,42 @@
 //! Delivers a datagram with the name of its sender, or to its addressee.
 
+use super::senders::Senders;
+use super::{Datagrams, LinkedTo};
 use crate::kinds::unix::courier::{Courier, Delivery};
 use crate::relay::carrier::Step;
 use crate::transfer::{discard, has_room};
 use dunlin_cluster::relay::Enclosure;
 use dunlin_process::files::proc_fd;
+use dunlin_sys::socket::unix_name::name_of;
+use rustix::net::getsockname;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// An abstract name that takes no datagram joins `closed`.
+/// An abstract name that takes no datagram is noted in `senders`.
 pub(super) fn send(
-    (courier, closed): (&mut Courier, &mut Vec<Vec<u8>>),
+    (courier, senders): (&mut Courier, &Senders),
     step: &mut Step<'_>,
     next: &Enclosure,
     is_urgent: bool,
 ) -> io::Result<Delivery> {
     let (relays, end) = (step.in_exchange()?, step.turn.end);
-    let stand_in = match step.proxy {
-        _ if next.name.is_empty() => None,
-        None => return send_to((courier, closed), step, next, is_urgent),
-        Some(proxy) if !proxy.is_unconnected() => None,
-        Some(proxy) => match proxy.stand_in_for(&relays.nest, &next.name) {
+    let kind = step.proxy.and_then(|it| it.kind_as::<Datagrams>());
+    if kind.is_some_and(|it| it.is_paused.load(SeqCst)) {
+        return Ok(Delivery::Full);
+    }
+    let stand_in = match step.proxy.map(|it| (it, it.peer())) {
+        None if next.name.is_empty() => None,
+        None => return send_to((courier, senders), step, next, is_urgent),
+        Some((_, None | Some(LinkedTo::Far))) => None,
+        Some((_, Some(LinkedTo::Coming))) => return Ok(Delivery::Full),
+        // A connected socket takes nothing from another one.
+        Some((proxy, Some(LinkedTo::StandIn(inode)))) => proxy.stand_in(|it| it.inode == inode),
+        Some((_, Some(LinkedTo::Nobody))) if next.name.is_empty() && name_of(getsockname(end)?).is_none() => None,
+        Some((proxy, Some(LinkedTo::Nobody))) => match proxy.stand_in_for(&relays.nest, &next.name) {
             Ok(None) => return Ok(Delivery::Full),
             // No sender may stop the relay by its name.
             made => made
@@ -42,7 +55,7 @@ pub(super) fn send(
 }
 
 fn send_to(
-    (courier, closed): (&mut Courier, &mut Vec<Vec<u8>>),
+    (courier, senders): (&mut Courier, &Senders),
     step: &mut Step<'_>,
     next: &Enclosure,
     is_urgent: bool,
@@ -66,7 +79,7 @@ fn send_to(
         Err(error) if error.kind() != ErrorKind::StaleNetworkFileHandle => Err(error),
         // The addressee has closed its socket, which drops all unread datagrams.
         Ok(Delivery::Broken) | Err(_) => {
-            closed.extend(next.name.starts_with(&[0]).then(|| next.name.clone()));
+            senders.note_closed(&next.name);
             discard(step.turn.outlet(), 1).map(|_| Delivery::Done)
         }
     }

@@ -1,7 +1,8 @@
 //! Carries datagrams and packets. One byte in the buffers stands for each, and the message is its enclosure.
 
-use super::addresses;
+use super::senders::Senders;
 use super::stand_ins::StandIn;
+use super::{addresses, link};
 use crate::Relays;
 use crate::kinds::unix::courier::{Courier, Delivery, WINDOW};
 use crate::relay::carrier::{Carrier, Step};
@@ -51,14 +52,22 @@ pub(crate) struct Messages {
     is_orphan: bool,
     /// The stand-in from which the next message is taken.
     source: Option<Arc<StandIn>>,
-    /// See [`Enclosures::closed_names`].
-    closed_names: Vec<Vec<u8>>,
+    senders: Arc<Senders>,
+    /// The [`Enclosures::peer`] of the last request.
+    told_peer: Option<Vec<u8>>,
 }
 
 impl Messages {
     pub fn of_connection() -> Messages {
         Messages {
             is_connection: true,
+            ..Messages::default()
+        }
+    }
+
+    pub(super) fn of_datagrams(senders: Arc<Senders>) -> Messages {
+        Messages {
+            senders,
             ..Messages::default()
         }
     }
@@ -76,7 +85,10 @@ impl Messages {
     fn read(&mut self, step: &Step<'_>, position: u64, how: Reading) -> io::Result<Option<(usize, bool)>> {
         let (slots, place) = (self.courier.slots(step)?, how.place(position));
         fuse::step();
-        let addressee = self.source.as_ref().map_or(Vec::new(), |it| it.addressee());
+        let addressee = match &self.source {
+            Some(stand_in) => stand_in.addressee(),
+            None => step.proxy.and_then(|it| it.name_of_far_end()).unwrap_or_default(),
+        };
         let end = self.source.as_ref().map_or(step.turn.end, |it| it.socket.as_fd());
         let Some(descriptors) = slots.receive(place, (end, &addressee), how != Reading::Taken)? else {
             return Ok(None);
@@ -126,6 +138,9 @@ impl Carrier for Messages {
                     slots.note(slot)
                 }
                 .to_vec();
+                if step.is_origin() && !self.is_connection {
+                    self.senders.note(&name);
+                }
                 let sender = sender.map(|it| {
                     (
                         *pids.entry(it.pid).or_insert_with(|| in_nest(relays, it.pid)),
@@ -147,10 +162,12 @@ impl Carrier for Messages {
         while self.incoming.contains_key(&known) {
             known += 1;
         }
+        self.told_peer = step.proxy.and_then(|it| it.peer_to_tell());
         Ok(Some(Enclosures {
             list,
             known,
-            closed_names: std::mem::take(&mut self.closed_names),
+            closed_names: self.senders.take_closed(),
+            peer: self.told_peer.clone(),
             ..Enclosures::default()
         }))
     }
@@ -170,10 +187,20 @@ impl Carrier for Messages {
             self.source = None;
             proxy.close_stand_ins(&step.in_exchange()?.nest, &told.closed_names)?;
         }
+        if let Some((proxy, name)) = step.proxy.zip(self.told_peer.take()) {
+            proxy.has_told_peer(&name);
+        }
         if step.is_origin() && !self.is_connection {
+            told.peer
+                .iter()
+                .for_each(|it| link::connect_original(step.turn.end, it));
             self.is_orphan |= step.in_exchange()?.openings.has_lost_peer(step.turn.inode.number);
         }
         Ok(std::mem::replace(&mut self.known, told.known) > told.known || before.is_none())
+    }
+
+    fn has_news(&mut self, step: &mut Step<'_>) -> io::Result<bool> {
+        Ok(step.proxy.is_some_and(|it| it.peer_to_tell().is_some()))
     }
 
     /// A reader at the proxy gets one message at a time, because no call tells how many of several it has read.
@@ -215,7 +242,7 @@ impl Carrier for Messages {
             let Some(next) = self.incoming.get(&position) else {
                 break;
             };
-            match addresses::send((&mut self.courier, &mut self.closed_names), step, next, is_urgent)? {
+            match addresses::send((&mut self.courier, &self.senders), step, next, is_urgent)? {
                 Delivery::Done => self.incoming.remove(&position),
                 other => return Ok(other == Delivery::Full),
             };
@@ -246,7 +273,8 @@ impl Carrier for Messages {
     }
 
     fn has_output_aside(&self, step: &Step<'_>) -> bool {
-        step.proxy.is_some_and(|it| it.stand_in(StandIn::has_output).is_some())
+        step.proxy
+            .is_some_and(|it| it.stand_in(StandIn::has_output).is_some() || it.has_untold_peer())
     }
 
     /// The next message waits for the receipt of the last.

@@ -2,19 +2,20 @@
 //!
 //! A *stand-in* has the name of a socket at the origin. It is connected to the program's socket, so nobody else can send to it.
 
-use super::Datagrams;
+use super::{Datagrams, LinkedTo};
 use crate::relay::proxy::Proxy;
 use crate::relay::record::{ProxyRecord, StandsFor, Store};
 use dunlin_nest::Nest;
 use dunlin_peers::watcher::readiness;
 use dunlin_process::files::proc_fd;
+use dunlin_process::relaying::Inode;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::open_of_socket;
-use dunlin_sys::socket::unix_name::{bind_without_file, file_of, name_of};
+use dunlin_sys::socket::unix_name::{bind_without_file, file_of};
 use dunlin_sys::socket::{in_network, in_new_network, tcp};
 use rustix::event::PollFlags;
 use rustix::net::sockopt::set_socket_passcred;
-use rustix::net::{SocketAddrUnix, bind, connect, getpeername, getsockname};
+use rustix::net::{SocketAddrUnix, bind, connect, getpeername};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
@@ -22,16 +23,29 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 /// How many of each kind a proxy has at most.
-const MOST: usize = 32;
+pub(super) const MOST: usize = 32;
 
 pub(crate) struct StandIn {
     pub stands_for: StandsFor,
     pub socket: OwnedFd,
     /// Whether another thread waits to see its datagram.
     pub is_watched: AtomicBool,
+    pub inode: u64,
+    /// Whether the origin has found no socket with its name.
+    is_closed: AtomicBool,
 }
 
 impl StandIn {
+    fn new(stands_for: StandsFor, socket: OwnedFd, is_watched: bool) -> Arc<StandIn> {
+        Arc::new(StandIn {
+            stands_for,
+            inode: Inode::of(&socket).map_or(0, |it| it.number),
+            socket,
+            is_watched: is_watched.into(),
+            is_closed: false.into(),
+        })
+    }
+
     /// See [`Enclosure::name`](dunlin_cluster::relay::Enclosure::name).
     pub fn addressee(&self) -> Vec<u8> {
         match &self.stands_for {
@@ -74,13 +88,10 @@ impl StandIns {
     /// Undoes [`StandIns::save`].
     pub fn from_parts(names: Vec<StandsFor>, fds: impl IntoIterator<Item = OwnedFd>) -> StandIns {
         let mut fds = fds.into_iter();
-        let all = names.into_iter().zip(&mut fds).map(|(stands_for, socket)| {
-            Arc::new(StandIn {
-                stands_for,
-                socket,
-                is_watched: false.into(),
-            })
-        });
+        let all = names
+            .into_iter()
+            .zip(&mut fds)
+            .map(|(stands_for, socket)| StandIn::new(stands_for, socket, false));
         StandIns {
             all: Mutex::new(all.collect()),
             file: fds.next(),
@@ -106,9 +117,13 @@ impl Proxy {
         self.kind_as::<Datagrams>()?.stand_ins.get()
     }
 
-    /// The far end gets a name when the program connects its socket.
     pub fn is_unconnected(&self) -> bool {
-        self.stand_ins().is_some() && getsockname(&self.far).ok().and_then(name_of).is_none()
+        self.peer() == Some(LinkedTo::Nobody)
+    }
+
+    /// Whether its datagrams leave through stand-ins.
+    pub fn names_addressees(&self) -> bool {
+        matches!(self.peer(), Some(LinkedTo::Nobody | LinkedTo::StandIn(_)))
     }
 
     /// The oldest one of which this holds.
@@ -121,6 +136,7 @@ impl Proxy {
         let wanted = StandsFor::Sender(name.into());
         if let Some(mut all) = self.stand_ins().map(|it| lock(&it.all)) {
             if let Some(at) = all.iter().position(|it| it.stands_for == wanted) {
+                all[at].is_closed.store(false, SeqCst);
                 all[at..].rotate_left(1);
                 return Ok(all.last().cloned());
             }
@@ -132,19 +148,24 @@ impl Proxy {
             }
         }
         self.add_stand_in(nest, wanted, |socket| match name {
+            [] => Ok(()),
             [0, name @ ..] => Ok(bind(socket, &SocketAddrUnix::new_abstract_name(name)?)?),
             path => bind_without_file(socket, path).map(drop),
         })
         .map(Some)
     }
 
-    /// Closes those of files whose datagrams have arrived. Until then they keep the numbers valid. Returns whether another has room.
+    /// Closes those of files whose datagrams have arrived. Until then they keep the numbers valid. Those of closed names go too,
+    /// but the count of unread messages needs one that has any. Returns whether that of another file has room.
     pub fn retire_stand_ins(&self, nest: &Nest) -> io::Result<bool> {
+        let peer = self.peer();
+        let is_peer = |it: &StandIn| peer == Some(LinkedTo::Coming) || peer == Some(LinkedTo::StandIn(it.inode));
         let Some((closed, left)) = self.stand_ins().map(|stand_ins| {
             let mut all = lock(&stand_ins.all);
             let closed = all
-                .extract_if(.., |it| {
-                    it.is_of_file() && it.is_idle() && !self.is_sending.load(SeqCst)
+                .extract_if(.., |it| match it.is_of_file() {
+                    true => it.is_idle() && !is_peer(it) && !self.is_sending.load(SeqCst),
+                    false => it.is_closed.load(SeqCst) && !it.is_unread(),
                 })
                 .count();
             (closed, all.iter().filter(|it| it.is_of_file()).count())
@@ -155,13 +176,16 @@ impl Proxy {
         Ok(left < MOST)
     }
 
-    /// Closes those of these senders, so that further answers fail. The count of unread messages needs one that has any.
+    /// Closes those of these senders, so that further answers fail.
     pub fn close_stand_ins(&self, nest: &Nest, names: &[Vec<u8>]) -> io::Result<()> {
         let is_named = |it: &StandIn| matches!(&it.stands_for, StandsFor::Sender(name) if names.contains(name));
         if let Some(stand_ins) = self.stand_ins() {
-            lock(&stand_ins.all).retain(|it| !is_named(it) || it.is_unread());
+            let all = lock(&stand_ins.all);
+            all.iter()
+                .filter(|it| is_named(it))
+                .for_each(|it| it.is_closed.store(true, SeqCst));
         }
-        self.keep(nest)
+        self.retire_stand_ins(nest).map(drop)
     }
 
     /// That of a file [is watched](StandIn::is_watched) at first.
@@ -189,13 +213,11 @@ impl Proxy {
                 _ => Err(error),
             }
         })?;
-        set_socket_passcred(&socket, true)?;
+        // With this option, the kernel would give a name to a socket that has none.
+        set_socket_passcred(&socket, stands_for != StandsFor::Sender(Vec::new()))?;
         self.watcher.add(&socket)?;
-        let new = Arc::new(StandIn {
-            is_watched: matches!(stands_for, StandsFor::File(_)).into(),
-            stands_for,
-            socket,
-        });
+        let is_watched = matches!(stands_for, StandsFor::File(_));
+        let new = StandIn::new(stands_for, socket, is_watched);
         lock(&stand_ins.all).push(new.clone());
         self.keep(nest)
             .inspect_err(|_| new.is_watched.store(false, SeqCst))

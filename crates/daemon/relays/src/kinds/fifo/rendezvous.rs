@@ -377,6 +377,7 @@ impl PartnerSearch {
                 [OFlags::WRONLY, OFlags::RDONLY][way] | OFlags::NONBLOCK,
             )?;
             let relay = opening.proxy(self.proxy.near, far)?;
+            relay.writers.add(self.proxy.writers.all());
             (self.relay, self.forgets) = (Arc::downgrade(&relay), true);
             relays.add(relay)?;
         }
