@@ -50,7 +50,7 @@ impl Served<'_> {
             return Ok(());
         }
         let is_marked = self.sharing.programs.mark(self.thread);
-        // execve(2) and dlopen(3) map a file unseen. shm_open(3), which has O_NOFOLLOW, is mostly for shared mappings.
+        // execve(2) maps a file unseen. shm_open(3), which has O_NOFOLLOW, is mostly for shared mappings.
         if flags.contains(OFlags::NOFOLLOW) || flags.contains(OFlags::RDWR) && is_mapped() {
             if !is_marked {
                 self.sharing.fetch_for_descriptor(segment);
