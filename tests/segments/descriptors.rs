@@ -198,6 +198,61 @@ fn locks_and_offsets_are_not_split_silently() {
 }
 
 #[test]
+fn an_offset_that_a_move_has_parted_cannot_be_used() {
+    let (lab, workshop) = set_up("shm-parted");
+    let mut parent = sharer(&lab, "n1", &workshop, "parent");
+    run(
+        &mut parent,
+        "fd = shm_open('/f', os.O_RDWR | os.O_CREAT); os.pwrite(fd, b'abc', 0); m = mapped(os.dup(fd))",
+    );
+    let mut child = parent.fork("child");
+    let pids = [parent.pid, child.pid];
+    let mut check = || {
+        for agent in [&mut parent, &mut child] {
+            for call in ["os.read(fd, 1)", "os.write(fd, b'x')"] {
+                assert!(agent.ask(call).contains("Illegal seek"), "{call} in {}", agent.pid);
+            }
+            assert_eq!(agent.ask("os.pwrite(fd, b'B', 1), os.pread(fd, 9, 0)"), "(1, b'aBc')");
+            assert_eq!(agent.ask("open('/dev/shm/f').read()"), "'aBc'");
+        }
+    };
+    for node in ["n2", "n3", "n1"] {
+        lab.move_process(pids[1], node);
+        check();
+    }
+    // The file travels as a copy now.
+    lab.until("the segment has ended", |_| !is_served(&workshop));
+    lab.move_tree(pids[0], "n2");
+    check();
+}
+
+#[test]
+fn a_library_is_loaded_whole_although_another_node_has_taken_its_pages() {
+    let (lab, workshop) = set_up("shm-dlopen");
+    let [mut writer, mut loader, _] = agents(&lab, &workshop);
+    let library = workshop.path("value.so");
+    let source = workshop.file(
+        "value.c",
+        "const char value[1 << 16] = {[1 << 15] = 'o', 'l', 'd', '?'};",
+    );
+    let made = Command::new("gcc")
+        .args(["-shared", "-o"])
+        .args([&library, &source])
+        .status();
+    assert!(made.unwrap().success());
+    run(
+        &mut writer,
+        &format!("text = open({library:?}, 'rb').read(); file = open('/dev/shm/value.so', 'w+b', 0); file.write(text)"),
+    );
+    run(&mut loader, "library = ctypes.CDLL('/dev/shm/value.so')");
+    run(&mut writer, "os.pwrite(file.fileno(), b'new', text.index(b'old?'))");
+    assert_eq!(
+        loader.ask("(ctypes.c_char * 40000).in_dll(library, 'value')[1 << 15:][:4]"),
+        "b'new?'"
+    );
+}
+
+#[test]
 fn a_lock_excludes_the_processes_of_all_nodes() {
     let (lab, workshop) = set_up("shm-exclusion");
     let mut all =

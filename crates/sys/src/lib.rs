@@ -43,6 +43,7 @@ pub mod nr;
 pub mod nudge;
 pub mod open_files;
 pub mod pagemap;
+pub mod parted_offset;
 pub mod peergroups;
 pub mod pidfd;
 pub mod pipe_size;

@@ -79,6 +79,8 @@ pub fn read(
                 match kind {
                     Ok(kind) => files.descriptions.push(Description {
                         key,
+                        was_parted: matches!(kind, DescriptionKind::Nameless(_))
+                            && descriptors::segment_file::was_parted(&look)?,
                         kind,
                         flags: glimpse.info.flags & !O_CLOEXEC,
                         position: glimpse.info.position,

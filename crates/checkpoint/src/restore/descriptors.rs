@@ -402,6 +402,9 @@ fn make(blank: &Blank, description: &Description, kit: &mut Kit<'_>) -> Result<R
     if let Ok(fd) = &made {
         let set = description.kind.set_offset(fd, description.position);
         set.during(blank.tracee.pid, "setting offsets")?;
+        if description.was_parted {
+            dunlin_sys::parted_offset::part(fd).during(blank.tracee.pid, "parting an offset")?;
+        }
     }
     Ok(made)
 }

@@ -11,6 +11,7 @@ use dunlin_files::shm::service::NEEDED;
 use dunlin_files::shm::wire::{ContentChange, EntryEdit};
 use dunlin_files::wire::{AttributeChange, EntryName, MAX_DATA, NodeAttributes, ROOT};
 use dunlin_sys::description_locks::served::IDENTIFY;
+use dunlin_sys::parted_offset;
 use fuser::{
     BsdFileFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, KernelConfig, LockOwner, OpenFlags, Owner,
     RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
@@ -295,15 +296,18 @@ impl Filesystem for Kernel {
         &self,
         request: &Request,
         node: INodeNo,
-        _: FileHandle,
+        handle: FileHandle,
         offset: u64,
         length: u32,
         _: OpenFlags,
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        self.0
-            .run(Call::of(request), move |it| match it.read(node.0, offset, length) {
+        self.0.run(Call::of(request), move |it| {
+            match it
+                .check_offset(handle.0, false)
+                .and_then(|()| it.read(node.0, offset, length))
+            {
                 Ok(bytes) => {
                     if owner.is_some() && !bytes.is_empty() && !it.is_daemon() {
                         buffers::fill(it.caller, offset, length, &bytes);
@@ -311,14 +315,15 @@ impl Filesystem for Kernel {
                     reply.data(&bytes);
                 }
                 Err(error) => reply.error(failed(error)),
-            });
+            }
+        });
     }
 
     fn write(
         &self,
         request: &Request,
         node: INodeNo,
-        _: FileHandle,
+        handle: FileHandle,
         offset: u64,
         bytes: &[u8],
         how: WriteFlags,
@@ -332,12 +337,16 @@ impl Filesystem for Kernel {
         };
         let is_unprivileged = how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         self.0.run(Call::of(request), move |it| {
-            let cleared = if is_unprivileged {
-                it.clear_set_id(node.0)
-            } else {
-                Ok(())
+            let mut write = || {
+                if let ContentChange::Write(..) = change {
+                    it.check_offset(handle.0, true)?;
+                }
+                if is_unprivileged {
+                    it.clear_set_id(node.0)?;
+                }
+                it.change(node.0, &change)
             };
-            match cleared.and_then(|()| it.change(node.0, &change)) {
+            match write() {
                 Ok(count) => reply.written(count as u32),
                 Err(error) => reply.error(failed(error)),
             }
@@ -454,10 +463,16 @@ impl Filesystem for Kernel {
         _: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        match command {
-            IDENTIFY => reply.ioctl(0, &[handle.0, 0, 0].map(u64::to_ne_bytes).concat()),
-            _ => reply.error(failed(Errno::NOTTY)),
-        }
+        let word = match command {
+            IDENTIFY => handle.0,
+            parted_offset::TELL => self.0.is_parted(handle.0).into(),
+            parted_offset::PART => {
+                self.0.part(handle.0);
+                0
+            }
+            _ => return reply.error(failed(Errno::NOTTY)),
+        };
+        reply.ioctl(0, &[word, 0, 0].map(u64::to_ne_bytes).concat());
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {

@@ -35,6 +35,8 @@ pub(super) struct Opening {
     /// The kernel's number for what its mappings show.
     pub backing: u32,
     pub user: u32,
+    /// See [`dunlin_sys::parted_offset`].
+    pub is_parted: bool,
 }
 
 /// The last append to a private file. It is noted before it is written.

@@ -90,6 +90,7 @@ mod tests {
                 flags: 0,
                 position,
                 owner: None,
+                was_parted: false,
                 locks: Vec::new(),
             });
         }

@@ -8,6 +8,7 @@ use crate::hint::Hint;
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::{obstacle, passing};
 use dunlin_proto::ids::{SegmentId, Slot};
+use dunlin_sys::parted_offset;
 use rustix::fs::{OFlags, SeekFrom, fstatfs, seek};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -20,11 +21,19 @@ pub struct SegmentFile {
     pub segment: SegmentId,
     /// The node that manages it.
     pub manager: Slot,
+    /// Whether this move or an earlier one [parts its offset](parted_offset).
+    #[serde(default)]
+    pub is_parted: bool,
 }
 
 /// Whether read(2) and write(2) on the memory of a segment pass the shm service, and so reach the pages of other nodes.
 fn is_served(file: impl AsFd) -> bool {
     fstatfs(file).is_ok_and(|it| it.f_type != TMPFS_MAGIC)
+}
+
+/// Whether an earlier move has parted the offset of a description.
+pub fn was_parted(look: &Look<'_>) -> io::Result<bool> {
+    Ok(look.target().starts_with(SHM) && parted_offset::is_parted(look.handle()?))
 }
 
 fn memory_of(look: &Look<'_>) -> io::Result<Memory> {
@@ -56,12 +65,21 @@ impl Kind for SegmentFile {
         // Each node has an offset of its own. Appends do not use it, nor does a descriptor that is kept for its mapping.
         let appends = OFlags::from_bits_retain(info.flags).contains(OFlags::WRONLY | OFlags::APPEND);
         let is_for_mapping = || info.position == 0 && shared::places(look.host).iter().any(|it| it.memory == memory);
-        let refusal = if appends || is_for_mapping() {
-            None
-        } else {
-            look.refuse_sharers()?
-        };
-        Ok(refusal.map_or(Ok(Captured::State(SegmentFile { segment, manager })), Err))
+        let mut is_parted = was_parted(look)?;
+        if !appends
+            && !is_parted
+            && let Some(refusal) = look.refuse_sharers()?
+        {
+            if !is_for_mapping() {
+                return Ok(Err(refusal));
+            }
+            is_parted = true;
+        }
+        Ok(Ok(Captured::State(SegmentFile {
+            segment,
+            manager,
+            is_parted,
+        })))
     }
 
     /// The segment may have ended.
@@ -85,6 +103,10 @@ impl Kind for SegmentFile {
             )))),
             Some(file) => {
                 let opened = reopen(file, making.flags - OFlags::LARGEFILE).map_err(io::Error::from);
+                let opened = opened.and_then(|fd| match self.is_parted {
+                    true => parted_offset::part(&fd).map(|()| fd),
+                    false => Ok(fd),
+                });
                 making.during("opening a file in /dev/shm", opened).map(Ok)
             }
         }

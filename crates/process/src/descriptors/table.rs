@@ -246,6 +246,9 @@ pub struct Description {
     pub owner: Option<(i32, Pid, i32)>,
     /// The locks that belong to this process or to this description.
     pub locks: Vec<FileLock>,
+    /// Whether it is of a file that travels as a copy, and an earlier move has [parted its offset](dunlin_sys::parted_offset).
+    #[serde(default)]
+    pub was_parted: bool,
 }
 
 /// A lock of a file or of a part of it. See fcntl(2) and flock(2).

@@ -8,6 +8,7 @@ use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_files::shm::store;
 use dunlin_pager::segments::Window;
+use dunlin_peers::failure::log;
 use dunlin_process::descriptors::{Common, DescriptionKind, Files};
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::FileId;
@@ -16,6 +17,8 @@ use dunlin_process::image::space::{Mapping, MappingKind, Space};
 use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{MoveId, SegmentId, Slot};
 use dunlin_shm::{Departure, SharedMemory};
+use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::parted_offset;
 use rustix::fs::OFlags;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
@@ -52,7 +55,7 @@ impl SegmentsPart {
 
 impl Part for SegmentsPart {
     fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
-        Box::new(Leaving(self.0.clone(), Departure::new(self.0.clone())))
+        Box::new(Leaving(self.0.clone(), Departure::new(self.0.clone()), Vec::new()))
     }
 
     fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
@@ -60,7 +63,8 @@ impl Part for SegmentsPart {
     }
 }
 
-struct Leaving(Arc<SharedMemory>, Departure);
+/// The list has each descriptor whose offset the move parts, after the PID of its process on this machine.
+struct Leaving(Arc<SharedMemory>, Departure, Vec<(i32, i32)>);
 
 impl SourcePart for Leaving {
     fn freeze(&mut self, stopped: &[Frozen]) -> Result<(), CaptureError> {
@@ -78,6 +82,7 @@ impl SourcePart for Leaving {
 
     /// The plans are up to date now.
     fn parked(&mut self, stopped: &[Frozen], _: &mut Captured) -> Result<(), CaptureError> {
+        self.2 = stopped.iter().flat_map(parted).collect();
         self.1.keep_only(|id| copied(stopped).any(|it| it == id));
         copied(stopped).try_for_each(|id| self.1.hold(id))
     }
@@ -87,6 +92,10 @@ impl SourcePart for Leaving {
     }
 
     fn leaves(&mut self, host: i32) {
+        for (_, number) in self.2.iter().filter(|it| it.0 == host) {
+            let parted = take_descriptor(host, *number).and_then(parted_offset::part);
+            log("parting an offset in /dev/shm", parted);
+        }
         self.0.departs(host);
     }
 }
@@ -146,6 +155,17 @@ fn copied(stopped: &[Frozen]) -> impl Iterator<Item = FileId> {
         .iter()
         .flat_map(|frozen| &frozen.source.plan.image.files.nameless)
         .map(|file| file.id)
+}
+
+fn parted(frozen: &Frozen) -> impl Iterator<Item = (i32, i32)> {
+    let files = &frozen.source.plan.image.files;
+    files
+        .table
+        .iter()
+        .filter_map(|it| match files.descriptions[it.description as usize].kind {
+            DescriptionKind::Segment(file) if file.is_parted => Some((frozen.source.host, it.number)),
+            _ => None,
+        })
 }
 
 /// The mappings of segments.

@@ -3,11 +3,13 @@
 use super::{CallContext, Server, Step};
 use crate::shm::notes::{Append, Note, Opening};
 use dunlin_files::errno;
+use dunlin_files::local::awaited_call;
 use dunlin_files::shm::store::{extent_of, handle_of, open_content};
 use dunlin_files::shm::wire::{ContentChange, EntryEdit, ShmAnswer, ShmCall};
 use dunlin_files::wire::AttributeChange;
 use dunlin_sys::fuse_connection::Backing;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::parted_offset;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{self, FallocateFlags, FlockOperation, OFlags, SeekFrom};
 use rustix::io::{Errno, Result, pread, pwrite};
@@ -47,6 +49,11 @@ impl Server {
         let all = self.notes.all();
         for note in &all {
             let Note::Opening(opening) = note else { continue };
+            // A service that was killed in `part` has left two notes.
+            if lock(&self.open).by_handle.contains_key(&opening.handle) {
+                self.notes.remove(note);
+                continue;
+            }
             lock(&self.inodes).inherit(opening.node, opening.file.clone());
             let inherit = || Arc::new(Backing::inherit(self.device.clone(), opening.backing));
             let held = self.hold(opening.node, None).and_then(|_| {
@@ -113,6 +120,20 @@ impl Server {
         }
     }
 
+    /// See [`parted_offset`].
+    pub fn is_parted(&self, handle: u64) -> bool {
+        lock(&self.open).by_handle.get(&handle).is_some_and(|it| it.is_parted)
+    }
+
+    pub fn part(&self, handle: u64) {
+        if let Some(opening) = lock(&self.open).by_handle.get_mut(&handle).filter(|it| !it.is_parted) {
+            let old = Note::Opening(opening.clone());
+            opening.is_parted = true;
+            self.notes.add(&Note::Opening(opening.clone()));
+            self.notes.remove(&old);
+        }
+    }
+
     /// Ends a description, unless an earlier service has done that.
     pub fn close(&self, handle: u64) {
         let opening = lock(&self.open).by_handle.remove(&handle);
@@ -147,6 +168,7 @@ impl CallContext<'_> {
                 file: file_handle,
                 backing: backing.id(),
                 user,
+                is_parted: false,
             };
             server.notes.add(&Note::Opening(opening.clone()));
             open.by_handle.insert(handle, opening);
@@ -162,6 +184,21 @@ impl CallContext<'_> {
         });
         self.server.release_stub(node);
         prepared
+    }
+
+    /// Fails with ESPIPE if the caller would use an offset that a move has parted.
+    pub fn check_offset(&self, handle: u64, writes: bool) -> Result<()> {
+        let uses_it =
+            || awaited_call(self.caller.thread as i32).is_some_and(|it| parted_offset::is_used_by(it, writes));
+        if self.server.is_parted(handle) && uses_it() {
+            let thread = self.caller.thread;
+            tracing::warn!(
+                thread,
+                "a move has parted the processes that share an offset in /dev/shm"
+            );
+            return Err(Errno::SPIPE);
+        }
+        Ok(())
     }
 
     pub fn read(&mut self, node: u64, offset: u64, length: u32) -> Result<Vec<u8>> {
