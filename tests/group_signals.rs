@@ -284,7 +284,7 @@ fn the_scope_of_landlock_is_that_of_the_enforced_rules() {
 }
 
 /// An agent on n1 that leads a session with a terminal.
-fn shell_with_terminal(lab: &Lab, workshop: &Workshop) -> (Agent, Run) {
+pub fn shell_with_terminal(lab: &Lab, workshop: &Workshop) -> (Agent, Run) {
     let run = lab.node("n1").run_as(RunSpec {
         tty: Some(WindowSize { rows: 24, cols: 80 }),
         ..agent_spec(workshop, "shell")
@@ -381,7 +381,7 @@ fn the_end_of_a_sender_waits_for_a_slow_signal_to_another_user() {
     let (lab, workshop) = (Lab::up("last-slow", &Options::default()), Workshop::new("last-slow"));
     let mut parent = Agent::start_detached(&lab, &workshop, "parent");
     does(&mut parent, &[BLOCKS]);
-    let [mut target, mut sender] = ["target", "sender"].map(|name| parent.fork(name));
+    let [mut target, killer, queuer] = ["target", "killer", "queuer"].map(|name| parent.fork(name));
     let answers = workshop.path("target.answers");
     does(
         &mut target,
@@ -389,13 +389,15 @@ fn the_end_of_a_sender_waits_for_a_slow_signal_to_another_user() {
     );
     lab.move_process(target.pid, "n3");
     lab.move_process(parent.pid, "n2");
-    parent.send("os.wait()[0]");
-    lab.signal_daemon("n3", SIGSTOP);
-    sender.send(&format!("os.kill({}, 40), os._exit(0)", target.pid));
-    let early = parent.answer_within(Duration::from_millis(1500));
-    lab.signal_daemon("n3", SIGCONT);
-    assert_eq!((early, parent.answer()), (None, sender.pid.to_string()));
-    assert_eq!(target.ask(SENDERS), format!("[{}]", sender.pid));
+    for (mut sender, call) in [(killer, "kill"), (queuer, "sigqueue")] {
+        parent.send("os.wait()[0]");
+        lab.signal_daemon("n3", SIGSTOP);
+        sender.send(&format!("ctypes.CDLL(None).{call}({}, 40, 0), os._exit(0)", target.pid));
+        let early = parent.answer_within(Duration::from_millis(1500));
+        lab.signal_daemon("n3", SIGCONT);
+        assert_eq!((early, parent.answer()), (None, sender.pid.to_string()), "{call}");
+        assert_eq!(target.ask(&format!("({SENDERS}).pop()")), sender.pid.to_string());
+    }
 }
 
 #[test]
@@ -437,37 +439,6 @@ fn rules_from_outside_the_nest_confine_signals_to_other_nodes() {
 }
 
 #[test]
-fn the_keys_and_the_hang_up_of_a_terminal_reach_the_orphans_of_a_moved_job() {
-    let (lab, workshop) = (Lab::up("orphan-hup", &Options::default()), Workshop::new("orphan-hup"));
-    let run = lab.node("n1").run_as(RunSpec {
-        tty: Some(WindowSize { rows: 24, cols: 80 }),
-        ..agent_spec(&workshop, "shell")
-    });
-    let mut shell = Agent::attach(&workshop, "shell", run.pid);
-    does(
-        &mut shell,
-        &["signal.pthread_sigmask(signal.SIG_BLOCK, [1, 2, signal.SIGTTOU])"],
-    );
-    let mut job = shell.fork("job");
-    does(&mut job, &["os.setpgid(0, 0)"]);
-    lab.move_process(job.pid, "n2");
-    let [mut first, mut second] = ["first", "second"].map(|name| job.fork(name));
-    does(&mut shell, &[&format!("os.tcsetpgrp(0, {})", job.pid)]);
-    job.send("os._exit(0)");
-    assert_eq!(shell.ask("os.wait()[0]"), job.pid.to_string());
-    first.send("os._exit(0)");
-    let is_shown = format!("os.path.exists('/proc/{}')", first.pid);
-    until("the first is gone", || shell.ask(&is_shown) == "False");
-    // TIOCSTI types Ctrl-C.
-    does(&mut shell, &["import fcntl; fcntl.ioctl(0, 0x5412, b'\\x03')"]);
-    until("it has the key", || second.ask("2 in signal.sigpending()") == "True");
-    shell.send("os._exit(0)");
-    until("it has the hang-up", || {
-        second.ask("1 in signal.sigpending()") == "True"
-    });
-}
-
-#[test]
 fn a_signal_reaches_a_new_member_whose_parent_has_ended() {
     let (lab, workshop) = (
         Lab::up("group-orphan", &Options::default()),
@@ -490,37 +461,4 @@ fn a_signal_reaches_a_new_member_whose_parent_has_ended() {
     for mut orphan in orphans.into_iter().flatten() {
         assert_eq!(orphan.ask(SENDERS), format!("[{}]", leader.pid));
     }
-}
-
-#[test]
-fn the_end_of_a_moved_leader_hangs_up_an_orphan_on_a_third_node() {
-    let (lab, workshop) = (Lab::up("third-hup", &Options::default()), Workshop::new("third-hup"));
-    let run = lab.node("n1").run_as(RunSpec {
-        tty: Some(WindowSize { rows: 24, cols: 80 }),
-        ..agent_spec(&workshop, "leader")
-    });
-    let mut leader = Agent::attach(&workshop, "leader", run.pid);
-    does(
-        &mut leader,
-        &["signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])"],
-    );
-    // Only a process in the background can leave its terminal's node alone.
-    let mut job = leader.fork("job");
-    does(&mut job, &["os.setpgid(0, 0)"]);
-    lab.move_process(job.pid, "n3");
-    does(&mut job, &[&format!("os.setpgid(0, {})", leader.pid)]);
-    let mut orphan = job.fork("orphan");
-    job.send("os._exit(0)");
-    does(&mut leader, &["os.wait()"]);
-    lab.move_process(leader.pid, "n2");
-    let is_shown = format!("os.path.exists('/proc/{}')", orphan.pid);
-    until("the orphan has a surrogate", || leader.ask(&is_shown) == "True");
-    // The surrogate is no child of the leader, and does not keep its process away.
-    assert!(leader.ask("os.wait()").starts_with("ChildProcessError"));
-    let has_it = "signal.SIGHUP in signal.sigpending()";
-    assert_eq!(orphan.ask(has_it), "False");
-    leader.send("os._exit(0)");
-    until("it has the hang-up", || orphan.ask(has_it) == "True");
-    lab.move_process(orphan.pid, "n2");
-    assert_eq!(orphan.ask("os.getppid()"), "1");
 }

@@ -27,6 +27,7 @@ mod families;
 mod faults;
 mod file_root;
 mod files;
+mod foreground;
 mod forks;
 mod group_signals;
 mod guide;

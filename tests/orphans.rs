@@ -226,7 +226,7 @@ fn a_subreaper_inherits_nothing_from_a_failed_arrival() {
 }
 
 #[test]
-fn a_subreaper_does_not_see_the_end_of_a_keeper_that_it_has_inherited() {
+fn a_subreaper_inherits_no_keeper_whose_pages_an_orphan_needs() {
     let (lab, workshop) = slow_lab("inherited-keeper");
     let mut reaper = Agent::start_detached(&lab, &workshop, "reaper");
     does(&mut reaper, &[REAP]);
@@ -241,6 +241,10 @@ fn a_subreaper_does_not_see_the_end_of_a_keeper_that_it_has_inherited() {
     let mut heir = large.fork("heir");
     large.send("os._exit(0)");
     assert_eq!(reaper.ask("os.wait()"), format!("({}, 0)", large.pid));
+    assert_eq!(
+        reaper.ask("open('/proc/thread-self/children').read().split()"),
+        format!("['{}']", heir.pid)
+    );
     heir.send("data.count(0), os._exit(3)");
     assert_eq!(reaper.ask("os.wait()"), format!("({}, {})", heir.pid, 3 << 8));
     let last = reaper.ask("os.wait()");
@@ -370,6 +374,32 @@ fn a_subreaper_gets_each_orphan_in_its_group_and_session_also_with_a_later_filte
         }
     }
     assert_eq!(reaper.ask("os.waitpid(-1, os.WNOHANG)"), "(0, 0)");
+}
+
+#[test]
+fn a_subreaper_gets_the_orphans_of_another_user_in_their_group_also_with_a_later_filter() {
+    let it = Apart::new("orphan-user");
+    let mut reaper = it.agent("reaper");
+    does(&mut reaper, &[REAP]);
+    let mut child = reaper.fork("child");
+    does(
+        &mut child,
+        &[
+            "os.chmod(sys.argv[1], 0o777), os.chmod(sys.argv[1] + '/child.answers', 0o666), os.setsid(), os.setuid(1234)",
+        ],
+    );
+    it.lab.move_process(child.pid, "n2");
+    for (round, first) in ["0", FILTER].into_iter().enumerate() {
+        assert_eq!(reaper.ask(first), "0");
+        let mut orphan = orphan_of(&mut child, &["os.setpgid(0, 0)"], &format!("user{round}"));
+        let place = format!("os.getpgid({0}), os.getsid({0})", orphan.pid);
+        until("it is a child", || {
+            reaper.ask(&format!("os.waitpid({}, os.WNOHANG)", orphan.pid)) == "(0, 0)"
+        });
+        assert_eq!(reaper.ask(&place), orphan.ask(&place));
+        orphan.send("os._exit(3)");
+        assert_eq!(reaper.ask("os.wait()"), format!("({}, {})", orphan.pid, 3 << 8));
+    }
 }
 
 #[test]

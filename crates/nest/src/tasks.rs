@@ -1,7 +1,12 @@
 //! Looks up tasks of the nest in the machine's `/proc`.
 
 use dunlin_proto::ids::Pid;
+use dunlin_sys::namespace;
 use dunlin_sys::procfs::ProcDir;
+use rustix::fs::{Dir, Mode, OFlags, openat};
+use rustix::io::Errno;
+use std::fs::File;
+use std::os::fd::AsFd;
 
 /// A task of the nest, with the PIDs that the nest uses.
 pub struct Task {
@@ -76,6 +81,29 @@ pub fn descendants_of(host: i32) -> Vec<(Pid, i32)> {
         next += 1;
     }
     found
+}
+
+/// All processes of the nest with this root directory and this init, in no order: their PIDs on the machine and in the nest.
+/// Init is left out. Where the kernel translates PIDs, this opens no file of a process.
+pub fn all(root: impl AsFd, init: i32) -> Vec<(i32, Pid)> {
+    let walked = || descendants_of(init).into_iter().map(|(pid, host)| (host, pid));
+    translated(root, init).unwrap_or_else(|| walked().collect())
+}
+
+fn translated(root: impl AsFd, init: i32) -> Option<Vec<(i32, Pid)>> {
+    let namespace = File::open(ProcDir::process(init).path("ns/pid")).ok()?;
+    let listing = openat(root, "proc", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).and_then(Dir::new);
+    let mut all = Vec::new();
+    for entry in listing.ok()? {
+        let Ok(pid @ 2..) = entry.ok()?.file_name().to_string_lossy().parse() else {
+            continue;
+        };
+        match namespace::outer_pid(namespace.as_fd(), pid) {
+            Err(error) if error.0 == Errno::SRCH.raw_os_error() => {}
+            host => all.push((host.ok()?, Pid(pid))),
+        }
+    }
+    Some(all)
 }
 
 /// Whether a process has ended or is ending, see [`ProcDir::is_ending`].

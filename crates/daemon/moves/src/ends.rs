@@ -149,7 +149,7 @@ impl ExitForwarder {
         let span = tracing::Span::current();
         let ended = dunlin_sys::threads::spawn("end-surrogate", move || {
             let _in_span = span.entered();
-            log("ending a surrogate", surrogates.end(pid, status));
+            log("ending a surrogate", surrogates.end_after_keepers(pid, status));
         });
         if let Err(error) = ended {
             tracing::error!(%pid, %error, "a surrogate was not ended");

@@ -21,6 +21,7 @@ use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::neighbours;
 use dunlin_tasks::surrogates::job_control::is_stopped;
 use dunlin_tasks::surrogates::registry::HiddenKind;
+use dunlin_tasks::surrogates::tasks::is_sentry;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -187,8 +188,8 @@ impl Leftovers {
             // in the script loop.
             let in_loop = || Abandoned::find(pid, host).is_ok_and(|found| found.is_some_and(|found| found.waits()));
             if surrogate::is_one(host) && !in_loop() {
-                // Surrogates with the low PIDs of the nest were needed only to make others, and must end.
-                if is_unborn(host) || pid.0 <= LAST_OWN_PID {
+                // Surrogates with low PIDs, except sentries, were needed only to make others, and must end.
+                if is_unborn(host) || pid.0 <= LAST_OWN_PID && !is_sentry(pid, host) {
                     self.end_unborn(pid, host);
                     continue;
                 }

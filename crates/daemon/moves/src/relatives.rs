@@ -6,7 +6,8 @@
 //! - A process that has ended needs its parent, which waits for it.
 //! - A keeper needs the leaders of its group and session. In an inner PID namespace it needs its ancestors, because it dies with PID 1.
 //! - A surrogate that stays needs its ancestors and leaders. It keeps the leaders' PIDs in use, so they could not be made again.
-//! - The leader of a session needs those in its terminal's foreground, because only they report the terminal's signals.
+//! - The leader of a session needs those in its terminal's foreground, and those in a group with a program here, which may
+//!   come to the foreground. Only they report the terminal's signals.
 //! - Below a subreaper, each task needs its parent. The subreaper would inherit it otherwise, and see its end.
 //!
 //! Nothing is ended while a process arrives, because it is not yet recorded what that process needs.
@@ -163,6 +164,9 @@ impl Relatives {
     /// The end of a child is reported to a parent here at once, with its status (see [`dunlin_runs::signals`]). But a child
     /// can end unseen: while its parent moved, and the kernel reaped it because the parent ignores SIGCHLD.
     fn follow_ends(&self, followed: &mut Followed) {
+        self.tasks
+            .surrogates
+            .discard_all(&self.tasks.surrogates.spent_sentries());
         let relatives = self.tasks.hidden.all(HiddenKind::Relative, Duration::ZERO);
         followed.gone.retain(|pid, _| relatives.binary_search(pid).is_ok());
         let next = relatives.partition_point(|pid| Some(*pid) <= followed.last);
@@ -192,7 +196,7 @@ impl Relatives {
             };
             let times = followed.gone.entry(pid).or_insert(0);
             *times += 1;
-            if *times < enough {
+            if *times < enough || self.tasks.surrogates.would_bequeath_keeper(pid) {
                 continue;
             }
             tracing::debug!(%pid, "a relative has ended elsewhere");
@@ -388,9 +392,14 @@ impl Relatives {
             }
         }
         // A process here must be able to wait for its children. A terminal here must reach its foreground.
+        let groups = BTreeSet::from_iter(living.iter().filter_map(|pid| Some(tasks.get(pid)?.group)));
         for (pid, host) in absent {
+            let may_be_in_front = |group| {
+                is_in_foreground(host)
+                    || groups.contains(group) && ProcDir::process(host).stat().is_ok_and(|it| it.tty_nr != 0)
+            };
             let is_needed = tasks.get(&pid).is_some_and(|task| {
-                living.contains(&task.parent) || living.contains(&task.session) && is_in_foreground(host)
+                living.contains(&task.parent) || living.contains(&task.session) && may_be_in_front(&task.group)
             });
             if is_needed && needed.insert(pid) {
                 anchors.push(pid);

@@ -94,7 +94,7 @@ impl Subsystem for RunsSubsystem {
     }
 
     fn start(&self) -> io::Result<()> {
-        signals::foreground::start(&self.signals);
+        signals::groups::start(&self.signals);
         signals::adoptions::start(&self.signals)
     }
 

@@ -9,8 +9,7 @@
 
 pub(crate) mod adoptions;
 pub mod death_signals;
-pub mod foreground;
-mod groups;
+pub(crate) mod groups;
 mod newcomers;
 pub mod notified;
 pub mod orphans;
@@ -289,6 +288,7 @@ fn child_changed(signals: &Signals, news: &ChildChanged) -> io::Result<Reached> 
     let stops = match news.change {
         // Showing an end does not hold up a capture of the parent. So refuse while one is going on.
         Change::Ended(_) if signals.tasks.job_control.is_held(parent) => return Ok(Reached::NotYet),
+        Change::Ended(_) if signals.tasks.surrogates.would_bequeath_keeper(child) => return Ok(Reached::NotYet),
         Change::Ended(status) => {
             let is_here = is_here()?;
             if signals.tasks.nest.host_pid(child)?.is_some() {

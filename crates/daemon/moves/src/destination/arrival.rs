@@ -11,7 +11,6 @@ use dunlin_process::error::RestoreError;
 use dunlin_process::steps;
 use dunlin_proto::control::Side;
 use dunlin_proto::ids::MoveId;
-use dunlin_runs::signals::foreground;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::surrogates::registry::Resident;
 use std::time::{Duration, Instant};
@@ -69,10 +68,6 @@ impl RebuiltArrival {
         for process in &self.processes {
             let (pid, moves) = (process.record.pid, process.record.arrival.moves);
             tracing::info!(%pid, from = %id.source, moves, "a process has arrived");
-            let lineage = &process.frozen.essence.lineage;
-            if lineage.sid == pid && lineage.has_terminal() {
-                foreground::leader_has_arrived(&destination.tasks, pid);
-            }
         }
         destination.finish(id, false);
         // The source is told next.

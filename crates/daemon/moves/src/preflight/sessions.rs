@@ -7,7 +7,9 @@ use dunlin_nest::tasks::{Task, children_of, task};
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_tasks::processes::neighbours;
+use dunlin_sys::inspect;
+use dunlin_sys::procfs::ProcDir;
+use dunlin_tasks::processes::{census, neighbours};
 use dunlin_tasks::surrogates::registry::HiddenKind;
 use std::collections::BTreeMap;
 
@@ -30,7 +32,40 @@ impl Preflight {
             true => self.ended_leader(pid, &task),
             false => self.left_behind(pid, &task),
         });
-        found.collect()
+        found.chain(self.unheard_groups(members)).collect()
+    }
+
+    /// Reports the leader of a session whose terminal would not reach a group on the destination. Only a surrogate reports
+    /// the terminal's signals, and the destination makes none but those of children.
+    pub(crate) fn unheard_groups(&self, members: &[(Pid, i32)]) -> Vec<Obstacle> {
+        let hidden = &self.tasks.hidden;
+        let of_leader = |&(leader, host): &(Pid, i32)| {
+            inspect::session(host).ok().filter(|it| *it == host)?;
+            let front = ProcDir::process(host).stat().ok().filter(|it| it.tty_nr != 0)?.tpgid;
+            let mut all = census::all(&self.tasks.nest);
+            all.retain(|it| hidden.is_surrogate(it.1) && inspect::session(it.0).is_ok_and(|it| it == host));
+            let all = Vec::from_iter(
+                all.into_iter()
+                    .filter_map(|it| Some((inspect::process_group(it.0).ok()?, task(it.0)?))),
+            );
+            let is_child = |it: &Task| members.iter().any(|member| member.0 == it.parent);
+            let has_mover = |group: i32| {
+                members
+                    .iter()
+                    .any(|it| inspect::process_group(it.1).is_ok_and(|it| it == group))
+            };
+            let (_, member) = all.iter().find(|(group, _)| {
+                (*group == front || has_mover(*group)) && !all.iter().any(|it| it.0 == *group && is_child(&it.1))
+            })?;
+            Some(obstacle(
+                leader,
+                "terminal",
+                format_args!("process group {}", member.group),
+                "its members on other nodes are no children of the moving processes, and would miss the terminal's keys and hang-up",
+                "move those members to this node first, or end them",
+            ))
+        };
+        members.iter().filter_map(of_leader).collect()
     }
 
     /// Reports a child whose parent has called setsid(2) after the fork.

@@ -75,7 +75,7 @@ impl FrozenMove {
             around
         })?;
         Source::await_readers(&self.prepared.process_set.running);
-        let mut obstacles = Vec::new();
+        let mut obstacles = mover.preflight.unheard_groups(&self.prepared.process_set.members);
         for (pid, _) in &self.prepared.process_set.members {
             obstacles.extend(around.shared_objects(*pid)?);
             obstacles.extend(around.memory_reader(*pid));

@@ -40,6 +40,16 @@ pub(super) fn serve(signals: &Arc<Signals>, handlers: &mut RequestHandlers) {
     });
 }
 
+/// Tells the maker of sentries about the members on other nodes, from now on.
+pub(crate) fn start(signals: &Arc<Signals>) {
+    let weak = Arc::downgrade(signals);
+    let ask = move |group| weak.upgrade().map(|it| survey(&it, Some(group)));
+    signals
+        .tasks
+        .surrogates
+        .ask_for_members_by(move |group| ask(group).unwrap_or_default());
+}
+
 /// `target` is the call's first argument, which is 0 or less.
 pub(super) fn answer(signals: &Signals, call: &Call, target: Pid) -> Option<Response> {
     const SI_USER: i32 = 0;
@@ -179,17 +189,22 @@ fn members_here(signals: &Signals, group: Option<Pid>) -> Vec<(Pid, Pid)> {
 }
 
 /// Only the surrogates here tell of the members on a node that does not answer.
-pub(super) fn members_elsewhere(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Pid> {
+fn members_elsewhere(signals: &Signals, group: Option<Pid>) -> BTreeMap<Pid, Pid> {
+    survey(signals, group).0
+}
+
+/// The same, and whether all nodes have answered.
+fn survey(signals: &Signals, group: Option<Pid>) -> (BTreeMap<Pid, Pid>, bool) {
     let replies = signals.tasks.peers.ask_others(&ListGroup { group }, ANSWER_WITHIN);
-    let mut known = BTreeMap::new();
-    if replies.iter().any(|(_, reply)| reply.is_err()) {
+    let (mut known, is_complete) = (BTreeMap::new(), replies.iter().all(|(_, reply)| reply.is_ok()));
+    if !is_complete {
         let surrogates = tasks(signals, group)
             .into_iter()
             .filter(|(pid, _)| signals.tasks.hidden.is_surrogate(*pid));
         known.extend(surrogates.map(|(pid, task)| (pid, task.parent)));
     }
     known.extend(replies.into_iter().flat_map(|(_, reply)| reply.unwrap_or_default()));
-    known
+    (known, is_complete)
 }
 
 fn parents_first(members: &BTreeMap<Pid, Pid>) -> Vec<Pid> {

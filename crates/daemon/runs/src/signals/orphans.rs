@@ -116,6 +116,7 @@ pub fn announce(signals: &Signals, reaper: Pid) -> bool {
         pid,
         place: task(host).map(|it| (it.group, it.session)),
         is_surrogate: signals.tasks.hidden.is_surrogate(pid),
+        users: signals.tasks.proc.users(pid).ok().flatten(),
     });
     let mut orphans = Vec::from_iter(listed);
     let absent_leaders = absent_leaders(signals, &orphans);
@@ -123,6 +124,7 @@ pub fn announce(signals: &Signals, reaper: Pid) -> bool {
         pid,
         place: None,
         is_surrogate: false,
+        users: None,
     }));
     // Leaders come first, so that their members can join them.
     orphans.sort_by_key(|it| it.place.map(|(group, session)| (session != it.pid, group != it.pid)));

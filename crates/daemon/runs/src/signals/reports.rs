@@ -13,7 +13,7 @@ use dunlin_nest::NestEvent;
 use dunlin_nest::tasks::task;
 use dunlin_peers::Reached;
 use dunlin_proto::control::{ExitStatus, FailureKind};
-use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::ids::{LAST_OWN_PID, Pid, Slot};
 use dunlin_proto::peer::{Caller, Change};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::siginfo::{self, SigInfo};
@@ -99,9 +99,12 @@ fn signal(signals: &Arc<Signals>, pid: Pid, info: &SigInfo) {
     if of_terminal && !groups::follows_terminal(signals, pid) {
         return;
     }
-    if signal != number::CONT {
+    // SIGTTIN and SIGTTOU concern only the node of the process that has caused them.
+    let is_sentry = pid.0 <= LAST_OWN_PID && of_terminal;
+    if signal != number::CONT || is_sentry {
         // Only the leader of a session gets a SIGHUP of the kernel without its group.
-        let is_to_group = code == SI_KERNEL && (signal == number::HUP || number::OF_KEYS.contains(&signal));
+        let is_to_group =
+            code == SI_KERNEL && (is_sentry || signal == number::HUP || number::OF_KEYS.contains(&signal));
         let Some(Some((receivers, listed))) = is_to_group.then(|| groups::receivers_of_terminal(signals, pid, signal))
         else {
             return pass_on(signals, pid, signal, Some(info), None);
@@ -170,6 +173,10 @@ fn pass_on(signals: &Arc<Signals>, pid: Pid, signal: i32, info: Option<&SigInfo>
 }
 
 fn send_or_log(signals: &Signals, pid: Pid, sent: Sent<'_>) {
+    // A sentry has no process.
+    if pid.0 <= LAST_OWN_PID {
+        return;
+    }
     let Sent { signal, sequence, .. } = sent;
     tracing::debug!(%pid, signal, ?sequence, "passing on what a surrogate was sent");
     match newcomers::send_to_member(signals, pid, sent) {

@@ -10,6 +10,7 @@ use dunlin_sys::siginfo::{self, SigInfo};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
+const SI_QUEUE: i32 = -1;
 /// Above this number, the pairs of the lowest senders are dropped. Senders that end unwatched, or move away, leave theirs.
 const MAX_PAIRS: usize = 4096;
 
@@ -27,9 +28,11 @@ impl Senders {
         pairs.insert((sender, surrogate));
     }
 
-    /// Records the sender of a signal that a surrogate reports, if the kernel vouches for it. The filter does not show all.
+    /// Records the sender of a signal that a surrogate reports. The filter does not show all.
+    ///
+    /// The kernel does not check the sender that sigqueue(3) names. A false one only delays the news of that process's end.
     pub fn add_reported(&self, surrogate: Pid, info: &SigInfo) {
-        if [SI_USER, SI_TKILL].contains(&siginfo::code(info)) && siginfo::pid(info) > LAST_OWN_PID {
+        if [SI_USER, SI_QUEUE, SI_TKILL].contains(&siginfo::code(info)) && siginfo::pid(info) > LAST_OWN_PID {
             self.add(Pid(siginfo::pid(info)), surrogate);
         }
     }

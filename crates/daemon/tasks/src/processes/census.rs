@@ -1,31 +1,14 @@
 //! Lists the processes of the nest for a move. It opens no file of a process that has nothing to do with the move.
 
-use super::{NestProc, neighbours};
 use dunlin_nest::Nest;
-use dunlin_nest::tasks::{Task, children_of, task};
+use dunlin_nest::tasks::{self, Task, children_of, task};
 use dunlin_proto::ids::Pid;
-use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::{inspect, namespace};
+use dunlin_sys::inspect;
 use std::collections::HashMap;
-use std::fs::File;
-use std::os::fd::AsFd;
 
 /// All processes but init, in no order: their PIDs on the machine and in the nest.
 pub fn all(nest: &Nest) -> Vec<(i32, Pid)> {
-    translated(nest).unwrap_or_else(|| neighbours(nest))
-}
-
-fn translated(nest: &Nest) -> Option<Vec<(i32, Pid)>> {
-    let namespace = File::open(ProcDir::process(nest.init_pid()).path("ns/pid")).ok()?;
-    let pids = NestProc::open(nest.root()).ok()?.pids().ok()?;
-    let mut all = Vec::with_capacity(pids.len());
-    for pid in pids.into_iter().filter(|pid| pid.0 > 1) {
-        match namespace::outer_pid(namespace.as_fd(), pid.0) {
-            Err(error) if error.0 == rustix::io::Errno::SRCH.raw_os_error() => {}
-            host => all.push((host.ok()?, pid)),
-        }
-    }
-    Some(all)
+    tasks::all(nest.root(), nest.init_pid())
 }
 
 /// The processes that `is_first` picks, and all that are connected with those as parents, children or members of a session.

@@ -9,6 +9,7 @@
 //! - [`forked`] gives them the memory that the processes of a tree share.
 //! - [`namespaces`] clears the surrogates that a container has left behind.
 //! - [`orphans`] gives a subreaper the children that it has got on other nodes.
+//! - [`sentries`] lets a terminal's signals reach a group that has no surrogate here.
 //! - [`regroup`], [`replace`], [`terminal`] and [`end`] change and end existing surrogates.
 
 mod children;
@@ -22,12 +23,13 @@ mod owned_pids;
 mod regroup;
 mod relatives;
 mod replace;
-mod successors;
+mod sentries;
 mod terminal;
 
 pub use children::ArrivingTree;
 pub use orphans::Orphan;
 pub use relatives::KnownRelatives;
+pub use sentries::is_sentry;
 
 use crate::surrogates::registry::{HiddenKind, HiddenTasks};
 use dunlin_nest::Nest;
@@ -62,7 +64,7 @@ pub struct Surrogates {
     boot: u64,
     /// Held while one of the low PIDs is taken.
     low_pids: Mutex<()>,
-    successors: successors::Successors,
+    sentries: sentries::Sentries,
     /// Fires when a surrogate may have become a subreaper, or such a one may have got a descendant.
     pub may_adopt: timers::Trigger,
 }
@@ -85,7 +87,7 @@ impl Surrogates {
             installer,
             boot,
             low_pids: Mutex::default(),
-            successors: Default::default(),
+            sentries: Default::default(),
             may_adopt: Default::default(),
         }
     }
@@ -160,6 +162,7 @@ impl Surrogates {
                 relative.pid
             )));
         }
+        self.provide_sentries(relative.pid, sentries::Ceasing::BecomesProcess);
         Ok(ArrivalTask { host, was_surrogate })
     }
 

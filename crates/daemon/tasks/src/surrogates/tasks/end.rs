@@ -3,9 +3,9 @@
 use crate::surrogates::job_control::kill;
 use crate::surrogates::registry::HiddenKind;
 use crate::surrogates::tasks::core_flag::RLIMIT_CORE;
+use crate::surrogates::tasks::sentries::Ceasing;
 use crate::surrogates::tasks::{INIT, POLL, Surrogates, TASK_TIMEOUT, other};
 use dunlin_nest::tasks::{children_of, is_inner_init, task};
-use dunlin_peers::failure::log;
 use dunlin_peers::timers;
 use dunlin_process::tracee::borrowed::Borrowed;
 use dunlin_process::tracee::fatal::{die_by, die_by_fault, fault_for};
@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 
 /// The longest time that the preparation of a move may take.
 const LONGEST_MOVE: Duration = Duration::from_secs(1800);
-/// How long the end of a surrogate waits for that of its keepers. A peer waits longer for the answer.
+const KEEPERS_LOOK_EVERY: Duration = Duration::from_millis(5);
+/// How long a caller that has other work waits for the end of a surrogate's keepers.
 const KEEPERS_END_WITHIN: Duration = Duration::from_secs(4);
 /// The exit code of a process whose status is lost. Its parent must not take that for success.
 const UNKNOWN_CODE: i32 = 255;
@@ -31,29 +32,32 @@ impl Surrogates {
     /// still turning the surrogate into the process, this waits until that has failed, because a task can have only one
     /// tracer.
     pub fn end(&self, pid: Pid, status: ExitStatus) -> io::Result<()> {
-        log("keeping a surrogate in a foreground group", self.make_successor(pid));
-        self.await_keepers(pid)?;
+        timers::wait_until(KEEPERS_END_WITHIN, POLL, || !self.would_bequeath_keeper(pid));
+        self.provide_sentries(pid, Ceasing::Ends);
         let (end, pause) = (|| self.end_now(pid, status), Duration::from_millis(2));
         timers::retry(LONGEST_MOVE, pause, end, |ended| ended.as_ref().is_err_and(is_traced))
     }
 
-    /// Lets a surrogate reap its keepers, if a subreaper would inherit them and see their ends. The end of the process has
-    /// released their images, unless its children still need pages.
-    fn await_keepers(&self, pid: Pid) -> io::Result<()> {
-        let has_keeper = |host: i32| {
-            children_of(host)
-                .iter()
-                .any(|it| self.hidden.kind(it.0) == Some(HiddenKind::Keeper))
-        };
-        let Some(host) = self.nest.host_pid(pid)?.filter(|host| has_keeper(*host)) else {
-            return Ok(());
-        };
-        let reapers = self.nest.reapers()?;
+    /// Like [`Surrogates::end`], but waits for as long as a subreaper [would inherit a keeper](Self::would_bequeath_keeper).
+    pub fn end_after_keepers(&self, pid: Pid, status: ExitStatus) -> io::Result<()> {
+        timers::wait_until(LONGEST_MOVE, KEEPERS_LOOK_EVERY, || !self.would_bequeath_keeper(pid));
+        self.end(pid, status)
+    }
+
+    /// Whether a subreaper would inherit a keeper from this surrogate, and take it for a child. The end of the process has
+    /// released its images, unless its children still need pages.
+    pub fn would_bequeath_keeper(&self, pid: Pid) -> bool {
+        let is_keeper = |child: &(Pid, i32)| self.hidden.kind(child.0) == Some(HiddenKind::Keeper);
+        let host = self.nest.host_pid(pid).ok().flatten();
+        host.is_some_and(|host| children_of(host).iter().any(is_keeper) && !self.reapers_above(host).is_empty())
+    }
+
+    /// The subreapers among the ancestors of a task, and their surrogates. The nearest comes first.
+    pub(super) fn reapers_above(&self, host: i32) -> Vec<Pid> {
+        let reapers = self.nest.reapers().unwrap_or_default();
         let ancestors = std::iter::successors(task(host), |it| task(it.parent_host)).map(|it| it.parent);
-        if ancestors.take_while(|it| *it != INIT).any(|it| reapers.contains(&it)) {
-            timers::wait_until(KEEPERS_END_WITHIN, POLL, || !has_keeper(host));
-        }
-        Ok(())
+        let ancestors = ancestors.take_while(|it| *it != INIT);
+        ancestors.filter(|it| reapers.contains(it)).collect()
     }
 
     fn end_now(&self, pid: Pid, status: ExitStatus) -> io::Result<()> {

@@ -13,7 +13,7 @@ use std::io;
 
 /// How many surrogates try to make that of an orphan. Each may end meanwhile.
 const MAX_HELPERS: usize = 3;
-pub(super) const NAME: &[u8] = b"dunlin-relative";
+const NAME: &[u8] = b"dunlin-relative";
 
 /// A child of a subreaper's surrogate.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -24,6 +24,9 @@ pub struct Orphan {
     pub place: Option<(Pid, Pid)>,
     /// Whether it is a surrogate itself, whose process may have ended long ago.
     pub is_surrogate: bool,
+    /// Its real and its saved user, who may signal it.
+    #[serde(default)]
+    pub users: Option<(u32, u32)>,
 }
 
 impl Surrogates {
@@ -78,7 +81,7 @@ impl Surrogates {
             tasks.get(&maker).is_some_and(|it| it.session == session)
                 || maker != reaper && leaders.first().is_some_and(|it| it.0 == session)
         };
-        let mut makers = self.helpers_of(reaper)?;
+        let mut makers = self.helpers_of(reaper, orphan)?;
         makers.sort_by_key(|maker| !has_session(*maker));
         makers.truncate(MAX_HELPERS);
         // The subreaper makes no leader, because it would see the end of that child.
@@ -132,23 +135,28 @@ impl Surrogates {
         self.make_by(maker, orphan.pid, options, NAME).map(drop)
     }
 
-    /// The surrogates whose orphans this subreaper would get, the nearest first. They must be of its user, because whoever may
-    /// signal a surrogate may signal its process.
-    fn helpers_of(&self, reaper: i32) -> io::Result<Vec<i32>> {
+    /// The surrogates whose orphans this subreaper would get, the nearest first. They must be of its user, of the orphan's
+    /// or of root, because whoever may signal a surrogate may signal its process. An orphan that has ended takes any.
+    fn helpers_of(&self, reaper: i32, orphan: Orphan) -> io::Result<Vec<i32>> {
         let owner = |host| {
             let status = ProcDir::process(host).status().ok()?;
             status.inner_ids().is_none().then_some(status.uids)
         };
         let (own, others) = (owner(reaper), self.nest.reapers()?);
+        let may_signal = |user: &u32| {
+            *user == 0 || orphan.place.is_none() || orphan.users.is_some_and(|it| [it.0, it.1].contains(user))
+        };
+        let is_fit = |users: [u32; 4]| Some(users) == own || [users[0], users[2]].iter().all(may_signal);
         let (mut queue, mut helpers) = (VecDeque::from([reaper]), Vec::new());
         while let Some(parent) = queue.pop_front() {
             for (pid, host) in children_of(parent).into_iter().filter(|it| !others.contains(&it.0)) {
                 queue.push_back(host);
-                let stands = matches!(
-                    self.hidden.acts_as(pid),
-                    Some(HiddenKind::Departed | HiddenKind::Relative)
-                );
-                if stands && surrogate::is_one(host) && can_clone(host) && own.is_some() && owner(host) == own {
+                if self.stands(pid)
+                    && surrogate::is_one(host)
+                    && can_clone(host)
+                    && own.is_some()
+                    && owner(host).is_some_and(is_fit)
+                {
                     helpers.push(host);
                 }
             }

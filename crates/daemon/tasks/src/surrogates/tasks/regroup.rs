@@ -1,5 +1,6 @@
 //! Lets a process or its surrogate enter a process group, which may have no member on this node yet.
 
+use super::sentries::Ceasing;
 use super::{KnownRelatives, Surrogates, inject, succeeded};
 use dunlin_nest::tasks::task;
 use dunlin_process::image::Relative;
@@ -15,6 +16,7 @@ impl Surrogates {
         if now.group == group {
             return Ok(());
         }
+        self.provide_sentries(pid, Ceasing::LeavesGroup);
         let mut relatives = KnownRelatives::default();
         relatives.add(leaders);
         let entered = match group == pid {
@@ -36,7 +38,10 @@ impl Surrogates {
     pub fn begin_session(&self, (pid, host): (Pid, i32)) -> io::Result<()> {
         match task(host).ok_or(io::ErrorKind::NotFound)?.session == pid {
             true => Ok(()),
-            false => self.call_in(host, nr::SETSID, [0; 6]),
+            false => {
+                self.provide_sentries(pid, Ceasing::LeavesGroup);
+                self.call_in(host, nr::SETSID, [0; 6])
+            }
         }
     }
 

@@ -285,7 +285,7 @@ impl Surrogates {
     }
 
     /// Makes a surrogate that only makes others. It gets one of the low PIDs that every nest has for itself.
-    fn make_temporary(
+    pub(super) fn make_temporary(
         &self,
         relatives: &mut KnownRelatives,
         make: impl FnOnce(Pid) -> io::Result<i32>,
