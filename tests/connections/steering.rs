@@ -79,6 +79,24 @@ fn a_server_returns_to_a_rebooted_node_before_its_client() {
 }
 
 #[test]
+fn a_rebooted_node_learns_the_old_ports_of_a_node_that_always_has_news() {
+    let (lab, _workshop, mut server, mut client) = pair("conn-news");
+    does(
+        &mut server,
+        &[
+            "import threading; opens = lambda port: socket.create_server(('', port)).close() or time.sleep(0.1)",
+            "_ = threading.Thread(target=lambda: any(map(opens, range(10000, 20000))), daemon=True).start()",
+        ],
+    );
+    must(&lab, &["drain", "n2"]);
+    must(&lab, &["lab", "off", "n2"]);
+    must(&lab, &["lab", "on", "n2"]);
+    must(&lab, &["drain", "n2", "--undo"]);
+    lab.move_process(client.pid, "n2");
+    connect(&mut server, &mut client, 0);
+}
+
+#[test]
 fn late_news_of_an_ended_connection_does_not_mislead_the_next() {
     let (lab, _workshop, mut server, mut client) = pair("conn-late");
     lab.move_process(client.pid, "n3");

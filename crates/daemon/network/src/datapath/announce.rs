@@ -96,6 +96,7 @@ pub fn follow_members(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()>
             has_recalled: false,
             has_failed: false,
             told_at: None,
+            listed_at: None,
         };
         let timer = Timer::new("socket news").woken_by(&inner.news.queued);
         timer.start(peers, move |peers| teller.step(peers))?;
@@ -123,7 +124,7 @@ impl Datapath {
     }
 }
 
-/// Sends news to a peer until it has left the cluster. Without news, it repeats the list of open ports and private addresses.
+/// Sends news to a peer until it has left the cluster. In between, it repeats the list of open ports and private addresses.
 struct Teller {
     inner: Arc<super::Inner>,
     peer: Slot,
@@ -131,6 +132,8 @@ struct Teller {
     /// Whether the last attempt has failed, and when it ended.
     has_failed: bool,
     told_at: Option<Instant>,
+    /// When the peer has last got the whole list. Other news must not put the next one off.
+    listed_at: Option<Instant>,
 }
 
 impl Teller {
@@ -139,10 +142,14 @@ impl Teller {
             let Some(is_empty) = self.inner.news.board().queues.get(&self.peer).map(VecDeque::is_empty) else {
                 return Next::Never;
             };
-            let since = self.told_at.map_or(Duration::MAX, |at| at.elapsed());
+            if self.inner.news.board().lack_list.remove(&self.peer) {
+                self.listed_at = None;
+            }
+            let [since, unlisted] =
+                [self.told_at, self.listed_at].map(|at| at.map_or(Duration::MAX, |at| at.elapsed()));
             match self.has_failed {
                 true if since < RETRY_AFTER => return Next::After(RETRY_AFTER - since),
-                false if is_empty && since < REPEAT_EVERY / 2 => return Next::Within(REPEAT_EVERY - since),
+                false if is_empty && unlisted < REPEAT_EVERY / 2 => return Next::Within(REPEAT_EVERY - unlisted),
                 true | false => {}
             }
             self.has_failed = !self.tell(peers);
@@ -154,7 +161,7 @@ impl Teller {
     }
 
     /// Sends one message. Returns whether the peer has answered.
-    fn tell(&self, peers: &Peers) -> bool {
+    fn tell(&mut self, peers: &Peers) -> bool {
         let (inner, peer) = (&self.inner, self.peer);
         let Some(queued) = inner.news.next(peer) else {
             return false;
@@ -164,6 +171,7 @@ impl Teller {
             let ports = inner.news.board().ports.clone().into_iter().take(MAX_TOLD);
             news.extend(ports.map(|(endpoint, Open { epoch, .. })| SocketNews::At { endpoint, node, epoch }));
             news.extend(inner.news_of_private());
+            self.listed_at = Some(Instant::now());
         }
         let mac = inner.mac();
         match peers.ask(peer, &SocketUpdate { mac, news }) {
@@ -176,6 +184,7 @@ impl Teller {
                 );
             }
             Err(_) => {
+                self.listed_at = None;
                 inner.news.put_back(peer, queued);
                 inner.news.delivered(peer, false);
                 return false;

@@ -36,6 +36,8 @@ pub(super) struct Board {
     pub(super) arriving: BTreeMap<Endpoint, Instant>,
     /// Peers to which news is being sent.
     pub(super) sending: BTreeSet<Slot>,
+    /// Peers that have asked for the whole list.
+    pub(super) lack_list: BTreeSet<Slot>,
     /// Peers that do not answer.
     pub(super) away: BTreeSet<Slot>,
 }
@@ -75,6 +77,12 @@ impl News {
         if !news.is_empty() {
             self.queued.fire();
         }
+    }
+
+    /// Has a peer get the whole list at once.
+    pub(super) fn repeat_list(&self, peer: Slot) {
+        self.board().lack_list.insert(peer);
+        self.queued.fire();
     }
 
     /// Notes that sockets with these endpoints are arriving. Their old node tells the peers, so this node does not.

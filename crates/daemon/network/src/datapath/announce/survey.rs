@@ -32,7 +32,7 @@ struct FindConnections {
 
 request!(FindConnections, "find connections", Vec<Option<bool>>);
 
-/// Asks a node to tell again of the connections that have moved to it.
+/// Asks a node to tell again of its ports, and of the connections that have moved to it.
 #[derive(Debug, Serialize, Deserialize)]
 struct RetellConnections;
 
@@ -53,6 +53,7 @@ pub(super) fn serve_peers(inner: &Arc<Inner>, handlers: &mut RequestHandlers) {
                 "the node has not heard of that member yet",
             )));
         }
+        inner.news.repeat_list(from);
         let here = inner
             .surveyed()
             .and_then(|all| arrivals(inner, &all))
