@@ -198,24 +198,32 @@ fn locks_and_offsets_are_not_split_silently() {
 }
 
 #[test]
-fn an_offset_that_a_move_has_parted_cannot_be_used() {
+fn only_the_first_user_of_an_offset_that_a_move_has_parted_keeps_it() {
     let (lab, workshop) = set_up("shm-parted");
     let mut parent = sharer(&lab, "n1", &workshop, "parent");
     run(
         &mut parent,
-        "fd = shm_open('/f', os.O_RDWR | os.O_CREAT); os.pwrite(fd, b'abc', 0); m = mapped(os.dup(fd))",
+        "fd = shm_open('/f', os.O_RDWR | os.O_CREAT); os.pwrite(fd, b'abcdef', 0); m = mapped(os.dup(fd))",
     );
+    run(&mut parent, "kept = shm_open('/f', os.O_RDWR)");
     let mut child = parent.fork("child");
     let pids = [parent.pid, child.pid];
+    let mut letters = "abcdef".chars();
+    // The child is first with one descriptor, and the parent with the other.
     let mut check = || {
-        for agent in [&mut parent, &mut child] {
-            for call in ["os.read(fd, 1)", "os.write(fd, b'x')"] {
-                assert!(agent.ask(call).contains("Illegal seek"), "{call} in {}", agent.pid);
+        let next = format!("b'{}'", letters.next().unwrap());
+        assert_eq!(child.ask("os.read(fd, 1)"), next);
+        assert_eq!(parent.ask("os.lseek(kept, 0, 0), os.read(kept, 2)"), "(0, b'ab')");
+        for (agent, fd) in [(&mut parent, "fd"), (&mut child, "kept")] {
+            for call in [format!("os.read({fd}, 1)"), format!("os.write({fd}, b'x')")] {
+                assert!(agent.ask(&call).contains("Illegal seek"), "{call} in {}", agent.pid);
             }
-            assert_eq!(agent.ask("os.pwrite(fd, b'B', 1), os.pread(fd, 9, 0)"), "(1, b'aBc')");
-            assert_eq!(agent.ask("open('/dev/shm/f').read()"), "'aBc'");
+            let positioned = format!("os.pwrite({fd}, b'b', 1), os.pread({fd}, 9, 0)");
+            assert_eq!(agent.ask(&positioned), "(1, b'abcdef')");
         }
     };
+    // The first use comes after a second move.
+    lab.move_process(pids[1], "n3");
     for node in ["n2", "n3", "n1"] {
         lab.move_process(pids[1], node);
         check();

@@ -57,6 +57,15 @@ pub fn ask_words(fd: BorrowedFd<'_>, request: u32) -> Result<[u64; 3], Errno> {
     Ok(words)
 }
 
+/// Makes an ioctl(2) that takes three words, as `_IOW` encodes it. Errors: EINVAL for any other request.
+pub fn tell_words(fd: BorrowedFd<'_>, request: u32, words: [u64; 3]) -> Result<(), Errno> {
+    if request >> 16 != 0x4000 | size_of_val(&words) as u32 {
+        return Err(Errno(libc::EINVAL));
+    }
+    // SAFETY: the request says that the kernel reads as many bytes as `words` has, and writes none.
+    check(unsafe { libc::ioctl(fd.as_raw_fd(), request.into(), words.as_ptr()) }.into()).map(drop)
+}
+
 /// Chooses the number of the next watch of an inotify instance.
 pub fn set_next_watch(fd: BorrowedFd<'_>, number: i32) -> Result<(), Errno> {
     const INOTIFY_IOC_SETNEXTWD: libc::Ioctl = 0x4004_4900;

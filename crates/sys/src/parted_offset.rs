@@ -1,26 +1,49 @@
 //! Descriptions in /dev/shm whose offset a move has *parted*: processes have shared it, and each node now has its own.
 //!
-//! The shm service fails their calls that would use the offset. See docs/design/shm.md.
+//! The first of them that uses its offset keeps it. The shm service fails such calls of the others. See docs/design/shm.md.
 
-use crate::fdcalls::ask_words;
+use crate::fdcalls::{ask_words, tell_words};
 use crate::nr;
+use serde::{Deserialize, Serialize};
 use std::os::fd::{AsFd, BorrowedFd};
 
-/// The ioctl(2) whose first word tells whether a description is parted.
+/// The ioctl(2) that returns the [words](OffsetTicket::words) of a description.
 pub const TELL: u32 = 0x8018_d110;
-/// The ioctl(2) that makes it so, for good.
-pub const PART: u32 = 0x8018_d111;
+/// The ioctl(2) that sets them. Only root may make it.
+pub const PART: u32 = 0x4018_d111;
 
-/// Whether a description in /dev/shm is parted. A tmpfs and the service of release 0.2.0 have no such ones.
-pub fn is_parted(file: BorrowedFd<'_>) -> bool {
-    ask_words(file, TELL).is_ok_and(|words| words[0] != 0)
+/// What all descriptions of one parted offset have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OffsetTicket {
+    /// The slot of the node that knows whether one of them has used it.
+    pub node: u16,
+    /// A random number.
+    pub number: u64,
+}
+
+impl OffsetTicket {
+    /// Its form in an ioctl(2). A description that is not parted has zeros.
+    pub fn words(self) -> [u64; 3] {
+        [1, self.node.into(), self.number]
+    }
+
+    /// The reverse of that.
+    pub fn from_words([is_parted, node, number]: [u64; 3]) -> Option<OffsetTicket> {
+        let node = node.try_into().ok().filter(|_| is_parted != 0)?;
+        Some(OffsetTicket { node, number })
+    }
+}
+
+/// `None` unless a description in /dev/shm is parted. A tmpfs and the service of release 0.2.0 have no such ones.
+pub fn ticket_of(file: BorrowedFd<'_>) -> Option<OffsetTicket> {
+    OffsetTicket::from_words(ask_words(file, TELL).ok()?)
 }
 
 /// Parts a description in /dev/shm, if its file system knows that.
-pub fn part(file: impl AsFd) -> std::io::Result<()> {
-    match ask_words(file.as_fd(), PART) {
+pub fn part(file: impl AsFd, ticket: OffsetTicket) -> std::io::Result<()> {
+    match tell_words(file.as_fd(), PART, ticket.words()) {
         Err(error) if error.0 != libc::ENOTTY => Err(error.into()),
-        Ok(_) | Err(_) => Ok(()),
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 

@@ -79,8 +79,12 @@ pub fn read(
                 match kind {
                     Ok(kind) => files.descriptions.push(Description {
                         key,
-                        was_parted: matches!(kind, DescriptionKind::Nameless(_))
-                            && descriptors::segment_file::was_parted(&look)?,
+                        parted: match kind {
+                            DescriptionKind::Nameless(_) | DescriptionKind::Segment(_) => {
+                                descriptors::segment_file::parted(&look)?
+                            }
+                            _ => None,
+                        },
                         kind,
                         flags: glimpse.info.flags & !O_CLOEXEC,
                         position: glimpse.info.position,

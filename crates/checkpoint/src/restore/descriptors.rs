@@ -379,7 +379,7 @@ fn change(blank: &Blank, before: &Description, now: &Description, kit: &mut Kit<
     /// The flags that fcntl(2) can change.
     const SETTABLE: u32 = 0o2000 | 0o4000 | 0o40_000 | 0o1_000_000 | 0o20_000;
     let pid = blank.tracee.pid;
-    if (before.flags ^ now.flags) & !(SETTABLE | O_LARGEFILE) != 0 {
+    if (before.flags ^ now.flags) & !(SETTABLE | O_LARGEFILE) != 0 || before.parted != now.parted {
         return Ok(false);
     }
     let Some(fd) = kit.common.descriptions.get(&now.key) else {
@@ -402,8 +402,8 @@ fn make(blank: &Blank, description: &Description, kit: &mut Kit<'_>) -> Result<R
     if let Ok(fd) = &made {
         let set = description.kind.set_offset(fd, description.position);
         set.during(blank.tracee.pid, "setting offsets")?;
-        if description.was_parted {
-            dunlin_sys::parted_offset::part(fd).during(blank.tracee.pid, "parting an offset")?;
+        if let Some(ticket) = description.parted {
+            dunlin_sys::parted_offset::part(fd, ticket).during(blank.tracee.pid, "parting an offset")?;
         }
     }
     Ok(made)

@@ -93,6 +93,7 @@ pub struct SharedMemory {
     /// Held while the processes of a segment are attached or detached.
     adopting: Turns<Memory>,
     upkeep: Trigger,
+    tickets: served::Tickets,
 }
 
 /// What the engine needs of this daemon.
@@ -188,6 +189,7 @@ impl SharedMemory {
             gate,
             adopting: Turns::new(),
             upkeep: Trigger::default(),
+            tickets: Default::default(),
         }))
     }
 

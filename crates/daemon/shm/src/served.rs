@@ -3,9 +3,11 @@
 mod content;
 mod entries;
 mod locks;
+mod offsets;
 mod opening;
 
 pub use content::{GrowSegment, SetExtent};
+pub(crate) use offsets::Tickets;
 
 use super::records::Stage;
 use super::union::{NameLock, Silence, Subject, Union};
@@ -43,6 +45,7 @@ struct Served<'a> {
 pub(super) fn serve_peers(sharing: &Arc<SharedMemory>, handlers: &mut RequestHandlers) {
     content::serve_peers(sharing, handlers);
     locks::serve_peers(sharing, handlers);
+    offsets::serve_peers(sharing, handlers);
 }
 
 /// Starts the thread that takes the calls. The table must be complete.
@@ -100,6 +103,7 @@ impl<'a> Served<'a> {
                 return self.read(self.file(&file)?, offset, length).map(ShmAnswer::Bytes);
             }
             ShmCall::TestLock(file, wanted) => return self.test_lock(&self.file(&file)?, wanted),
+            ShmCall::TakeOffset(ticket) => return self.take_offset(ticket),
             ShmCall::Monopolize => return self.union.monopolize(self.line).map(ShmAnswer::Entries),
             ShmCall::Reserve(name) => self.reserve(&name).map(|reserved| *claim = reserved),
             ShmCall::Remove(name, is_directory) => self.remove(&name, is_directory),

@@ -2,6 +2,7 @@
 
 use crate::wire::{AttributeChange, FileTime, MAX_DATA};
 use dunlin_proto::ids::Slot;
+use dunlin_sys::parted_offset::OffsetTicket;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -160,6 +161,8 @@ pub enum ShmCall {
     /// Asks for the right to make names in the root without asking. The answer has the names that other nodes have there.
     /// The right lasts until either side closes the connection.
     Monopolize,
+    /// Asks for a parted offset. Fails with ESPIPE if another description may have used it.
+    TakeOffset(OffsetTicket),
 }
 
 /// The daemon's answer.

@@ -11,7 +11,7 @@ use dunlin_files::shm::service::NEEDED;
 use dunlin_files::shm::wire::{ContentChange, EntryEdit};
 use dunlin_files::wire::{AttributeChange, EntryName, MAX_DATA, NodeAttributes, ROOT};
 use dunlin_sys::description_locks::served::IDENTIFY;
-use dunlin_sys::parted_offset;
+use dunlin_sys::parted_offset::{self, OffsetTicket};
 use fuser::{
     BsdFileFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, KernelConfig, LockOwner, OpenFlags, Owner,
     RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
@@ -454,25 +454,27 @@ impl Filesystem for Kernel {
 
     fn ioctl(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         handle: FileHandle,
         _: fuser::IoctlFlags,
         command: u32,
-        _: &[u8],
+        given: &[u8],
         _: u32,
         reply: fuser::ReplyIoctl,
     ) {
-        let word = match command {
-            IDENTIFY => handle.0,
-            parted_offset::TELL => self.0.is_parted(handle.0).into(),
-            parted_offset::PART => {
-                self.0.part(handle.0);
-                0
+        let words = match command {
+            IDENTIFY => [handle.0, 0, 0],
+            parted_offset::TELL => self.0.parted(handle.0).map_or([0; 3], OffsetTicket::words),
+            parted_offset::PART if request.uid() == Some(0) => {
+                let word = |at: usize| given.as_chunks().0.get(at).map_or(0, |it| u64::from_ne_bytes(*it));
+                self.0
+                    .set_parted(handle.0, OffsetTicket::from_words([0, 1, 2].map(word)));
+                return reply.ioctl(0, &[]);
             }
             _ => return reply.error(failed(Errno::NOTTY)),
         };
-        reply.ioctl(0, &[word, 0, 0].map(u64::to_ne_bytes).concat());
+        reply.ioctl(0, &words.map(u64::to_ne_bytes).concat());
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {

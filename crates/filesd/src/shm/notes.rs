@@ -6,6 +6,7 @@
 use dunlin_files::shm::wire::{ShmLock, StoreHandle};
 use dunlin_proto::form;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::parted_offset::OffsetTicket;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::fs::File;
@@ -36,7 +37,7 @@ pub(super) struct Opening {
     pub backing: u32,
     pub user: u32,
     /// See [`dunlin_sys::parted_offset`].
-    pub is_parted: bool,
+    pub parted: Option<OffsetTicket>,
 }
 
 /// The last append to a private file. It is noted before it is written.

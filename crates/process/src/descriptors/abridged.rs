@@ -90,7 +90,7 @@ mod tests {
                 flags: 0,
                 position,
                 owner: None,
-                was_parted: false,
+                parted: None,
                 locks: Vec::new(),
             });
         }

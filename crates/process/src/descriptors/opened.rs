@@ -86,7 +86,7 @@ fn describe((pid, host): (Pid, i32), entry: &TableEntry, files: &NestFiles<'_>, 
             flags: (flags - OFlags::CLOEXEC).bits(),
             position: entry.position,
             owner: None,
-            was_parted: false,
+            parted: None,
             locks: Vec::new(),
         },
     })

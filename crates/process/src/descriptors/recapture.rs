@@ -159,7 +159,7 @@ impl Frozen for Recapture<'_> {
             flags: glimpse.info.flags & !O_CLOEXEC,
             position: glimpse.info.position,
             owner: None,
-            was_parted: false,
+            parted: None,
             locks: Vec::new(),
         };
         self.found.push((description, glimpse));

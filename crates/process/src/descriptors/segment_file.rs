@@ -8,7 +8,7 @@ use crate::hint::Hint;
 use crate::memory::shared::{self, Memory};
 use crate::obstacle::{obstacle, passing};
 use dunlin_proto::ids::{SegmentId, Slot};
-use dunlin_sys::parted_offset;
+use dunlin_sys::parted_offset::{self, OffsetTicket};
 use rustix::fs::{OFlags, SeekFrom, fstatfs, seek};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -21,7 +21,7 @@ pub struct SegmentFile {
     pub segment: SegmentId,
     /// The node that manages it.
     pub manager: Slot,
-    /// Whether this move or an earlier one [parts its offset](parted_offset).
+    /// Whether this move [parts its offset](parted_offset).
     #[serde(default)]
     pub is_parted: bool,
 }
@@ -31,9 +31,10 @@ fn is_served(file: impl AsFd) -> bool {
     fstatfs(file).is_ok_and(|it| it.f_type != TMPFS_MAGIC)
 }
 
-/// Whether an earlier move has parted the offset of a description.
-pub fn was_parted(look: &Look<'_>) -> io::Result<bool> {
-    Ok(look.target().starts_with(SHM) && parted_offset::is_parted(look.handle()?))
+/// `None` unless an earlier move has parted the offset of a description.
+pub fn parted(look: &Look<'_>) -> io::Result<Option<OffsetTicket>> {
+    let file = look.target().starts_with(SHM).then(|| look.handle()).transpose()?;
+    Ok(file.and_then(parted_offset::ticket_of))
 }
 
 fn memory_of(look: &Look<'_>) -> io::Result<Memory> {
@@ -65,9 +66,9 @@ impl Kind for SegmentFile {
         // Each node has an offset of its own. Appends do not use it, nor does a descriptor that is kept for its mapping.
         let appends = OFlags::from_bits_retain(info.flags).contains(OFlags::WRONLY | OFlags::APPEND);
         let is_for_mapping = || info.position == 0 && shared::places(look.host).iter().any(|it| it.memory == memory);
-        let mut is_parted = was_parted(look)?;
+        let mut is_parted = false;
         if !appends
-            && !is_parted
+            && parted(look)?.is_none()
             && let Some(refusal) = look.refuse_sharers()?
         {
             if !is_for_mapping() {
@@ -103,10 +104,6 @@ impl Kind for SegmentFile {
             )))),
             Some(file) => {
                 let opened = reopen(file, making.flags - OFlags::LARGEFILE).map_err(io::Error::from);
-                let opened = opened.and_then(|fd| match self.is_parted {
-                    true => parted_offset::part(&fd).map(|()| fd),
-                    false => Ok(fd),
-                });
                 making.during("opening a file in /dev/shm", opened).map(Ok)
             }
         }

@@ -13,6 +13,7 @@ use crate::descriptors::unix::make::{Open, Sockets};
 use crate::files::{FileId, FileRef};
 use crate::tracee::Tracee;
 use dunlin_proto::ids::{Pid, RunId, Slot};
+use dunlin_sys::parted_offset::OffsetTicket;
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -246,9 +247,9 @@ pub struct Description {
     pub owner: Option<(i32, Pid, i32)>,
     /// The locks that belong to this process or to this description.
     pub locks: Vec<FileLock>,
-    /// Whether it is of a file that travels as a copy, and an earlier move has [parted its offset](dunlin_sys::parted_offset).
+    /// Set if an earlier move has [parted its offset](dunlin_sys::parted_offset).
     #[serde(default)]
-    pub was_parted: bool,
+    pub parted: Option<OffsetTicket>,
 }
 
 /// A lock of a file or of a part of it. See fcntl(2) and flock(2).

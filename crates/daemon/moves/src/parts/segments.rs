@@ -18,19 +18,22 @@ use dunlin_process::memory::shared::Memory;
 use dunlin_proto::ids::{MoveId, SegmentId, Slot};
 use dunlin_shm::{Departure, SharedMemory};
 use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::parted_offset;
+use dunlin_sys::parted_offset::{self, OffsetTicket};
 use rustix::fs::OFlags;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-#[derive(Clone)]
 pub(super) struct SegmentsPart(Arc<SharedMemory>);
 
 impl SegmentsPart {
     pub(super) fn new(needs: &Needs) -> SegmentsPart {
         SegmentsPart(needs.segments.clone())
     }
+}
 
+struct Arriving(Arc<SharedMemory>, MoveId);
+
+impl Arriving {
     fn open(&self, segment: SegmentId, manager: Slot, common: &mut Common) -> Result<(), ArrivalError> {
         if let Entry::Vacant(place) = common.memories.entry(segment) {
             place.insert(self.0.open(segment, manager).map_err(ArrivalError::OpenSegment)?);
@@ -54,53 +57,68 @@ impl SegmentsPart {
 }
 
 impl Part for SegmentsPart {
-    fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
-        Box::new(Leaving(self.0.clone(), Departure::new(self.0.clone()), Vec::new()))
+    fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
+        Box::new(Leaving {
+            sharing: self.0.clone(),
+            departure: Departure::new(self.0.clone()),
+            id: plan.move_id,
+            parted: Vec::new(),
+        })
     }
 
-    fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
-        Box::new(self.clone())
+    fn at_destination(&self, id: MoveId) -> Box<dyn DestinationPart> {
+        Box::new(Arriving(self.0.clone(), id))
     }
 }
 
-/// The list has each descriptor whose offset the move parts, after the PID of its process on this machine.
-struct Leaving(Arc<SharedMemory>, Departure, Vec<(i32, i32)>);
+struct Leaving {
+    sharing: Arc<SharedMemory>,
+    departure: Departure,
+    id: MoveId,
+    /// Each descriptor whose offset the move parts, after the PID of its process on this machine.
+    parted: Vec<(i32, i32, OffsetTicket)>,
+}
 
 impl SourcePart for Leaving {
     fn freeze(&mut self, stopped: &[Frozen]) -> Result<(), CaptureError> {
-        if copied(stopped).any(|id| self.0.has(Memory::File(id))) {
+        if copied(stopped).any(|id| self.sharing.has(Memory::File(id))) {
             return Err(CaptureError::Changed(
                 "another node has just opened its file in /dev/shm",
             ));
         }
-        copied(stopped).try_for_each(|id| self.1.hold(id))?;
+        copied(stopped).try_for_each(|id| self.departure.hold(id))?;
         let mut mappings = stopped
             .iter()
             .flat_map(|frozen| mapped(&frozen.source.plan.image.space));
-        mappings.next().map_or(Ok(()), |_| self.0.release_writes())
+        mappings.next().map_or(Ok(()), |_| self.sharing.release_writes())
     }
 
     /// The plans are up to date now.
     fn parked(&mut self, stopped: &[Frozen], _: &mut Captured) -> Result<(), CaptureError> {
-        self.2 = stopped.iter().flat_map(parted).collect();
-        self.1.keep_only(|id| copied(stopped).any(|it| it == id));
-        copied(stopped).try_for_each(|id| self.1.hold(id))
+        for Frozen { source, .. } in stopped {
+            for (number, ticket) in parted(self.id, &source.plan.image.files) {
+                self.sharing.offer_offset(ticket);
+                self.parted.push((source.host, number, ticket));
+            }
+        }
+        self.departure.keep_only(|id| copied(stopped).any(|it| it == id));
+        copied(stopped).try_for_each(|id| self.departure.hold(id))
     }
 
     fn abort(&mut self) {
-        self.1.keep_only(|_| false);
+        self.departure.keep_only(|_| false);
     }
 
     fn leaves(&mut self, host: i32) {
-        for (_, number) in self.2.iter().filter(|it| it.0 == host) {
-            let parted = take_descriptor(host, *number).and_then(parted_offset::part);
+        for (_, number, ticket) in self.parted.iter().filter(|it| it.0 == host) {
+            let parted = take_descriptor(host, *number).and_then(|it| parted_offset::part(it, *ticket));
             log("parting an offset in /dev/shm", parted);
         }
-        self.0.departs(host);
+        self.sharing.departs(host);
     }
 }
 
-impl DestinationPart for SegmentsPart {
+impl DestinationPart for Arriving {
     fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
         for description in &plan.image.files.descriptions {
             if let DescriptionKind::Segment(file) = description.kind
@@ -147,6 +165,16 @@ impl DestinationPart for SegmentsPart {
         }
         Ok(())
     }
+
+    fn loaded(&mut self, blanks: &[Blank]) -> Result<(), ArrivalError> {
+        for blank in blanks {
+            for (number, ticket) in parted(self.1, blank.files()) {
+                let done = take_descriptor(blank.tracee.host, number).and_then(|it| parted_offset::part(it, ticket));
+                done.map_err(during("parting an offset in /dev/shm"))?;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The files that travel as copies.
@@ -157,15 +185,14 @@ fn copied(stopped: &[Frozen]) -> impl Iterator<Item = FileId> {
         .map(|file| file.id)
 }
 
-fn parted(frozen: &Frozen) -> impl Iterator<Item = (i32, i32)> {
-    let files = &frozen.source.plan.image.files;
-    files
-        .table
-        .iter()
-        .filter_map(|it| match files.descriptions[it.description as usize].kind {
-            DescriptionKind::Segment(file) if file.is_parted => Some((frozen.source.host, it.number)),
-            _ => None,
-        })
+/// The descriptors whose offsets a move parts. Both of its nodes find the same ticket for each.
+fn parted(id: MoveId, files: &Files) -> impl Iterator<Item = (i32, OffsetTicket)> {
+    files.table.iter().filter_map(move |it| {
+        let description = &files.descriptions[it.description as usize];
+        let (node, number) = (id.source.0, id.nonce.wrapping_add(description.key));
+        matches!(description.kind, DescriptionKind::Segment(file) if file.is_parted)
+            .then_some((it.number, OffsetTicket { node, number }))
+    })
 }
 
 /// The mappings of segments.

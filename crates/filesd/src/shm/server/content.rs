@@ -9,7 +9,7 @@ use dunlin_files::shm::wire::{ContentChange, EntryEdit, ShmAnswer, ShmCall};
 use dunlin_files::wire::AttributeChange;
 use dunlin_sys::fuse_connection::Backing;
 use dunlin_sys::mutex::lock;
-use dunlin_sys::parted_offset;
+use dunlin_sys::parted_offset::{self, OffsetTicket};
 use rustix::buffer::spare_capacity;
 use rustix::fs::{self, FallocateFlags, FlockOperation, OFlags, SeekFrom};
 use rustix::io::{Errno, Result, pread, pwrite};
@@ -49,7 +49,7 @@ impl Server {
         let all = self.notes.all();
         for note in &all {
             let Note::Opening(opening) = note else { continue };
-            // A service that was killed in `part` has left two notes.
+            // A service that was killed in `set_parted` has left two notes.
             if lock(&self.open).by_handle.contains_key(&opening.handle) {
                 self.notes.remove(note);
                 continue;
@@ -121,14 +121,18 @@ impl Server {
     }
 
     /// See [`parted_offset`].
-    pub fn is_parted(&self, handle: u64) -> bool {
-        lock(&self.open).by_handle.get(&handle).is_some_and(|it| it.is_parted)
+    pub fn parted(&self, handle: u64) -> Option<OffsetTicket> {
+        lock(&self.open).by_handle.get(&handle)?.parted
     }
 
-    pub fn part(&self, handle: u64) {
-        if let Some(opening) = lock(&self.open).by_handle.get_mut(&handle).filter(|it| !it.is_parted) {
+    pub fn set_parted(&self, handle: u64, ticket: Option<OffsetTicket>) {
+        if let Some(opening) = lock(&self.open)
+            .by_handle
+            .get_mut(&handle)
+            .filter(|it| it.parted != ticket)
+        {
             let old = Note::Opening(opening.clone());
-            opening.is_parted = true;
+            opening.parted = ticket;
             self.notes.add(&Note::Opening(opening.clone()));
             self.notes.remove(&old);
         }
@@ -168,7 +172,7 @@ impl CallContext<'_> {
                 file: file_handle,
                 backing: backing.id(),
                 user,
-                is_parted: false,
+                parted: None,
             };
             server.notes.add(&Note::Opening(opening.clone()));
             open.by_handle.insert(handle, opening);
@@ -186,19 +190,21 @@ impl CallContext<'_> {
         prepared
     }
 
-    /// Fails with ESPIPE if the caller would use an offset that a move has parted.
-    pub fn check_offset(&self, handle: u64, writes: bool) -> Result<()> {
-        let uses_it =
-            || awaited_call(self.caller.thread as i32).is_some_and(|it| parted_offset::is_used_by(it, writes));
-        if self.server.is_parted(handle) && uses_it() {
-            let thread = self.caller.thread;
-            tracing::warn!(
-                thread,
-                "a move has parted the processes that share an offset in /dev/shm"
-            );
-            return Err(Errno::SPIPE);
-        }
-        Ok(())
+    /// Fails with ESPIPE if the caller would use an offset that a move has parted, and is not the first to do so.
+    pub fn check_offset(&mut self, handle: u64, writes: bool) -> Result<()> {
+        let thread = self.caller.thread;
+        let uses_it = || awaited_call(thread as i32).is_some_and(|it| parted_offset::is_used_by(it, writes));
+        let Some(ticket) = self.server.parted(handle).filter(|_| uses_it()) else {
+            return Ok(());
+        };
+        self.settle(|_| Ok(Step::Ask(ShmCall::TakeOffset(ticket))), |_| Ok(()))
+            .inspect(|()| self.server.set_parted(handle, None))
+            .inspect_err(|_| {
+                tracing::warn!(
+                    thread,
+                    "a move has parted the processes that share an offset in /dev/shm"
+                )
+            })
     }
 
     pub fn read(&mut self, node: u64, offset: u64, length: u32) -> Result<Vec<u8>> {
