@@ -25,7 +25,7 @@ fn users_sleeper(lab: &Lab) -> Pid {
 }
 
 #[track_caller]
-fn is_refused(output: &Output, why: &str) {
+pub(super) fn is_refused(output: &Output, why: &str) {
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(
         !output.status.success() && said.contains(why) && said.contains("hint:"),

@@ -143,6 +143,8 @@ pub enum Order {
 
 /// How many processes [`Fulfilled::Openers`] has at most.
 pub const MOST_OPENERS: usize = 1000;
+/// How many changes [`Fulfilled::Echoes`] has at most for one node.
+pub const ECHOES_AT_ONCE: usize = 256;
 
 /// A record lock that passes between the kernel and the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,6 +14,7 @@ mod segments;
 pub(super) mod sockets;
 pub(super) mod streams;
 mod terminals;
+mod watches;
 
 use crate::error::ArrivalError;
 use crate::payload::FrozenProcess;
@@ -44,6 +45,7 @@ pub(super) struct Parts(Vec<Box<dyn Part>>);
 impl Parts {
     /// The order matters:
     ///
+    /// - Watches are checked before the destination refreshes files, because a change until then fails the attempt.
     /// - Files are written back before the others prepare, because that may take long.
     /// - Streams are settled before the packets of sockets are held, because that may wait for another node.
     /// - Connections over loopback are held before the listeners empty their queues, and get routes before sockets connect.
@@ -51,6 +53,7 @@ impl Parts {
     /// - Sockets are after streams and relays, so that they are checked while those are [captured](capture).
     pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs, router: &Arc<Router>) -> Parts {
         Parts(vec![
+            Box::new(watches::WatchesPart::new(tasks, needs)),
             Box::new(files::FilesPart(tasks.clone())),
             Box::new(own_files::OwnFilesPart(needs.own_files.clone())),
             Box::new(catalog::CatalogPart::new(tasks, needs)),

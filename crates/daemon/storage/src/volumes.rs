@@ -90,6 +90,8 @@ pub struct Volumes {
     returns: returns::Returns,
     /// When a watch was last found in the view of a volume.
     watched: Mutex<BTreeMap<VolumeId, Instant>>,
+    /// Held while the changes of volumes are taken and sent, which keeps their order.
+    sending: Mutex<()>,
     is_hurried: AtomicBool,
 }
 
@@ -112,6 +114,7 @@ impl Volumes {
             switching: Mutex::default(),
             returns: Default::default(),
             watched: Mutex::default(),
+            sending: Mutex::default(),
             is_hurried: AtomicBool::new(false),
         })
     }

@@ -6,7 +6,7 @@
 use super::CallContext;
 use super::nodes::path_of;
 use super::table::{InodeEntry, Table};
-use dunlin_files::control::{Echo, EchoKind};
+use dunlin_files::control::{ECHOES_AT_ONCE, Echo, EchoKind};
 use dunlin_files::wire::{EntryName, FileAnswer, FileCall, ROOT};
 use dunlin_files::{DELETED, errno};
 use dunlin_proto::ids::Slot;
@@ -21,7 +21,6 @@ use std::time::{Duration, Instant};
 const ADDED_WITHIN: Duration = Duration::from_secs(1);
 /// As many as `max_queued_events` of inotify(7).
 const MOST_QUEUED: usize = 16_384;
-const AT_ONCE: usize = 256;
 
 /// It outlasts the servers of its volume, so that a handover loses no change.
 #[derive(Default)]
@@ -102,7 +101,7 @@ impl Echoes {
             if !it.may_watch() {
                 done.push((*holder, it.queued.drain(..).collect()));
             }
-            it.taken.extend(it.queued.drain(..AT_ONCE.min(it.queued.len())));
+            it.taken.extend(it.queued.drain(..ECHOES_AT_ONCE.min(it.queued.len())));
             it.is_announced = !it.taken.is_empty() || asks && it.is_announced && it.may_watch();
             due.extend(it.is_announced.then(|| (it.node, it.taken.clone())));
         }

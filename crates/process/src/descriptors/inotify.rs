@@ -6,8 +6,10 @@
 mod relayed;
 mod rewatch;
 mod search;
+mod witness;
 
 pub use rewatch::rewatch;
+pub use witness::Witness;
 
 use crate::descriptors::file::missing;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
@@ -136,7 +138,7 @@ struct FoundWatches {
 
 fn find_watches(look: &Look<'_>, marks: &[Mark]) -> Found<FoundWatches> {
     let (mut watches, mut written) = (Vec::new(), None);
-    let lost = search::each(look.dir, marks, |mark, found| {
+    let lost = search::each(look.dir, look.around.files.file_root(), marks, |mark, found| {
         let (number, mask, link) = (mark.number, mark.mask, proc_fd(found));
         let file = look.around.files.describe(&link)?;
         if let Some(writer) = identify(&link).and_then(|id| look.around.opener(id, true)) {
@@ -177,6 +179,13 @@ impl FoundWatches {
     }
 }
 
+/// The watches of an instance that this process has.
+fn own_marks(instance: &OwnedFd) -> io::Result<Vec<Mark>> {
+    Ok(special::marks(
+        &ProcDir::own().text(&format!("fdinfo/{}", instance.as_raw_fd()))?,
+    )?)
+}
+
 fn not_made(making: &Making<'_, '_>, error: &io::Error) -> Refusal {
     let (why, hint) = (
         format!("the destination cannot make it: {error}"),
@@ -192,6 +201,11 @@ impl Inotify {
             .iter()
             .any(|it| it.file.volume.is_none())
             .then_some("its inotify watches will report only the changes that are made on its new node")
+    }
+
+    /// Whether it has a watch in a volume.
+    pub fn watches_volume(&self) -> bool {
+        self.watches.iter().any(|it| it.file.volume.is_some())
     }
 
     /// Makes the instance. It counts for the limits of the user.

@@ -95,6 +95,8 @@ pub trait FileRoot: std::fmt::Debug {
     fn volume_of(&self, device: u64, path: &[u8]) -> Option<VolumeId>;
     /// The top of a volume's own directory on this node, and its path in the nest. `None` for the device of its view.
     fn plain_top(&self, volume: VolumeId, device: u64) -> Option<(OwnedFd, PathBuf)>;
+    /// The volumes whose own directory is on this device, and is covered by the view. Each is its top, and the device of its view.
+    fn covered_volumes(&self, device: u64) -> Vec<(OwnedFd, u64)>;
     /// Whether a file of a volume was opened past its view.
     fn is_native(&self, file: BorrowedFd<'_>) -> bool;
     /// The files of a volume, as the processes see them. That is a view on each node.

@@ -20,6 +20,7 @@ use dunlin_proto::ids::{LAST_OWN_PID, Pid, Slot};
 use dunlin_relays::Relays;
 use dunlin_runs::catalog::Catalog;
 use dunlin_shm::SharedMemory;
+use dunlin_storage::volumes::Volumes;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sockdiag::{ESTABLISHED, LISTENING, SockDiag, TIME_WAIT};
@@ -84,6 +85,7 @@ pub struct Partners {
     relays: Arc<Relays>,
     own_files: Arc<OwnFiles>,
     open_files: Arc<OpenFiles>,
+    volumes: Arc<Volumes>,
 }
 
 impl Partners {
@@ -98,6 +100,7 @@ impl Partners {
             relays: needs.relays.clone(),
             own_files: needs.own_files.clone(),
             open_files,
+            volumes: needs.volumes.clone(),
         }
     }
 

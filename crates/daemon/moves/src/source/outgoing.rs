@@ -96,13 +96,11 @@ impl<'a> Outgoing<'a> {
             home,
             destination: to,
         };
-        if history.needs_views {
-            mover.preflight.volumes.cover_for_copy(&members);
-        }
+        mover.preflight.volumes.cover_for_move(&history.needed_views, &members);
         let mut process_set = ProcessSet::new(mover.clone(), id, members, request.tree, asker);
         process_set.is_keeperless = history.is_keeperless && request.mode == MoveMode::Precopy;
         process_set.avoids_children = history.was_hindered && !request.tree;
-        process_set.avoids_callers = history.was_hindered && request.tree;
+        process_set.empties_queues = history.was_hindered && request.tree;
         let mut this = Outgoing {
             context: Context {
                 mover: mover.clone(),

@@ -11,7 +11,8 @@ use crate::asker::Asker;
 use crate::outcome::MoveOutcome;
 use crate::parts::SourceParts;
 use crate::preflight::Purpose;
-use crate::source::{Mover, listeners};
+use crate::source::Mover;
+use crate::source::queues::{self, Queue};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_nest::tasks::{has_ended, is_inner_init};
@@ -50,8 +51,8 @@ pub(crate) struct ProcessSet {
     pub(crate) is_keeperless: bool,
     /// Whether the look and the freeze each wait for a moment without young children.
     pub(crate) avoids_children: bool,
-    /// Whether members with unix [`listeners`] are stopped last.
-    pub(crate) avoids_callers: bool,
+    /// Whether members with [`queues`] are stopped last.
+    pub(crate) empties_queues: bool,
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
@@ -85,7 +86,7 @@ impl ProcessSet {
             is_stopped_first: false,
             is_keeperless: false,
             avoids_children: false,
-            avoids_callers: false,
+            empties_queues: false,
             members,
             met: Met::default(),
             running: Vec::new(),
@@ -173,17 +174,27 @@ impl ProcessSet {
     /// Stops all running members. If the whole tree is stopped first, children that have ended are removed from the
     /// process set.
     pub(crate) fn stop(&mut self) -> Result<(), CaptureError> {
-        if !self.avoids_callers {
+        if !self.empties_queues {
             return self.stop_running();
         }
         let places: BTreeMap<Pid, usize> = self.examined().map(|source| source.pid).zip(0..).collect();
-        let (servers, others) = listeners::servers_and_others(std::mem::take(&mut self.running));
+        // A watcher may call a server, and a server may change what is watched. So each attempt draws their order.
+        let [earlier, later] = match self.by.nonce % 2 {
+            0 => [Queue::Callers, Queue::Events],
+            _ => [Queue::Events, Queue::Callers],
+        };
+        let (last, others) = later.readers_and_others(std::mem::take(&mut self.running));
+        let (second, others) = earlier.readers_and_others(others);
         self.running = others;
-        let stopped = self.stop_running();
-        self.running.extend(servers);
+        let mut stopped = self.stop_running();
+        for readers in [second, last] {
+            self.running.extend(readers);
+            stopped = stopped.and_then(|()| {
+                queues::await_empty(&self.running);
+                self.stop_running()
+            });
+        }
         stopped?;
-        listeners::await_accepts(&self.running);
-        self.stop_running()?;
         // The essences travel in the order of the plans.
         self.stopped.sort_by_cached_key(|frozen| places[&frozen.source.pid]);
         Ok(())

@@ -16,9 +16,11 @@ use dunlin_proto::control::{
 };
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::PostCopy;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_storage::roots::waits::GetFileWaits;
 use dunlin_storage::volumes::CopiesAhead;
 use dunlin_tasks::processes::forecast::Extent;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// How long a destination may be silent after the commit until the one who asked for the move gets an answer.
@@ -39,8 +41,8 @@ pub(crate) struct MoveHistory {
     pub(crate) is_for_forks: bool,
     /// Whether an attempt has met an obstacle that passes.
     pub(crate) was_hindered: bool,
-    /// Whether the processes change to the views of their volumes before they are examined.
-    pub(crate) needs_views: bool,
+    /// The volumes whose programs change to the view before the processes are examined.
+    pub(crate) needed_views: BTreeSet<VolumeId>,
     /// Whether the move is aborted in place of its commit.
     pub(super) is_trial: bool,
     /// The processes for which the mode was chosen, and when they were found.
@@ -65,7 +67,7 @@ impl MoveHistory {
             is_keeperless: false,
             is_for_forks: false,
             was_hindered: false,
-            needs_views: false,
+            needed_views: BTreeSet::new(),
         }
     }
 }
@@ -119,11 +121,20 @@ impl<'a> Progress<'a> {
         members: &[Pid],
     ) -> Result<(), CaptureError> {
         let (set, volumes) = (&prepared.process_set, &context.mover.preflight.volumes);
-        if !self.history.is_trial && !set.is_stopped_first && set.asker != Asker::Balancer {
-            if !self.history.needs_views && !volumes.large_plain(members).is_empty() {
-                self.history.needs_views = true;
-                return Err(CaptureError::Changed("its volume has to leave the plain directory"));
-            }
+        if self.history.is_trial {
+            return Ok(());
+        }
+        let goes_ahead = !set.is_stopped_first && set.asker != Asker::Balancer;
+        let watched = set.plans().flat_map(|it| it.image.files.watched_volumes());
+        let mut needed = volumes.plain_with_writers(watched.collect(), members);
+        if goes_ahead {
+            needed.extend(volumes.large_plain(members));
+        }
+        if !needed.is_subset(&self.history.needed_views) {
+            self.history.needed_views.extend(needed);
+            return Err(CaptureError::Changed("its volume has to leave the plain directory"));
+        }
+        if goes_ahead {
             volumes.copy_ahead(&mut self.history.copies, members, context.plan.destination);
         }
         Ok(())

@@ -387,6 +387,17 @@ impl FileRoot for Root {
         Some((self.roots.directory_of(volume).ok()?, mount.path.clone()))
     }
 
+    fn covered_volumes(&self, device: u64) -> Vec<(OwnedFd, u64)> {
+        let is_covered = |id| {
+            self.roots
+                .volume(id)
+                .is_ok_and(|it| !it.is_plain() && it.below.0 == device)
+        };
+        let all = self.roots.mounted_volumes().into_iter().filter(|it| is_covered(it.0));
+        all.filter_map(|(id, view)| Some((self.roots.directory_of(id).ok()?, view)))
+            .collect()
+    }
+
     fn is_native(&self, file: BorrowedFd<'_>) -> bool {
         self.volume
             .as_ref()

@@ -41,7 +41,7 @@ impl Volumes {
     }
 
     /// The volumes of this node that follow these processes, and have no other program here.
-    fn leaving_with(&self, members: &[Pid]) -> impl Iterator<Item = VolumeId> {
+    pub(super) fn leaving_with(&self, members: &[Pid]) -> impl Iterator<Item = VolumeId> {
         let all = BTreeSet::from_iter(members.iter().flat_map(|pid| self.following(*pid)));
         all.into_iter().filter(move |id| self.leaves_with(*id, members))
     }

@@ -5,7 +5,7 @@ use super::ahead::LEADS_SINCE;
 use super::natives::Side;
 use super::switch::Refusal;
 use super::to_plain::Stage;
-use super::usage::{is_view_in_use, is_watched_for_relay};
+use super::usage::is_view_in_use;
 use crate::roots::VolumeMount;
 use dunlin_cluster::services::is_open;
 use dunlin_files::control::{Fulfilled, Order, VolumeOrder};
@@ -70,7 +70,7 @@ impl Volumes {
 
     fn is_used(&self, id: VolumeId) -> bool {
         let (init, hosts) = (self.tasks.nest.init_pid(), self.programs().into_iter().map(|it| it.1));
-        let has_user = |it: Arc<VolumeMount>| is_view_in_use(&it, init, hosts) || is_watched_for_relay(&it);
+        let has_user = |it: Arc<VolumeMount>| is_view_in_use(&it, init, hosts) || self.has_hidden_watch(&it);
         !self.catalog.users_of(id).is_empty() || self.roots.volume(id).is_ok_and(has_user)
     }
 

@@ -4,7 +4,6 @@ use super::Volumes;
 use super::plain_seats::Reopener;
 use super::renewals::Renewals;
 use super::switch::{Refusal, Switch};
-use super::usage::is_watched_for_relay;
 use dunlin_checkpoint::reseat::{Halted, Numbering, Return};
 use dunlin_files::control::{Order, VolumeOrder};
 use dunlin_files::link::Link;
@@ -38,7 +37,7 @@ impl Switch<'_> {
         if bytes * users.len() as u64 > MOST_BYTES {
             return Err(Refusal::Lasting("it has too many files for so many processes".into()));
         }
-        if is_watched_for_relay(self.volume) {
+        if self.of.has_hidden_watch(self.volume) {
             return Err(Refusal::Lasting(
                 "a relayed inotify instance watches one of its files".into(),
             ));

@@ -13,6 +13,7 @@ use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -49,9 +50,9 @@ impl Volumes {
         }
     }
 
-    /// Covers the [large volumes](Volumes::large_plain) that will follow these reserved processes, as far as that is possible.
-    pub fn cover_for_copy(&self, members: &[(Pid, i32)]) {
-        for id in self.large_plain(&Vec::from_iter(members.iter().map(|it| it.0))) {
+    /// Covers these volumes for the move of these reserved processes, as far as that is possible.
+    pub fn cover_for_move(&self, volumes: &BTreeSet<VolumeId>, members: &[(Pid, i32)]) {
+        for &id in volumes.iter().filter(|id| self.roots.is_plain(**id)) {
             timers::retry(PATIENCE, RETRY_AFTER, || self.cover(id, members), |is_done| !is_done);
         }
     }

@@ -1,5 +1,6 @@
 //! Tells whether this node uses the view of a volume in a way that its server does not see.
 
+use super::Volumes;
 use crate::roots::VolumeMount;
 use dunlin_files::local::watched_by;
 use dunlin_sys::holders;
@@ -33,9 +34,14 @@ pub(super) fn is_view_in_use(volume: &VolumeMount, init: i32, mut hosts: impl It
     sockets.windows(below.len()).any(|it| it == below) || hosts.any(uses)
 }
 
-/// Whether this daemon watches a file of the view, for a program whose inotify instance is relayed.
-pub(super) fn is_watched_for_relay(volume: &VolumeMount) -> bool {
-    has_watch(std::process::id() as i32, volume.mounted.device)
+impl Volumes {
+    /// Whether a file of the view is watched for a program whose inotify instance is relayed, or that is arriving.
+    pub(super) fn has_hidden_watch(&self, volume: &VolumeMount) -> bool {
+        let arriving = self.tasks.hidden.arriving().into_iter();
+        let blanks = arriving.filter_map(|pid| self.tasks.nest.host_pid(pid).ok()?);
+        let mut hosts = std::iter::once(std::process::id() as i32).chain(blanks);
+        hosts.any(|host| has_watch(host, volume.mounted.device))
+    }
 }
 
 /// Whether the process with this PID on the machine watches a file on this device.

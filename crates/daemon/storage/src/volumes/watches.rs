@@ -1,15 +1,18 @@
 //! Brings the changes of a volume to the inotify(7) watches of the other nodes. See docs/design/volumes.md.
 
 use super::Volumes;
-use super::usage::{has_watch, is_watched_for_relay};
-use dunlin_files::control::{Echo, Fulfilled, VolumeOrder};
+use super::natives::Side;
+use super::usage::has_watch;
+use crate::roots::VolumeMount;
+use dunlin_files::control::{ECHOES_AT_ONCE, Echo, Fulfilled, VolumeOrder};
 use dunlin_peers::failure::log;
 use dunlin_peers::timers::Next;
 use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request};
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,11 +29,69 @@ struct RepeatChanges(VolumeId, Vec<Echo>);
 
 request!(RepeatChanges, "repeat-changes", bool);
 
+/// Has the owner of a volume send all changes so far. The reply comes when the nodes have repeated them.
+#[derive(Debug, Serialize, Deserialize)]
+struct SendChanges(VolumeId);
+
+request!(SendChanges, "send-changes", ());
+
 impl Volumes {
     pub(super) fn serve_watches(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |this, _, RepeatChanges(id, all)| {
             this.repeat(id, &all).map_err(super::failed)
         });
+        handlers.add(self, |this, _, SendChanges(id)| {
+            this.send_all(id).map_err(super::failed)
+        });
+    }
+
+    /// Returns when the watches of all nodes have got the changes that the volume's server has made so far.
+    pub fn settle_changes(&self, id: VolumeId) -> io::Result<()> {
+        let (peers, owner) = (&self.tasks.peers, self.find(id)?.1.owner);
+        match peers.ask_within(owner, &SendChanges(id), LOOK_WITHIN) {
+            Ok(()) | Err(PeerError::NotUnderstood { .. }) => Ok(()),
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+
+    /// Those of these volumes whose plain directory may have writers when these processes have left.
+    pub fn plain_with_writers(&self, mut all: BTreeSet<VolumeId>, members: &[Pid]) -> BTreeSet<VolumeId> {
+        let stays = |id| self.leaving_with(members).all(|it| it != id);
+        all.retain(|id| self.plain(*id).is_some() && (stays(*id) || self.unseen_writer(*id, members).is_some()));
+        all
+    }
+
+    /// Pairs of runs here that have the same volume, and of which the first may watch it. `runs` has the run of each program.
+    pub fn watching_pairs(&self, runs: &BTreeMap<(Pid, i32), Pid>) -> Vec<[Pid; 2]> {
+        let mut pairs = Vec::new();
+        for (id, view) in self.roots.mounted_volumes() {
+            let users = self.catalog.users_of(id);
+            if users.len() < 2 {
+                continue;
+            }
+            // A watch of the plain directory shows only its disk.
+            let disk = self.roots.volume(id).map_or(view, |it| it.below.0);
+            for (&(_, host), &run) in runs.iter().filter(|it| users.contains(it.1)) {
+                if has_watch(host, view) || has_watch(host, disk) {
+                    pairs.extend(users.iter().map(|it| [run, *it]));
+                }
+            }
+        }
+        pairs
+    }
+
+    /// A volume that is a plain directory, and not the files of a container.
+    fn plain(&self, id: VolumeId) -> Option<Arc<VolumeMount>> {
+        self.roots.volume(id).ok().filter(|it| it.is_plain() && !it.is_layer)
+    }
+
+    /// A process besides these that may change the plain directory of a volume. No other node would hear of that.
+    pub fn unseen_writer(&self, id: VolumeId, members: &[Pid]) -> Option<Pid> {
+        let volume = self.plain(id)?;
+        let (mut search, users) = (self.search(id, &volume, Side::Plain).ok()?, self.catalog.users_of(id));
+        let mut others = self.programs().into_iter().filter(|it| !members.contains(&it.0));
+        let found = others.find(|it| users.contains(&it.0) || search.look_at(it.0, it.1).is_some());
+        found.map(|it| it.0)
     }
 
     fn repeat(&self, id: VolumeId, all: &[Echo]) -> io::Result<bool> {
@@ -42,7 +103,7 @@ impl Volumes {
         // The answer to a mere question may stop the programs of the owner.
         if all.is_empty() || lock(&self.watched).get(&id).is_none_or(|at| at.elapsed() > WATCHED_FOR) {
             let device = volume.mounted.device;
-            if !is_watched_for_relay(&volume) && !self.programs().iter().any(|it| has_watch(it.1, device)) {
+            if !self.has_hidden_watch(&volume) && !self.programs().iter().any(|it| has_watch(it.1, device)) {
                 return Ok(false);
             }
             lock(&self.watched).insert(id, Instant::now());
@@ -56,6 +117,7 @@ impl Volumes {
     pub(super) fn send_changes(&self) -> Next {
         let mut pause = None;
         for id in self.roots.take_changed_volumes() {
+            let _turn = lock(&self.sending);
             let Ok(Fulfilled::Echoes(due)) = self.roots.tend(id, VolumeOrder::TakeEchoes) else {
                 continue;
             };
@@ -66,6 +128,28 @@ impl Volumes {
             }
         }
         pause.map_or(Next::Idle, Next::After)
+    }
+
+    fn send_all(&self, id: VolumeId) -> io::Result<()> {
+        let (deadline, _turn) = (Instant::now() + LOOK_WITHIN, lock(&self.sending));
+        // A service of release 0.2.0 does not know the order.
+        while let Ok(Fulfilled::Echoes(due)) = self.roots.tend(id, VolumeOrder::TakeEchoes) {
+            let has_more = due.iter().any(|it| it.1.len() >= ECHOES_AT_ONCE);
+            for (node, all) in due {
+                // The timer asks the questions, and takes what follows.
+                if !all.is_empty() {
+                    self.send_to(id, node, all);
+                }
+                self.roots.note_changed_volume(id);
+                self.roots.news_of_changes().fire();
+            }
+            if !has_more {
+                break;
+            } else if Instant::now() > deadline {
+                return Err(io::Error::other("a node does not keep up with the changes of a volume"));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the pause before that node is asked again.

@@ -1,17 +1,17 @@
 //! An instance that stays on the node of the file root. The process has a proxy. See docs/design/relays.md.
 
-use super::{FileWatch, Inotify, UNREAD, find_watches, not_made};
+use super::{FileWatch, Inotify, UNREAD, find_watches, not_made, own_marks, rewatch};
 use crate::descriptors::kind::{Found, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::hint::Hint;
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::{Inode, Original, Role};
 use dunlin_sys::bpf::fields::last_watch_number;
-use dunlin_sys::procfs::{ProcDir, special};
+use dunlin_sys::procfs::ProcDir;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::ioctl_fionread;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 
 /// `None` unless the descriptor is such a proxy.
 pub(super) fn original_of(look: &Look<'_>) -> Option<Original> {
@@ -59,10 +59,7 @@ pub(super) fn capture_proxy(look: &Look<'_>, original: Original) -> Found<Inotif
     let last_here = local.as_ref().and_then(|it| last_watch_number(it.as_fd()));
     let last_there = (!keeps_root).then(|| relays.last_watch_number(&original)).flatten();
     let last_number = last_here.max(last_there).unwrap_or(0);
-    let marks = match local {
-        Some(local) => special::marks(&ProcDir::own().text(&format!("fdinfo/{}", local.as_raw_fd()))?)?,
-        None => Vec::new(),
-    };
+    let marks = local.as_ref().map_or(Ok(Vec::new()), own_marks)?;
     let original = keeps_root.then_some(original);
     match find_watches(look, &marks)? {
         Ok(found) => Ok(found.made_anew(look)?.map(|it| Inotify {
@@ -85,6 +82,17 @@ pub(super) fn recapture_proxy(look: &Look<'_>, original: Original) -> Found<Inot
     settled.map_or_else(|why| look.not_now(why), |()| capture_proxy(look, original))
 }
 
+/// A new instance with the watches of an original that has no events.
+fn copy_of(original: &OwnedFd, making: &Making<'_, '_>) -> io::Result<OwnedFd> {
+    let (marks, process) = (own_marks(original)?, ProcDir::process(making.tracee.host));
+    let no_file = |_| Err(io::ErrorKind::NotFound.into());
+    let copy = rewatch((original.as_fd(), &marks), (&process, making.rights), 0, no_file)?;
+    match ioctl_fionread(original)? {
+        0 => Ok(copy),
+        _ => Err(io::Error::other(UNREAD)),
+    }
+}
+
 /// No inode tells one instance from another. So the original is fetched only while its process is frozen.
 pub(super) fn make(instance: &Inotify, original: &Original, making: &Making<'_, '_>) -> Result<OwnedFd, Refusal> {
     if !instance.is_final {
@@ -102,7 +110,11 @@ pub(super) fn make(instance: &Inotify, original: &Original, making: &Making<'_, 
         )))
     };
     if original.origin == relays.here() {
-        let fd = relays.reclaim(original).map_err(refused)?;
+        let mut fd = relays.reclaim(original).map_err(refused)?;
+        // A change in a volume may still abort the move. The original would then report the added watches a second time.
+        if instance.watches_volume() {
+            fd = copy_of(&fd, making).map_err(refused)?;
+        }
         let used = last_watch_number(fd.as_fd()).unwrap_or(0);
         return instance.add_to(fd, used, making);
     }

@@ -31,7 +31,7 @@ pub fn rewatch(
         }
     };
     let (changing, staying) = marks.iter().cloned().partition::<Vec<_>, _>(|it| it.device == device);
-    if search::each(process, &staying, add)?.is_some() {
+    if search::each(process, None, &staying, add)?.is_some() {
         return Err(io::Error::other("it watches a file whose name was not found"));
     }
     changing.iter().try_for_each(|it| add(it, &find(it.inode)?))?;

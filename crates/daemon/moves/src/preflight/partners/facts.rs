@@ -24,7 +24,7 @@ pub(super) struct NodeFacts<'a> {
     pub(super) shared: Option<&'static str>,
     runs: OnceCell<BTreeMap<Member, Pid>>,
     ties: OnceCell<Ties>,
-    /// Pairs of runs of which one has called the other.
+    /// Pairs of runs of which one has called the other, or watches a volume of both.
     calls: OnceCell<BTreeSet<[Pid; 2]>>,
 }
 
@@ -137,6 +137,7 @@ impl<'a> NodeFacts<'a> {
                     .map_or(&[][..], Vec::as_slice);
                 pairs.extend(self.runs_of(servers).into_keys().map(|server| [caller, server]));
             }
+            pairs.extend(self.partners.volumes.watching_pairs(self.runs()));
             Ok(pairs)
         })?;
         let own = self.runs_of(members);
