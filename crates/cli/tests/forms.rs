@@ -168,15 +168,16 @@ fn a_form_changes_only_with_its_version() {
     let writes = std::env::var_os("DUNLIN_WRITE_FORMS").is_some();
     let released = fs::read_to_string(directory().join(RELEASED)).expect("the released forms");
     let mut wrong = Vec::new();
-    let kinds = source.kinds();
+    let each = source.kinds().into_iter();
+    let mut kinds = Vec::from_iter(each.map(|(kind, version, roots)| (kind, version, source.form(&roots))));
+    kinds.push(("sys".into(), dunlin_proto::PROTOCOL, form_of_sys()));
     for list in released.lines().filter_map(|line| line.split(' ').next_back()) {
         let (name, _) = list.rsplit_once('-').expect("KIND-VERSION");
         if kinds.iter().all(|(kind, ..)| kind != name) {
             wrong.push(format!("the last release stores {name}, and no type reads it"));
         }
     }
-    for (kind, version, roots) in kinds {
-        let form = source.form(&roots);
+    for (kind, version, form) in kinds {
         let path = directory().join(format!("{kind}-{version}"));
         let is_released = released
             .lines()
@@ -346,7 +347,27 @@ fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/forms")
 }
 
-/// All files of the workspace's crates.
+fn crates() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates/cli")
+}
+
+/// The types of `sys` that can be written. Many kinds contain them, so they have a list of their own.
+fn form_of_sys() -> Form {
+    let source = Source::below([crates().join("sys")]);
+    let mut roots = Vec::new();
+    for (path, file) in &source.0 {
+        let names = file.items.iter().filter_map(|item| match item {
+            Item::Struct(item) => Some(item.ident.to_string()),
+            Item::Enum(item) => Some(item.ident.to_string()),
+            _ => None,
+        });
+        let written = names.filter(|name| definition(file, name).is_some());
+        roots.extend(written.map(|name| (path.clone(), name)));
+    }
+    source.form(&roots)
+}
+
+/// All files of some crates.
 struct Source(BTreeMap<PathBuf, syn::File>);
 
 /// A type in a file.
@@ -354,8 +375,6 @@ type Named = (PathBuf, String);
 
 impl Source {
     fn read() -> Source {
-        let crates = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("crates/cli");
-        let mut files = BTreeMap::new();
         let below = [
             "proto",
             "cluster",
@@ -366,11 +385,16 @@ impl Source {
             "process",
             "checkpoint",
         ];
-        let daemon = fs::read_dir(crates.join("daemon")).expect("crates/daemon");
+        let daemon = fs::read_dir(crates().join("daemon")).expect("crates/daemon");
         let all = daemon
             .map(|entry| entry.expect("an entry").path())
-            .chain(below.map(|name| crates.join(name)));
-        let mut queue: VecDeque<PathBuf> = all.map(|path| path.join("src")).collect();
+            .chain(below.map(|name| crates().join(name)));
+        Source::below(all)
+    }
+
+    fn below(all: impl IntoIterator<Item = PathBuf>) -> Source {
+        let mut files = BTreeMap::new();
+        let mut queue: VecDeque<PathBuf> = all.into_iter().map(|path| path.join("src")).collect();
         while let Some(path) = queue.pop_front() {
             if path.is_dir() {
                 queue.extend(
@@ -382,7 +406,7 @@ impl Source {
                 let text = fs::read_to_string(&path).expect("a source file");
                 let mut file = syn::parse_file(&text).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
                 file.items.iter_mut().for_each(unwrap_table);
-                files.insert(path.strip_prefix(crates).expect("below crates").into(), file);
+                files.insert(path.strip_prefix(crates()).expect("below crates").into(), file);
             }
         }
         Source(files)
