@@ -165,7 +165,7 @@ def redis(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 def java(lab: Lab, quick: bool) -> Iterator[Row]:
-    """The JVM has its default settings, so its statistics in /tmp follow it. Release 0.2.0 refuses that drain."""
+    """The JVM has its default settings, so its statistics in /tmp follow it."""
     source, command = WORKLOADS / "Store.java", "java"
 
     def start(cluster: Cluster) -> int:

@@ -81,7 +81,9 @@ mod terminals;
 mod trees;
 mod unix_names;
 mod unlike;
-mod upgrade;
+mod upgrade {
+    mod soak;
+}
 mod volumes;
 mod watches;
 mod web;

@@ -7,8 +7,6 @@ mod terminals;
 use crate::support::Workshop;
 use crate::support::agent::{Agent, STICK};
 use crate::support::commands::{must, rows, shut_down};
-use crate::upgrade::other_build;
-use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 use dunlin_sys::procfs::ProcDir;
 use std::time::{Duration, Instant};
@@ -153,17 +151,6 @@ fn fast_relays_get_larger_pipes_and_keep_their_bytes() {
         lab.move_process(child.pid, to);
     }
     agree(&mut parent, &mut child, 4);
-}
-
-#[test]
-fn relays_go_on_after_the_upgrade_of_either_side() {
-    for node in ["n1", "n2"] {
-        let released = Options::new(other_build("DUNLIN_RELEASED_BIN"));
-        let (lab, _workshop, mut parent, mut child) = fast_pair(&released, &format!("relay-old-{node}"));
-        lab.upgrade_daemon(node, &binary_under_test());
-        assert_eq!(child.ask("t.advances(500)"), "True");
-        agree(&mut parent, &mut child, 4);
-    }
 }
 
 #[test]

@@ -4,11 +4,8 @@ use super::settings::TRAPS;
 use super::{Dock, has, said};
 use crate::support::commands::{must, rows, start};
 use crate::support::until;
-use crate::upgrade::other_build;
-use dunlin_lab::Options;
 use dunlin_lab::harness::binary_under_test;
 use serde_json::json;
-use std::process::Command;
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -118,56 +115,4 @@ fn a_plain_program_takes_a_user_only_from_root() {
         rows(&it.lab, &["ps"]).iter().filter(|it| it["name"] == "job").count(),
         1
     );
-}
-
-#[test]
-fn an_upgrade_keeps_old_containers_and_no_old_node_drops_an_option() {
-    let program = other_build("DUNLIN_RELEASED_BIN");
-    let it = Dock::with(
-        "upgrade-options",
-        "shell",
-        &Options {
-            program,
-            ..Options::default()
-        },
-    );
-    it.sh("umoci config --image layout:shell --config.volume /data --config.env HOME=/data --config.stopsignal USR1");
-    it.start(&["--", "touch", "/data/only-copy"]);
-    let new = |line: &str| {
-        let mut command = Command::new(binary_under_test());
-        command.arg("--socket").arg(it.lab.layout().control_socket("n1"));
-        command.args(words(line)).output().unwrap()
-    };
-    let chosen = "run -d -w / --name job --stop-signal INT sleep 1000";
-    has(
-        said(&new(chosen), 125),
-        "the daemon is of an earlier dunlin, which lacks --stop-signal",
-    );
-    it.lab.upgrade_daemon("n1", &binary_under_test());
-    it.lab.upgrade_daemon("n2", &binary_under_test());
-    has(
-        said(&new(chosen), 125),
-        "n3 has an earlier dunlin, which lacks --stop-signal",
-    );
-    has(said(&new("images prune"), 0), "has data in the VOLUME /data");
-    let image = rows(&it.lab, &words("--node n1 images"))[0]["id"]
-        .as_str()
-        .unwrap()
-        .to_owned();
-    assert_eq!(
-        said(&new(&format!("run --rm --image {image} sh -c echo${{IFS}}$HOME")), 0),
-        "/data\n"
-    );
-
-    said(
-        &new(&format!("run -d --name plain --memory 64M --image {image} sleep 1000")),
-        0,
-    );
-    for to in ["n3", "n2"] {
-        said(&new(&format!("move plain {to}")), 0);
-    }
-    it.lab.signal_daemon("n3", 15);
-    until("n3 is silent", || new(chosen).status.success());
-    it.lab.start_daemon("n3");
-    has(said(&new("move job n3"), 4), "lacks --stop-signal");
 }

@@ -3,11 +3,8 @@
 use super::{Apart, OWN, does};
 use crate::support::agent::agent_spec;
 use crate::support::commands::{must, rows, start};
-use crate::support::{Workshop, agent::Agent, program, until_it_says};
-use crate::upgrade::other_build;
-use dunlin_lab::harness::{binary_under_test, request};
-use dunlin_lab::up::Files;
-use dunlin_lab::{Lab, Options};
+use crate::support::{agent::Agent, program, until_it_says};
+use dunlin_lab::harness::request;
 use dunlin_proto::control::{MoveMode, MoveRequest, RunSpec};
 use std::process::Command;
 
@@ -197,35 +194,4 @@ fn a_program_without_the_shim_keeps_its_code_and_stays_with_a_database() {
         "{refused}"
     );
     assert_eq!(agent.ask(code), before);
-}
-
-#[test]
-fn the_shim_of_the_last_release_is_taken_over_after_an_upgrade() {
-    let workshop = Workshop::new("root-old-shim");
-    let options = Options {
-        files: Files::Own(vec![workshop.path("").components().collect()]),
-        ..Options::new(other_build("DUNLIN_RELEASED_BIN"))
-    };
-    let lab = Lab::up("root-old-shim", &options);
-    let mut agent = Agent::start_detached(&lab, &workshop, "agent");
-    let begins = "base = connect('base'); base.executescript('create table t (n); begin immediate')";
-    does(&mut agent, &["os.chdir('/var/tmp')", CONNECT, begins]);
-    lab.move_process(agent.pid, "n2");
-    for to in ["n3", "n1"] {
-        lab.upgrade_daemon(to, &binary_under_test());
-        lab.move_verified(agent.pid, to);
-        let second = agent.ask("connect('base').execute('begin immediate')");
-        assert_eq!(second, "OperationalError: database is locked", "on {to}");
-    }
-    let refused = format!("{:?}", lab.move_as(request(agent.pid, "n2")).unwrap_err());
-    assert!(refused.contains("does not know its stat shim"), "{refused}");
-    let walker = start(
-        &lab,
-        "n1",
-        &[],
-        "exec find / -xdev -exec sh -c 'echo ready; exec sleep infinity' ';'",
-    );
-    until_it_says(&lab, walker, "ready");
-    let refused = format!("{:?}", lab.move_as(request(walker, "n2")).unwrap_err());
-    assert!(refused.contains("stays on one file system"), "{refused}");
 }

@@ -114,30 +114,6 @@ fn no_node_misses_the_names_of_a_native_one() {
     }
 }
 
-/// No node gets a monopoly until all daemons are upgraded. The services of the release go on asking.
-#[test]
-fn a_name_has_one_winner_beside_the_last_release_and_through_its_upgrade() {
-    let options = Options::new(crate::upgrade::other_build("DUNLIN_RELEASED_BIN"));
-    let (lab, workshop) = (
-        Lab::up("shm-upgrade", &options),
-        crate::support::Workshop::new("shm-upgrade"),
-    );
-    // Only a new nest has a new service.
-    must(&lab, &["lab", "off", "n1"]);
-    let mut new = std::process::Command::new(dunlin_lab::harness::binary_under_test());
-    let started = new.args(["--lab", lab.name(), "lab", "on", "n1"]).output().unwrap();
-    assert!(started.status.success(), "{started:?}");
-    let mut all = makers(&lab, &workshop);
-    for (round, upgraded) in [None, Some("n2"), Some("n3")].into_iter().enumerate() {
-        upgraded.inspect(|node| lab.upgrade_daemon(node, &dunlin_lab::harness::binary_under_test()));
-        if upgraded == Some("n3") {
-            monopolize(&lab, &mut all[0]);
-        }
-        let counts = at_once(&mut all, &format!("sum(make('{round}-%d' % n) for n in range(30))"));
-        assert_eq!(counts.iter().map(|it| it.parse::<u32>().unwrap()).sum::<u32>(), 30);
-    }
-}
-
 /// Kills the service of n1, and waits for the next.
 fn kill_service(it: &Apart) {
     let old = it.named("dunlin-shm\n", "n1");

@@ -400,7 +400,6 @@ impl Source {
             host: self.host,
             space: &self.plan.image.space,
             files: &self.plan.image.files,
-            file_pages: &self.pages.store,
             had_database: self.plan.numbering.had_database,
         }
     }

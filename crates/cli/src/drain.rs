@@ -6,7 +6,7 @@ use crate::Target;
 use crate::exit::{self, Failed, Outcome};
 use crate::mode::Mode;
 use crate::moving::refused;
-use crate::text::{plain, plain_message, plain_problem};
+use crate::text::{plain, plain_problem};
 use clap::Args;
 use dunlin_proto::control::{DrainRequest, Reply, Request};
 
@@ -103,16 +103,9 @@ fn ask(
     mut each: impl FnMut(Step) -> Result<(), Failed>,
 ) -> Result<Reply, Failed> {
     let node = drain.node.clone();
-    let request = match drain.max_pause_ms.or(drain.timeout_s) {
-        Some(_) => Request::DrainWithin(drain),
-        None => Request::Drain {
-            node: drain.node,
-            undo,
-            mode: drain.mode,
-            takes_notes: true,
-            takes_warnings: true,
-            leaves_files: drain.leaves_files,
-        },
+    let request = match undo {
+        true => Request::Undrain { node: drain.node },
+        false => Request::Drain(drain),
     };
     target.follow(&request, |reply| match reply {
         Reply::Left {
@@ -124,8 +117,6 @@ fn ask(
             "process {pid} runs on {to} now ({mode}); {remaining} left on {node}"
         ))),
         Reply::Warning(warning) => each(Step::Warning(format!("warning: {}", plain_problem(&warning)))),
-        // A daemon of release 0.2.0 has drained the node, or has passed the request on.
-        Reply::Note(note) if note.starts_with("warning: ") => each(Step::Warning(plain_message(&note))),
         Reply::Note(note) => each(Step::Note(plain(&note))),
         other => Err(exit::unexpected(other)),
     })

@@ -1,6 +1,6 @@
 //! Exit codes, and the messages of commands that failed. Scripts rely on the codes, which `--help` documents.
 
-use crate::text::{plain, plain_json, plain_lines, plain_message};
+use crate::text::{plain, plain_json, plain_lines};
 use dunlin_lab::LabError;
 use dunlin_proto::control::{Failure, FailureKind, Reply};
 use dunlin_proto::ids::Pid;
@@ -107,7 +107,7 @@ impl From<Failure> for Failed {
             .hint
             .map(|h| format!("\nhint: {}", plain(&h)))
             .unwrap_or_default();
-        Failed::new(code, plain_message(&failure.message) + &hint)
+        Failed::new(code, plain(&failure.message) + &hint)
     }
 }
 

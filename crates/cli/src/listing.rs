@@ -5,7 +5,7 @@ use crate::processes::{self, JsonLoad, cpus};
 use crate::table::{self, Column};
 use crate::text::{bytes, plain, title};
 use crate::{Target, terminal};
-use dunlin_proto::control::{FailureKind, HealthState, ProcessRow, ProgramRequest, ProgramRow, Reply, Request};
+use dunlin_proto::control::{HealthState, ProcessRow, ProgramRequest, ProgramRow, Reply, Request};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::CpuLoad;
 use serde_json::{Value, json};
@@ -40,11 +40,10 @@ pub struct Program {
     pub processes: Vec<ProcessRow>,
 }
 
-/// What the daemon knows of the runs. One of release 0.2.0 tells of none.
+/// What the daemon knows of the runs.
 pub fn ask(target: &Target) -> Result<Vec<ProgramRow>, Failed> {
     match target.ask(&Request::Programs(ProgramRequest::List))? {
         Reply::Programs(rows) => Ok(rows),
-        Reply::Error(failure) if failure.kind == FailureKind::Invalid => Ok(Vec::new()),
         other => Err(exit::unexpected(other)),
     }
 }

@@ -312,11 +312,8 @@ pub struct CanMoveArgs {
     process: String,
     /// The node that it would move to [default: check only what its own node knows]
     // It cannot be called `node`, because that is the global option `--node`.
-    #[arg(value_name = "NODE", group = "place")]
+    #[arg(value_name = "NODE")]
     destination: Option<String>,
-    /// The same as NODE
-    #[arg(long, value_name = "NODE", hide = true, group = "place")]
-    to: Option<String>,
     /// Check all that `move --tree` takes along
     #[arg(long)]
     tree: bool,
@@ -324,7 +321,7 @@ pub struct CanMoveArgs {
     #[arg(long)]
     leave_files: bool,
     /// Also make the move and abort it at its last step, to find what only the freeze shows. The program pauses as in a move
-    #[arg(long, requires = "place")]
+    #[arg(long, requires = "destination")]
     trial: bool,
     /// As JSON: {pid, to, movable, obstacles [{pid, kind, object, why, hint}], notes, depends_on {node: [what, ...]},
     /// forecast {pause_ms, parts [{what, ms}], earlier_moves}}
@@ -503,7 +500,7 @@ mod tests {
             "dunlin ps --json",
             "dunlin move 129 n2 --tree --mode hybrid --wait resumed --json",
             "dunlin move 129 n2 --verify",
-            "dunlin can-move 129 --to n2 --json",
+            "dunlin can-move 129 n2 --json",
             "dunlin can-move 129 n2 --tree",
             "dunlin",
             "dunlin wait 129",

@@ -109,7 +109,7 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
         max_pause_ms: args.max_pause,
     };
     let mut line = ProgressLine::new();
-    let reply = target.follow(&Request::from(request), |reply| {
+    let reply = target.follow(&Request::Move(request), |reply| {
         if let Reply::Progress(progress) = reply {
             line.show(&progress, &args.to);
         }
@@ -135,14 +135,12 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
 pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
     let CanMoveArgs {
         process,
-        destination,
-        to,
+        destination: to,
         tree,
         leave_files,
         ..
     } = args;
     let pid = target.pid(&process)?;
-    let to = destination.or(to);
     let request = match to.clone() {
         Some(to) if args.trial => Request::TryMove {
             pid,

@@ -290,7 +290,6 @@ pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> 
 
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
     let (removes, mut spec) = (args.rm, spec(args, target.names_daemon())?);
-    options::check(&spec, target)?;
     let (mut made, mut has_started) = (None, false);
     if let Some(Container::New { id, image, .. }) = &mut spec.container {
         (*image, made) = (images::get(image, spec.options.published.is_some(), target)?, Some(*id));

@@ -45,7 +45,6 @@ fn end(pid: Pid, grace: Duration, target: &Target) -> Result<(), Failed> {
     };
     send(match target.ask(&Request::Programs(ProgramRequest::StopSignal(pid)))? {
         Reply::StopSignal(Some(signal)) => signal,
-        // A daemon of release 0.2.0 knows no other.
         _ => signals::TERM,
     })?;
     // A stopped process handles a signal only after SIGCONT. Another one may have ended already.

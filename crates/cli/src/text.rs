@@ -25,11 +25,6 @@ pub fn plain_problem(problem: &Problem) -> String {
     format!("{:#}", Problem { what, hint })
 }
 
-/// The same for a daemon of release 0.2.0, which puts some hints into the text of its messages.
-pub fn plain_message(text: &str) -> String {
-    Vec::from_iter(text.split("\nhint: ").map(plain)).join("\nhint: ")
-}
-
 /// Like [`plain`], but keeps line feeds and tabs.
 pub fn plain_lines(text: &str) -> String {
     text.replace(|c| c != '\n' && c != '\t' && is_active(c), "?")

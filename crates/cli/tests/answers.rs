@@ -345,7 +345,7 @@ fn a_refused_move_names_every_obstacle_and_what_to_do() {
 #[test]
 fn can_move_answers_yes_or_why_not() {
     let no = Fake::saying(verdict(vec![obstacle()]));
-    let output = no.dunlin(&["can-move", "129", "--to", "n2", "--json"]);
+    let output = no.dunlin(&["can-move", "129", "n2", "--json"]);
     assert_eq!(output.status.code(), Some(4));
     let expected = json!({"pid": 129, "to": "n2", "movable": false, "obstacles": [{
         "pid": 129, "kind": "descriptor", "object": "fd 5 (socket:[7])", "why": "sockets stay", "hint": "close it",
@@ -491,7 +491,7 @@ fn names_that_users_have_chosen_stay_text_in_every_verb() {
             ..obstacle()
         }];
         client.say(match request {
-            Request::Move(_) | Request::Drain { .. } => Reply::Refused(obstacles),
+            Request::Move(_) | Request::Drain(_) => Reply::Refused(obstacles),
             Request::CanMove { to: Some(_), .. } => verdict(obstacles),
             Request::CanMove { .. } => Reply::Verdict {
                 obstacles: vec![],

@@ -1,8 +1,8 @@
 //! What is sent between daemons, or kept for the next one, keeps its form until its version is raised.
 //!
 //! For each kind of record and message, `tests/forms/KIND-VERSION` lists the types that it is made of. The test reads the
-//! types from the source and fails if they differ from the list of the present version, or if this build and one of the
-//! version before could not read each other. See docs/design/versions.md.
+//! types from the source and fails if they differ from the list of the present version, or if this build and that of an
+//! earlier list could not read each other. See docs/design/versions.md.
 //!
 //! After a change: raise the version, then `DUNLIN_WRITE_FORMS=1 cargo test -p dunlin --test forms`. That rewrites
 //! only lists that no release has. `tests/released-forms` has the checksums of the others.
@@ -99,57 +99,8 @@ const BESIDE: [(&str, &str, &str); 2] = [
     ("segment", "pager/src/segments/journal.rs", "Record"),
 ];
 
-/// Variants that the last release reads and never writes, so that they may be gone, by kind.
-const NEVER_WRITTEN: [(&str, &[&str]); 2] = [
-    ("peers", &["enum Purpose.Stream"]),
-    (
-        "segment",
-        &[
-            "enum Record.Held",
-            "enum Record.Taking",
-            "enum Record.Kept",
-            "enum Record.NotTaken",
-            "enum Record.Forgotten",
-            "enum Record.Entry",
-        ],
-    ),
-];
-
-/// Types that have another name in the lists of the last release, with that name first. No name of a type is sent.
-const RENAMED: &[(&str, &str)] = &[
-    ("GetAhead", "GetPreCopy"),
-    ("<Ahead>", "<PreCopied>"),
-    ("struct Ahead\n", "struct PreCopied\n"),
-    ("GetDrain", "GetPostCopy"),
-    ("struct Drain\n", "struct PostCopy\n"),
-    ("Inherit: (0 Holding)", "Inherit: (0 SessionState)"),
-    ("KeptChildEnd", "ChildEndRecord"),
-    ("KeptConsole", "ConsoleRecord"),
-    ("KeptDestination", "IncomingRecord"),
-    ("KeptExport", "ExportRecord"),
-    ("KeptGate", "GateRecord"),
-    ("KeptLists", "ListsRecord"),
-    ("KeptMaster", "MasterRecord"),
-    ("KeptObjects", "ObjectsRecord"),
-    ("KeptParcel", "PassedFdsRecord"),
-    ("KeptPlaceholder", "PlaceholderRecord"),
-    ("KeptProxy", "ProxyRecord"),
-    ("KeptQueue", "QueueRecord"),
-    ("KeptSegment", "SegmentRecord"),
-    ("KeptSocket", "SocketRecord"),
-    ("KeptSource", "OutgoingRecord"),
-    ("KeptSpace", "SpaceRecord"),
-    ("KeptStandIn", "StandInRecord"),
-    ("KeptStore", "StoreRecord"),
-    ("KeptView", "ViewRecord"),
-    ("KeptVolume", "VolumeRecord"),
-];
-
-/// The lists of the last release, as sha256sum(1) prints them. The path begins at [`directory`].
+/// The lists that releases have fixed, as sha256sum(1) prints them. The path begins at [`directory`].
 const RELEASED: &str = "../released-forms";
-
-/// The name under which a variant with `#[serde(untagged)]` is listed.
-const UNTAGGED: &str = "untagged";
 
 /// A type that is written: its name and its parts, each with its type, and whether it may be missing.
 type Definition = BTreeMap<String, Part>;
@@ -175,7 +126,7 @@ fn a_form_changes_only_with_its_version() {
     for list in released.lines().filter_map(|line| line.split(' ').next_back()) {
         let (name, _) = list.rsplit_once('-').expect("KIND-VERSION");
         if kinds.iter().all(|(kind, ..)| kind != name) {
-            wrong.push(format!("the last release stores {name}, and no type reads it"));
+            wrong.push(format!("a release stores {name}, and no type reads it"));
         }
     }
     for (kind, version, form) in kinds {
@@ -187,7 +138,7 @@ fn a_form_changes_only_with_its_version() {
             fs::write(&path, print(&form)).expect("writing a form");
         }
         match fs::read_to_string(&path) {
-            Ok(text) if parse(&renamed(&text)) == form => {}
+            Ok(text) if parse(&text) == form => {}
             Ok(_) if is_released => wrong.push(format!(
                 "the form of {kind} has changed, and version {version} is released: raise it"
             )),
@@ -196,26 +147,18 @@ fn a_form_changes_only_with_its_version() {
                 "{kind} has no list for version {version}: write it (see above)"
             )),
         }
-        let before = version
-            .checked_sub(1)
-            .map(|before| directory().join(format!("{kind}-{before}")));
-        if let Some(Ok(text)) = before.map(fs::read_to_string) {
-            let mut old = parse(&renamed(&text));
-            let unwritten = NEVER_WRITTEN
-                .iter()
-                .find(|(of, _)| *of == kind)
-                .map_or(&[][..], |it| it.1);
-            for (name, parts) in &mut old {
-                parts.retain(|part, _| !unwritten.contains(&format!("{name}.{part}").as_str()));
+        for before in 1..version {
+            if let Ok(text) = fs::read_to_string(directory().join(format!("{kind}-{before}"))) {
+                let reasons = unreadable(&parse(&text), &form);
+                wrong.extend(reasons.iter().map(|why| format!("{kind}-{before}: {why}")));
             }
-            wrong.extend(unreadable(&old, &form).into_iter().map(|why| format!("{kind}: {why}")));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
-fn the_lists_of_the_last_release_are_unchanged() {
+fn the_released_lists_are_unchanged() {
     let mut check = Command::new("sha256sum");
     check.args(["--check", "--strict", "--quiet", RELEASED]);
     let output = check.current_dir(directory()).output().expect("sha256sum");
@@ -248,8 +191,6 @@ fn a_change_that_the_other_version_cannot_read_is_named() {
     };
     assert_eq!(variant("(a u8, b u8 = default)").len(), 0);
     assert_eq!(variant("(a u8, b u8)").len() + variant("(b u8 = default)").len(), 2);
-    assert_eq!(same("struct A\n  a: W\nenum W\n  untagged: (0 u32)\n").len(), 0);
-    assert_eq!(same("struct A\n  a: W\nenum W\n  Tagged: (0 u32)\n").len(), 1);
     assert_eq!(same("struct A\n  b: u32 ?\nenum E\n  X: ()\n").len(), 1);
     assert_eq!(same("struct A\n  a: u64\n  b: u32 ?\nenum E\n  Z: ()\n").len(), 2);
 }
@@ -262,7 +203,6 @@ fn unreadable(old: &Form, new: &Form) -> Vec<String> {
         for (part, old) in before {
             match now.get(part) {
                 Some(now) if name.starts_with("enum ") && extends(&now.is, &old.is) => {}
-                Some(now) if wraps(new, &now.is, &old.is) => {}
                 Some(new) if new.is != old.is => wrong.push(format!("{name}.{part} was {}, and is {}", old.is, new.is)),
                 Some(_) => {}
                 None if old.may_miss => {}
@@ -291,12 +231,6 @@ fn extends(now: &str, before: &str) -> bool {
         && now
             .iter()
             .all(|(field, has_default)| *has_default || before.contains_key(field))
-}
-
-/// Whether `outer` is an enum that writes one of its variants as a bare `inner`.
-fn wraps(form: &Form, outer: &str, inner: &str) -> bool {
-    let variant = form.get(&format!("enum {outer}")).and_then(|parts| parts.get(UNTAGGED));
-    variant.is_some_and(|variant| variant.is == format!("(0 {inner})"))
 }
 
 /// One line for a type, and one for each part: `name: type`, with a question mark if it may be missing.
@@ -335,13 +269,6 @@ fn parse(text: &str) -> Form {
         }
     }
     form
-}
-
-/// A list with the names that its types have today.
-fn renamed(text: &str) -> String {
-    RENAMED
-        .iter()
-        .fold(text.to_owned(), |text, (old, new)| text.replace(old, new))
 }
 
 fn directory() -> PathBuf {

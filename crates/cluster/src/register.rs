@@ -31,8 +31,6 @@ pub enum Amendment {
     Remove(u64),
     /// An instance has got the files of another node.
     Files(Instance, Slot),
-    /// An instance is over, as was found under the table with this number. It has this successor, or none.
-    Replace(Instance, u64, Option<Service>),
     /// A new volume at this path.
     AddVolume(String, Volume),
     /// The owner ends this epoch of a volume. That node is the next owner, if it takes programs in.
@@ -45,7 +43,7 @@ pub enum Amendment {
     Name(String, Bearer),
     /// These runs are over, and their names are free.
     Unname(BTreeSet<RunId>),
-    /// [`Amendment::Replace`] for several instances, which one vote would otherwise outdate for the next.
+    /// Instances are over, as was found under the table with this number. Each has this successor, or none.
     ReplaceAll(u64, Vec<(Instance, Option<Service>)>),
     /// The private network with this name is that of this container, and has these ports in place of any other network.
     Connect(String, String, Vec<PublishedPort>),
@@ -115,8 +113,7 @@ impl Amendment {
                 same.for_each(|it| it.files = *node);
             }
             // Under a later table, a node may have returned, and have started the instance.
-            Amendment::Replace(_, seen, _) | Amendment::ReplaceAll(seen, _) if *seen != table.number => {}
-            Amendment::Replace(old, _, new) => crate::services::replace(register, *old, new.as_ref()),
+            Amendment::ReplaceAll(seen, _) if *seen != table.number => {}
             Amendment::ReplaceAll(_, all) => {
                 for (old, new) in all {
                     crate::services::replace(register, *old, new.as_ref());

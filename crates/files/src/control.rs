@@ -103,7 +103,7 @@ pub enum Order {
     /// Comes with an open file description of this node. The answer is 1 if another node uses its offset, or else 0.
     IsOffsetShared,
     /// A handle uses the offset of its opening from now on. A process has the handle as a descriptor. With `true`, the opening
-    /// first gets the handle's offset. The answer is EOPNOTSUPP for a volume whose server is of version 1.
+    /// first gets the handle's offset.
     ShareOffset(FileSet, u64, (i32, i32), bool),
     /// A process has come from another node, and can map this node of our own files. The answer comes when that node has no
     /// pages of it. It is EBUSY if a third one maps the file for writing.

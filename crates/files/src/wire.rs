@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The version of these messages and of the [orders](crate::control). Neighbouring versions work together.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 /// The most bytes that one call reads or writes.
 pub const MAX_DATA: usize = 1 << 20;
 /// The length limit of a frame. It has room for the data, and for the most groups that a process can have.
@@ -186,7 +186,7 @@ pub enum FileCall {
         umask: u32,
     },
     /// Holds openings once more that another node has named. The answer has a byte for each, with [`HAS_WHOLE_LOCK`] and
-    /// [`HAS_RANGE_LOCK`]. A server of version 1 answers [`FileAnswer::Done`].
+    /// [`HAS_RANGE_LOCK`].
     Adopt(Vec<u64>),
     /// Lets go of an opening once.
     Close(u64),
@@ -199,7 +199,7 @@ pub enum FileCall {
         #[serde(with = "dunlin_proto::bytes")]
         bytes: Vec<u8>,
     },
-    /// fsync(2) or fdatasync(2), or more with a reach. A server of version 1 ignores that.
+    /// fsync(2) or fdatasync(2), or more with a reach.
     Sync {
         opening: u64,
         is_data_only: bool,
@@ -270,8 +270,6 @@ pub enum FileCall {
     SettleOffsets,
     /// Asks which lease an opening may keep, and first tries to change that.
     Lease(u64, Option<Strength>),
-    /// A client of 0.2.0 asks to cache a file that it writes. The answer is EOPNOTSUPP.
-    Delegate(u64),
     /// Writes some of these bytes. Only for a file for which the server has answered [`FileAnswer::Beside`].
     Patch {
         opening: u64,
@@ -360,8 +358,6 @@ pub enum FileAnswer {
     Deferred(Box<FileCall>),
     /// The answer to [`FileCall::Lease`].
     Lease(Strength),
-    /// Only a server of 0.2.0 answers [`FileCall::Delegate`] with this.
-    Delegated(Stamp),
     /// A record lock of the process with this PID in the nest. The lock of a description has -1.
     LockOf(RangeLock, i32),
     /// Mapped nodes to which other clients have added pages, with their sizes.

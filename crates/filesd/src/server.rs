@@ -386,7 +386,6 @@ impl CallContext<'_> {
             FileCall::Adopt(openings) => table
                 .adopt(holder, &openings)
                 .map(|()| Bytes(self.kinds_of_locks(&openings))),
-            FileCall::Delegate(_) => Err(Errno::OPNOTSUPP),
             FileCall::Close(opening) => {
                 table.close(holder, opening);
                 self.offsets.prune(table);
@@ -398,7 +397,7 @@ impl CallContext<'_> {
                 wants_sizes,
             } => {
                 let opening = table.held_opening(holder, opening)?;
-                // The programs of a volume's owner take turns. An older client never says that it has closed the file.
+                // The programs of a volume's owner take turns.
                 if wants_sizes && self.movable.is_none() {
                     self.oplocks.watch(table, (holder, opening.node), &opening.file)?;
                 }

@@ -86,7 +86,7 @@ pub fn run(cgroup: Option<&Path>) -> io::Result<()> {
     net::listen(&socket, i32::MAX)?;
     // No BPF program can be loaded later. The daemon logs a failure.
     let _ = dunlin_sys::holders::prepare();
-    // This needs a socket. A service of 0.2.0 uses its kernel's TLS, and this one must do the same then.
+    // This needs a socket, which cannot be made later.
     dunlin_transport::can_encrypt();
     confine(Profile::FileService)?;
     dunlin_sys::blocked_readers::prepare()?;

@@ -50,8 +50,6 @@ pub struct Nest(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// The version of init's messages.
-    version: u32,
     connection: Connection,
     backlog: Mutex<backlog::Backlog>,
     init_pid: i32,
@@ -92,10 +90,10 @@ pub enum NestError {
         /// The file that init writes messages to.
         log: PathBuf,
     },
-    /// The running nest is older than the last release. It is left as it is.
+    /// The running nest is of a release that this one cannot work with. It is left as it is.
     #[error(
         "the running nest is too old: its init (pid {init_pid}) has version {version}, and this daemon needs {oldest}; \
-         hint: install the previous dunlin again, drain this node and reboot it, then upgrade",
+         hint: install the previous dunlin again, and follow \"Upgrading\" in the manual",
         oldest = crate::wire::OLDEST_VERSION
     )]
     TooOld {
@@ -376,11 +374,7 @@ impl Nest {
 
     /// Does that for many in one request.
     pub fn unregister_surrogates(&self, pids: Vec<Pid>) -> io::Result<()> {
-        const SINCE_VERSION: u32 = 10;
-        match self.0.version >= SINCE_VERSION {
-            true => self.done(Request::UnregisterSurrogates(pids)),
-            false => pids.into_iter().try_for_each(|pid| self.unregister_surrogate(pid)),
-        }
+        self.done(Request::UnregisterSurrogates(pids))
     }
 
     /// Requests the events of all reports that surrogates have sent so far, and of the states of these surrogates.

@@ -17,10 +17,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// The version of these messages. Raise it when one changes; `cli/tests/forms.rs` fails otherwise.
-pub const VERSION: u32 = 10 + form::AHEAD;
+pub const VERSION: u32 = 11 + form::AHEAD;
 
-/// The oldest version of init that this build works with: that of the last release.
-pub const OLDEST_VERSION: u32 = 9;
+/// The oldest version of init that this build works with. All later ones only add to it.
+pub const OLDEST_VERSION: u32 = 11;
 
 /// The number of a request that needs no answer.
 pub const UNANSWERED: u64 = 0;
@@ -98,7 +98,7 @@ pub enum Request {
     RegisterSurrogate(Pid),
     /// Ignores further reports of this process. The answer is `Done`.
     UnregisterSurrogate(Pid),
-    /// The same for many. Version 9 does not know it.
+    /// The same for many.
     UnregisterSurrogates(Vec<Pid>),
     /// Sends events for all reports that surrogates have sent so far and for the states of these surrogates, and then
     /// [`Event::Told`]. The answer is `Done`.
@@ -107,7 +107,7 @@ pub enum Request {
         surrogates: Vec<Pid>,
         /// Repeated in [`Event::Told`].
         number: u64,
-        /// Whether later events wait for the next `Tell`, or the next daemon. Version 9 ignores it.
+        /// Whether later events wait for the next `Tell`, or the next daemon.
         #[serde(default)]
         then_pauses: bool,
     },

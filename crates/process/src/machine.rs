@@ -39,9 +39,6 @@ pub struct Machine {
     pub labels: Vec<String>,
     /// Differs between machines, and after each boot.
     pub boot: String,
-    /// Whether its daemon renews the table of a [stat shim](dunlin_sys::stat_shim).
-    #[serde(default)]
-    pub keeps_numbers: bool,
 }
 
 impl Machine {
@@ -56,7 +53,6 @@ impl Machine {
             vdso_functions: vdso.functions().unwrap_or_default().into_keys().collect(),
             labels: labels::of(&ProcDir::process(init))?,
             boot: boot(),
-            keeps_numbers: true,
         })
     }
 

@@ -3,7 +3,7 @@
 use dunlin_sys::stat_shim::sites::CallSites;
 use serde::{Deserialize, Serialize};
 
-/// What the source tells about the numbers of a process's files. Release 0.2.0 tells nothing.
+/// What the source tells about the numbers of a process's files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileNumbering {
     /// The devices that the process sees.

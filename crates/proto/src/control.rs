@@ -81,30 +81,14 @@ pub enum Request {
     },
     /// Has a node take no programs in, and sends its programs to other nodes. Only root may do that. The answers are
     /// `Left`…, and then `Done`, or `Refused` with the obstacles of those that stay.
-    Drain {
+    Drain(DrainRequest),
+    /// Has a drained node take programs in again. Only root may do that. The answer is `Done`.
+    Undrain {
         /// The name of the node.
         node: String,
-        /// Take programs in again, and send nobody away. The answer is `Done`.
-        undo: bool,
-        /// When the pages travel. Without it, the node chooses for each program.
-        #[serde(default)]
-        mode: Option<MoveMode>,
-        /// Whether the caller takes `Note` too.
-        #[serde(default)]
-        takes_notes: bool,
-        /// Whether it takes `Warning`. Release 0.2.0 gets a `Note` that begins with `warning: `.
-        #[serde(default)]
-        takes_warnings: bool,
-        /// Whether a program also goes if it has written files that stay.
-        #[serde(default)]
-        leaves_files: bool,
     },
     /// Moves a process, whichever node it is on. The answers are `Progress`… and then `Moved` or `Refused`.
     Move(MoveRequest),
-    /// `Move` with [`MoveRequest::max_pause_ms`]. A daemon of release 0.2.0 would skip that field, but refuses this request.
-    MoveWithin(MoveRequest),
-    /// The same for `Drain`. The caller takes `Note` and `Warning`.
-    DrainWithin(DrainRequest),
     /// Checks whether a process can move. The answer is `Verdict`.
     CanMove {
         /// The process to check.
@@ -188,15 +172,6 @@ pub enum Request {
     },
     /// Has this node leave the cluster. Only root may do that. The answer is `Done`.
     Leave,
-}
-
-impl From<MoveRequest> for Request {
-    fn from(request: MoveRequest) -> Request {
-        match request.max_pause_ms {
-            Some(_) => Request::MoveWithin(request),
-            None => Request::Move(request),
-        }
-    }
 }
 
 /// The most input bytes that the client of a run may send before the daemon takes any ([`Reply::InputTaken`]).

@@ -25,7 +25,7 @@ pub mod volumes;
 
 /// The version of the protocol between daemons, sent in every [`peer::Hello`]. Raise it when a message changes;
 /// `cli/tests/forms.rs` fails otherwise.
-pub const PROTOCOL: u32 = 9 + form::AHEAD;
+pub const PROTOCOL: u32 = 10 + form::AHEAD;
 
-/// The oldest protocol version that this build understands: that of the last release.
-pub const OLDEST_PROTOCOL: u32 = 8;
+/// The oldest protocol version that this build understands. All later ones only add to it.
+pub const OLDEST_PROTOCOL: u32 = 10;

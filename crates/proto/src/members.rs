@@ -73,7 +73,7 @@ pub struct ClusterNode {
     /// The number of the table with which it was let in, if it has obeyed leases since then. Otherwise 0.
     #[serde(default)]
     pub entered: u64,
-    /// The newest protocol that it is known to speak. 0 if release 0.1.0 has written the table.
+    /// The protocol with which it has joined, or 0 if a stored table lacks that.
     #[serde(default)]
     pub protocol: u32,
 }

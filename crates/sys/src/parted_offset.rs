@@ -34,7 +34,7 @@ impl OffsetTicket {
     }
 }
 
-/// `None` unless a description in /dev/shm is parted. A tmpfs and the service of release 0.2.0 have no such ones.
+/// `None` unless a description in /dev/shm is parted. A tmpfs has none.
 pub fn ticket_of(file: BorrowedFd<'_>) -> Option<OffsetTicket> {
     OffsetTicket::from_words(ask_words(file, TELL).ok()?)
 }

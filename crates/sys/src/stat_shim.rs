@@ -4,7 +4,6 @@
 //! The code never changes afterwards, so a thread may be anywhere in it during a move, also below a signal handler.
 
 mod decoding;
-pub mod legacy;
 pub mod renumbering;
 pub mod sites;
 pub mod stubs;

@@ -201,7 +201,6 @@ impl Inner {
             // There is a record that is no data.
             (Err(Errno::IO), Cipher::Kernel) => match offload::take_record(self.tcp.as_fd())? {
                 offload::ALERT => Ok(0),
-                // The other end wants new keys. Only one of version 0.2.0 without the kernel's TLS does that.
                 kind => Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     format!("a TLS record of kind {kind}"),

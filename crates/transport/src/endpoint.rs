@@ -234,14 +234,9 @@ mod tests {
             handshake(&tcp, &mut tls, Instant::now() + Duration::from_secs(20)).unwrap();
             offload::is_agreed(&tls)
         };
-        let (able, unable, old) = (offload::offers(true), offload::offers(false), Vec::new());
-        for (client, server, expected) in [
-            (&able, &able, true),
-            (&able, &unable, false),
-            (&unable, &able, false),
-            (&old, &able, true),
-            (&unable, &old, true),
-        ] {
+        let able = offload::offers(true);
+        let unable = offload::offers(false);
+        for (client, server, expected) in [(&able, &able, true), (&able, &unable, false), (&unable, &able, false)] {
             let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let far = listener.accept().unwrap().0;
             std::thread::scope(|scope| {

@@ -26,9 +26,9 @@ pub(crate) fn offers(with_kernel: bool) -> Vec<Vec<u8>> {
     names.map(<[u8]>::to_vec).collect()
 }
 
-/// Whether the other end may use its kernel. One of version 0.2.0 names nothing, and does so if it can.
+/// Whether the other end may use its kernel.
 pub(crate) fn is_agreed(tls: &Connection) -> bool {
-    tls.alpn_protocol() != Some(IN_PROCESS)
+    tls.alpn_protocol() == Some(IN_KERNEL)
 }
 
 /// Gives a connection to the kernel. Returns it if this process must encrypt. No data may have been read or written yet.

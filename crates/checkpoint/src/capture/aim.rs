@@ -41,9 +41,6 @@ impl Source {
         obstacles.extend(labels::changed(self.pid, what, labels, &there.labels));
         obstacles.extend(self.aim_vdso(there)?);
         notes.extend(crate::identities::note(&self.plan.numbering));
-        if !there.keeps_numbers {
-            obstacles.extend(self.subject().obstacle_of_older(self.pid));
-        }
         self.plan.origin.cpu = (there.hides || seen.features != there.features).then_some(seen);
         let is_unlike = self.plan.origin.vdso.is_some()
             || there.xsave != xsave::here()

@@ -39,7 +39,6 @@ pub(super) struct PlannedPages {
     tracker: Option<(DirtyTracker, Vec<Run>)>,
     /// Those of the first thread at its first stop.
     registers: Registers,
-    takes_edits: bool,
 }
 
 impl PlannedPages {
@@ -51,7 +50,6 @@ impl PlannedPages {
             uffd,
             tracker: None,
             registers,
-            takes_edits: false,
         }
     }
 }
@@ -66,20 +64,15 @@ pub(super) struct Found {
 }
 
 impl Source {
-    /// Adds the pages to the plans of a move, which has parents first. With `takes_edits`, the destination can take a page
-    /// from a parent's plan, and as a difference.
-    pub fn plan_pages<'a>(all: impl Iterator<Item = &'a mut Source>, takes_edits: bool) {
+    /// Adds the pages to the plans of a move, which has parents first. The destination can take a page from a parent's plan,
+    /// and as a difference.
+    pub fn plan_pages<'a>(all: impl Iterator<Item = &'a mut Source>) {
         let mut done: Vec<&Source> = Vec::new();
         for source in all {
-            let parent = done
-                .iter()
-                .find(|it| takes_edits && it.pid == source.plan.image.lineage.ppid);
+            let parent = done.iter().find(|it| it.pid == source.plan.image.lineage.ppid);
             source.read_file_pages(parent.map(|it| &it.pages.store));
             source.pages.guards = source.all_guards();
-            source.pages.takes_edits = takes_edits;
-            if takes_edits {
-                source.plan.hot_pages = source.likely_hot_pages(&source.pages.registers);
-            }
+            source.plan.hot_pages = source.likely_hot_pages(&source.pages.registers);
             done.push(source);
         }
     }
@@ -228,13 +221,11 @@ impl Source {
         Ok(changed)
     }
 
-    /// Replaces the pages of an essence by their differences from the plan, if the destination takes those.
+    /// Replaces the pages of an essence by their differences from the plan.
     pub(super) fn shorten(&self, essence: &mut Essence) {
-        if self.pages.takes_edits {
-            let planned = |address| self.pages.store.get(&address).map(|it| &it[..]);
-            essence.file_edits = edits::shorten(&mut essence.file_pages, planned);
-            essence.hot_edits = edits::shorten(&mut essence.hot_pages, |address| self.plan.hot_page(address));
-        }
+        let planned = |address| self.pages.store.get(&address).map(|it| &it[..]);
+        essence.file_edits = edits::shorten(&mut essence.file_pages, planned);
+        essence.hot_edits = edits::shorten(&mut essence.hot_pages, |address| self.plan.hot_page(address));
     }
 
     fn mapped(&self, is_wanted: impl Fn(&Mapping) -> bool) -> Vec<Run> {

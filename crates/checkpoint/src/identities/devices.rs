@@ -313,9 +313,7 @@ fn rules_of(old: &MountedDevice, new: &MountedDevice, mounts: &[MountedDevice], 
     let tag = tags::of_device(old.device);
     let (magic, of_files) = match LOCAL.iter().find(|it| it.0 == old.kind) {
         // A file has the tag twice if another mount of it has taken that number too.
-        Some(&(_, magic, true)) if old.id != 0 => (magic, vec![tag, 2 * tag, tags::of_mount(old.id)]),
-        // Only the file service of 0.2.0 gives the files of subvolumes no tags of their own.
-        Some(&("btrfs", magic, _)) if old.id != 0 => (magic, vec![tag, 2 * tag]),
+        Some(&(kind, magic, has_tags)) if old.id != 0 && (has_tags || kind == "btrfs") => (magic, vec![tag, 2 * tag]),
         Some(&(_, magic, _)) => (magic, Vec::new()),
         None => (
             whole.map_or(0, |it| it.magic),

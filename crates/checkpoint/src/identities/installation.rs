@@ -80,13 +80,12 @@ pub(super) struct Installation {
 }
 
 impl Installation {
-    /// `table` is that of the shim which the process has. The calls that lead to `legacy` shims are taken over.
+    /// `table` is that of the shim which the process has.
     pub fn plan(
         (host, memory): (i32, &File),
         program: &Program<'_>,
         calls: &mut Calls,
         table: Option<u64>,
-        legacy: &BTreeSet<u64>,
     ) -> io::Result<Installation> {
         let (dir, mut wanted) = (ProcDir::process(host), Vec::new());
         let mut planned = Installation {
@@ -108,8 +107,7 @@ impl Installation {
                 let (offset, original) = detour.replaced();
                 let (address, mut present) = (code.start + offset, vec![0; original.len()]);
                 let is_read = vmcopy::read(memory, address, &mut present).is_ok();
-                let is_legacy = stubs::target(&present, address).is_some_and(|it| legacy.contains(&(it - it % PAGE)));
-                match is_read && (present == original || is_legacy) {
+                match is_read && present == original {
                     true => wanted.push((code.start, detour)),
                     false => is_whole &= table.is_some() && stubs::is_patch(&present),
                 }

@@ -222,8 +222,8 @@ impl Shim {
             thread.host,
             program(&self.mappings, thread.call(nr::BRK, &[0])?, rights),
         );
-        let (mut calls, legacy) = (Calls::default(), BTreeSet::new());
-        let installation = Installation::plan((host, &self.memory), &program, &mut calls, self.at, &legacy)?;
+        let mut calls = Calls::default();
+        let installation = Installation::plan((host, &self.memory), &program, &mut calls, self.at)?;
         if let Some(why) = &installation.flaw {
             tracing::warn!(host, "a process can see other numbers of its files, because {why}");
         }

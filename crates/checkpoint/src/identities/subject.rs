@@ -6,17 +6,14 @@
 use dunlin_process::descriptors::file::{Named, NamedKind};
 use dunlin_process::descriptors::{Description, DescriptionKind, Files};
 use dunlin_process::files::{FileId, FileRef, identify};
-use dunlin_process::memory::edits::PageStore;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::space::{Mapping, MappingKind, Space};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::stat_shim::table::{self, Numbers};
-use dunlin_sys::stat_shim::{legacy, walkers};
 use rustix::fs::{FileType, OFlags};
 use rustix::mm::ProtFlags;
-use std::collections::BTreeSet;
 
 /// The flags with which SQLite opens a database.
 const OF_DATABASE: OFlags = OFlags::RDWR.union(OFlags::NOFOLLOW);
@@ -26,8 +23,6 @@ pub(crate) struct Subject<'a> {
     pub host: i32,
     pub space: &'a Space,
     pub files: &'a Files,
-    /// The written pages of its private file mappings.
-    pub file_pages: &'a PageStore,
     /// Whether an earlier move has found a database open.
     pub had_database: bool,
 }
@@ -61,18 +56,6 @@ impl Subject<'_> {
         numbers.filter_map(each).collect()
     }
 
-    /// Release 0.2.0 neither renews the table of this shim, nor finds the calls for its own.
-    pub fn obstacle_of_older(&self, pid: Pid) -> Option<Obstacle> {
-        const UPGRADE: &str = "install this version of dunlin on the destination";
-        let line = ProcDir::process(self.host).bytes("cmdline").unwrap_or_default();
-        if walkers::stays_on_one_file_system(&line) {
-            let why = "it stays on one file system, and the destination would change the device numbers of its files";
-            return Some(obstacle(pid, "file", format_args!("process {pid}"), why, UPGRADE));
-        }
-        tables(self.space).next()?;
-        self.refusal(pid, "the destination does not know its stat shim", UPGRADE)
-    }
-
     /// The obstacle for a process whose numbers cannot be kept, if it has a database open.
     pub(super) fn refusal(&self, pid: Pid, why: &str, hint: &str) -> Option<Obstacle> {
         let why = format!("SQLite would take this file for another after a move, because {why}");
@@ -80,7 +63,7 @@ impl Subject<'_> {
     }
 
     pub(super) fn may_use_sqlite(&self) -> bool {
-        self.had_database || self.database().is_some() || !self.legacy_shims().is_empty()
+        self.had_database || self.database().is_some()
     }
 
     pub(super) fn identify(&self, number: i32) -> Option<Numbers> {
@@ -100,24 +83,6 @@ impl Subject<'_> {
         mapped
             .find(|file| file.path.ends_with(b"-shm"))
             .or_else(|| open.find_map(regular))
-    }
-
-    /// Where a shim of release 0.2.0 may be that is still in use.
-    pub(super) fn legacy_shims(&self) -> BTreeSet<u64> {
-        let code = || self.space.mappings.iter().filter(|it| is_code(it));
-        let rooms =
-            Vec::from_iter(code().filter(|it| it.kind == MappingKind::Anonymous && it.end - it.start >= legacy::BYTES));
-        let has_room = |shim: &u64| {
-            rooms
-                .iter()
-                .any(|it| (it.start..=it.end - legacy::BYTES).contains(shim))
-        };
-        code()
-            .filter(|_| !rooms.is_empty())
-            .flat_map(|it| self.file_pages.range(it.start..it.end))
-            .flat_map(|(address, page)| legacy::candidates(page, *address))
-            .filter(has_room)
-            .collect()
     }
 }
 

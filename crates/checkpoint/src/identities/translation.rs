@@ -8,17 +8,14 @@ use super::subject::{Subject, is_code, tables};
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::files::FileId;
 use dunlin_process::image::{Essence, ProcessImage};
-use dunlin_process::memory::edits::PageStore;
 use dunlin_process::numbering::FileNumbering;
-use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::space::{Mapping, MappingKind, Space};
 use dunlin_process::tracee::Tracee;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::ptrace::registers::from_words;
+use dunlin_sys::stat_shim::OWN_CALL;
 use dunlin_sys::stat_shim::table::{self, MAX_RULES, Rule, Table};
-use dunlin_sys::stat_shim::{OWN_CALL, legacy};
 use dunlin_sys::vmcopy::{self, Span};
 use dunlin_sys::{PAGE, verdict};
 use std::collections::BTreeSet;
@@ -29,7 +26,6 @@ pub(crate) struct Arriving<'a> {
     pub tracee: &'a Tracee,
     pub memory: &'a File,
     pub image: &'a ProcessImage,
-    pub file_pages: &'a PageStore,
 }
 
 /// What the destination has found out before the freeze.
@@ -63,8 +59,7 @@ impl Translation {
         if is_likely && !prepared.is_switched_off {
             let mut installation = prepared.plan(blank, table)?;
             // Without an earlier shim, the rules for devices depend on nothing that the freeze brings.
-            let is_first = table.is_none() && prepared.subject(blank).legacy_shims().is_empty();
-            if is_first && prepared.pairing.changes_numbers() && !prepared.pairing.rules(&[]).is_empty() {
+            if table.is_none() && prepared.pairing.changes_numbers() && !prepared.pairing.rules(&[]).is_empty() {
                 installation.make_ahead(blank.tracee, blank.memory)?;
             }
             prepared.planned = Some((table, installation));
@@ -101,10 +96,7 @@ impl Translation {
         let (pid, host, subject) = (blank.tracee.pid, blank.tracee.host, self.subject(blank));
         let planned = self.planned.take();
         let found = tables(subject.space).find_map(|at| Some((at, table::read(|length| fetch(host, at, length))?)));
-        let (table, earlier) = match found {
-            Some((at, earlier)) => (Some(at), Some(earlier)),
-            None => (None, legacy_table(pid, &subject, essence)?),
-        };
+        let (table, earlier) = found.unzip();
         let (mut next, unkept) = self.next_table(pid, &subject, essence, earlier.as_ref());
         if earlier.is_none() && next.rules.is_empty() {
             return Ok(());
@@ -198,9 +190,8 @@ impl Translation {
     }
 
     fn plan(&mut self, blank: &Arriving<'_>, table: Option<u64>) -> Result<Installation, RestoreError> {
-        let (legacy, process) = (self.subject(blank).legacy_shims(), (blank.tracee.host, blank.memory));
-        Installation::plan(process, &Program::of(blank.image), &mut self.calls, table, &legacy)
-            .during(blank.tracee.pid, DOING)
+        let process = (blank.tracee.host, blank.memory);
+        Installation::plan(process, &Program::of(blank.image), &mut self.calls, table).during(blank.tracee.pid, DOING)
     }
 
     fn subject<'a>(&self, blank: &Arriving<'a>) -> Subject<'a> {
@@ -208,7 +199,6 @@ impl Translation {
             host: blank.tracee.host,
             space: &blank.image.space,
             files: &blank.image.files,
-            file_pages: blank.file_pages,
             had_database: self.had_database,
         }
     }
@@ -223,29 +213,6 @@ fn executed(space: &Space) -> impl Iterator<Item = impl PartialEq> {
         let file = space.files.get(file as usize).map(|it| (&it.path, it.inode));
         Some((it.start, it.end, it.protection, &it.flags, &it.name, file, offset))
     })
-}
-
-/// The rules of a shim of release 0.2.0. That gets no new ones, so no thread may be in it.
-fn legacy_table(pid: Pid, subject: &Subject<'_>, essence: &Essence) -> Result<Option<Table>, RestoreError> {
-    let read = |shim: u64| Some((shim, legacy::read(|length| fetch(subject.host, shim + PAGE, length))?));
-    let Some((shim, rules)) = subject.legacy_shims().into_iter().find_map(read) else {
-        return Ok(None);
-    };
-    let mut registers = essence.threads.iter().filter_map(|it| from_words(&it.registers));
-    if registers.any(|it| it.rip - it.rip % PAGE == shim) {
-        let why = "one of its threads is in the stat shim of an older release";
-        return Err(RestoreError::Obstacles(vec![passing(obstacle(
-            pid,
-            "file",
-            format_args!("process {pid}"),
-            why,
-            "try again",
-        ))]));
-    }
-    Ok(Some(Table {
-        rules,
-        had_database: true,
-    }))
 }
 
 pub(super) fn fetch(host: i32, address: u64, len: usize) -> Option<Vec<u8>> {

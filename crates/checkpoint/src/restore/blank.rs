@@ -69,7 +69,6 @@ impl Blank {
             tracee: &self.tracee,
             memory: &self.memory,
             image: &self.image,
-            file_pages: &self.file_pages,
         }
     }
 

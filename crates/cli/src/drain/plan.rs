@@ -38,7 +38,7 @@ struct JsonGroup<'a> {
 /// Prints who would go where, and what would be in the way.
 pub fn show(request: DrainRequest, json: bool, target: &Target) -> Outcome {
     let (node, mut groups) = (request.node.clone(), Vec::new());
-    let last = target.follow(&Request::DrainWithin(request), |reply| {
+    let last = target.follow(&Request::Drain(request), |reply| {
         match reply {
             Reply::Planned(group) => groups.push(group),
             Reply::Warning(warning) => exit::say(&format!("warning: {}", plain_problem(&warning))),

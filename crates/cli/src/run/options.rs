@@ -1,11 +1,11 @@
-//! The options of `dunlin run` that need a later daemon than that of release 0.2.0.
+//! The options of `dunlin run` that it shares with podman.
 
 use super::{mounts, ports};
-use crate::exit::{self, FAILED, Failed, USAGE};
-use crate::{Target, signals};
+use crate::exit::{FAILED, Failed, USAGE};
+use crate::signals;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
-use dunlin_proto::control::{FailureKind, ProgramRequest, Reply, Request, RootUse, RunOptions, Tmpfs};
+use dunlin_proto::control::{RootUse, RunOptions, Tmpfs};
 use dunlin_proto::peer::Starter;
 use std::process::Command;
 
@@ -115,28 +115,6 @@ impl OptionArgs {
             },
         };
         Ok((options, variables.unwrap_or_default()))
-    }
-}
-
-/// Fails by name if a daemon would drop one of these options.
-pub fn check(spec: &dunlin_proto::control::RunSpec, target: &Target) -> Result<(), Failed> {
-    let mut flags = spec.options.flags();
-    flags.extend(spec.limits.borrow_bytes.map(|_| "--borrow".into()));
-    if flags.is_empty() {
-        return Ok(());
-    }
-    match target.ask(&Request::Programs(ProgramRequest::CheckOptions(flags.clone())))? {
-        Reply::Done => Ok(()),
-        // It does not understand the request.
-        Reply::Error(failure) if failure.kind == FailureKind::Invalid => {
-            let flags = flags.join(" and ");
-            let hint = "restart the daemon with this version of dunlin";
-            Err(Failed::new(
-                FAILED,
-                format!("the daemon is of an earlier dunlin, which lacks {flags}\nhint: {hint}"),
-            ))
-        }
-        other => Err(exit::unexpected(other)),
     }
 }
 

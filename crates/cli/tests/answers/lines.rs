@@ -1,7 +1,7 @@
 //! What a command line asks of the daemon, wherever its options stand.
 
 use crate::fake::Fake;
-use dunlin_proto::control::{MoveMode, MoveRequest, Reply, Request, WaitFor};
+use dunlin_proto::control::{DrainRequest, MoveMode, MoveRequest, Reply, Request, WaitFor};
 use dunlin_proto::ids::Pid;
 use std::process::Command;
 use std::sync::mpsc::channel;
@@ -82,24 +82,16 @@ fn options_mean_the_same_before_and_after_the_arguments() {
         tree: true,
         leaves_files: false,
     };
-    let drain = |undo, mode| Request::Drain {
-        leaves_files: false,
+    let drain = Request::Drain(DrainRequest {
         node: "n2".into(),
-        undo,
-        mode,
-        takes_notes: true,
-        takes_warnings: true,
-    };
+        mode: Some(MoveMode::Precopy),
+        ..DrainRequest::default()
+    });
     for (verb, arguments, options, request) in [
         ("move", "129 n2", "--tree --mode hybrid --wait resumed SOCKET", moving),
-        ("can-move", "129", "--tree --to n2 SOCKET", asking),
-        ("drain", "n2", "--undo SOCKET", drain(true, None)),
-        (
-            "drain",
-            "n2",
-            "--mode precopy SOCKET",
-            drain(false, Some(MoveMode::Precopy)),
-        ),
+        ("can-move", "129 n2", "--tree SOCKET", asking),
+        ("drain", "n2", "--undo SOCKET", Request::Undrain { node: "n2".into() }),
+        ("drain", "n2", "--mode precopy SOCKET", drain),
         (
             "logs",
             "129",

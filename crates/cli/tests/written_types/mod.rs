@@ -1,6 +1,6 @@
 //! Reads from the source which types each kind of record and message is made of.
 
-use super::{BESIDE, Definition, Form, MESSAGES, Part, UNTAGGED};
+use super::{BESIDE, Definition, Form, MESSAGES, Part};
 use quote::ToTokens;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -260,13 +260,7 @@ fn definition(file: &syn::File, name: &str) -> Option<(String, Definition, BTree
                     is: format!("({})", inner.join(", ")),
                     may_miss: false,
                 };
-                let is_untagged = variant.to_token_stream().to_string().contains("serde (untagged)");
-                let name = if is_untagged {
-                    UNTAGGED.into()
-                } else {
-                    variant.ident.to_string()
-                };
-                parts.insert(name, part);
+                parts.insert(variant.ident.to_string(), part);
             }
             Some((format!("enum {name}"), parts))
         }

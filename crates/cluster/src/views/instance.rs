@@ -124,8 +124,6 @@ impl Instance {
     pub(super) fn take_messages(&mut self) -> Vec<(Slot, Vec<u8>)> {
         let mut messages = Vec::new();
         self.paxos.take_outgoing_messages(&mut messages);
-        // A voter of release 0.2.0 does not correct what it receives.
-        messages.iter_mut().for_each(sync_from_start);
         let votes = messages.iter().filter(|message| !matches!(message, Message::BLE(_)));
         let addressed = votes.filter_map(|message| {
             let at = usize::try_from(message.get_receiver()).ok()?.checked_sub(1)?;

@@ -54,7 +54,6 @@ fn row(instance: Instance, node: Slot) -> RunRow {
         quota: None,
         is_out_of_memory: false,
         stop_signal: None,
-        is_signal_chosen: false,
         volumes: Default::default(),
         end: None,
     }

@@ -23,9 +23,9 @@ pub(crate) use sender::Sender;
 use crate::{Asker, SharedFiles};
 use dunlin_checkpoint::capture::Source;
 use dunlin_nest::tasks::task;
+use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::{failure, log, unreachable};
 use dunlin_peers::timers::wait_until;
-use dunlin_peers::{PeerError, RequestHandlers};
 use dunlin_process::files::KERNEL_TREES;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
@@ -154,11 +154,8 @@ impl OwnFiles {
                 services: parcel.services(),
                 entries: found.in_order().map(|it| parcel.with_hash(it.entry.clone())).collect(),
             };
-            match self.tasks.peers.ask_within(to, &request, ANSWER_WITHIN) {
-                Ok(refusals) => parcel.refuse(&mut found, refusals),
-                Err(PeerError::NotUnderstood { .. }) => parcel.refuse_old_peer(&mut found),
-                Err(error) => return Err(unreachable(&error)),
-            }
+            let refusals = self.tasks.peers.ask_within(to, &request, ANSWER_WITHIN);
+            parcel.refuse(&mut found, refusals.map_err(|error| unreachable(&error))?);
         }
         for (run, service) in parcel.services() {
             if let Some(to) = to.filter(|_| !parcel.is_lenient) {

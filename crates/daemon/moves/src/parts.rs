@@ -187,8 +187,6 @@ pub(super) struct Outlook<'a> {
 pub(super) struct Stopped<'a, 'b> {
     pub(super) processes: &'a [Frozen],
     pub(super) around: &'a Surroundings<'b>,
-    /// Whether the destination takes the changes of a tmpfs since the plan.
-    pub(super) takes_tmpfs: bool,
 }
 
 /// What the freeze has captured.

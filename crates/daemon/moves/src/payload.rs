@@ -128,32 +128,6 @@ pub struct Proposal {
     pub is_trial: bool,
 }
 
-/// What the source must know about a destination that accepts a [`Proposal`].
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Acceptance {
-    /// Always set. Without it, a source of protocol 8 sends the whole content of files again in the freeze.
-    #[serde(default)]
-    pub takes_changes: bool,
-    /// Always set. Without it, such a source sends large files in one piece.
-    #[serde(default)]
-    pub takes_parts: bool,
-    /// Whether it knows [`FrozenProcess::tmpfs_changes`].
-    #[serde(default)]
-    pub takes_tmpfs: bool,
-    /// Whether it knows [`Plan::parents_pages`] and the edits of an essence, forks file mappings, and replaces surrogates by forks.
-    #[serde(default)]
-    pub shares_pages: bool,
-    /// Whether it reads packed frames.
-    #[serde(default)]
-    pub unpacks: bool,
-    /// The processes of a tree that have no surrogate there. Without `shares_pages`, only they can get forked memory.
-    #[serde(default)]
-    pub newcomers: BTreeSet<Pid>,
-    /// Confirms [`Proposal::is_trial`]. A destination of protocol 8 would make a real move.
-    #[serde(default)]
-    pub is_trial: bool,
-}
-
 /// The value of [`Proposal::cpu_features`] for these plans.
 pub fn cpu_flags<'a>(plans: impl Iterator<Item = &'a Plan>) -> Vec<String> {
     let used: BTreeSet<&String> = plans.flat_map(|plan| &plan.cpu_features).collect();

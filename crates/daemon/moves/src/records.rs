@@ -8,7 +8,7 @@ use dunlin_cluster::relocation::source::SourceRecord;
 use dunlin_nest::{Nest, Record};
 use dunlin_network::sockets::recovery::SocketRecord;
 use dunlin_process::files::{FileId, Renaming};
-use dunlin_proto::ids::{ImageId, MoveId, Pid, RunId};
+use dunlin_proto::ids::{ImageId, MoveId, Pid};
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -89,8 +89,6 @@ pub(crate) struct Left {
     /// The ids of the semaphore sets in which it has adjustments.
     #[serde(default)]
     pub(crate) adjusted: Vec<i32>,
-    /// Always empty. Release 0.2.0 cannot read the record without it.
-    pub(crate) streams: Vec<(RunId, u8)>,
     /// Whether it leaves no keeper. The destination then has all its pages before the commit.
     #[serde(default)]
     pub(crate) is_keeperless: bool,
@@ -112,7 +110,6 @@ impl Left {
             pending: Vec::new(),
             locks: None,
             adjusted: Vec::new(),
-            streams: Vec::new(),
             is_keeperless: false,
         }
     }

@@ -1,4 +1,4 @@
-//! Guesses which files a program has written where init records nothing: in a nest of 0.2.0, and on a file system that
+//! Guesses which files a program has written where init records nothing: on a file system that
 //! fanotify cannot watch. A drain would separate it from them.
 //!
 //! This searches the places that the process names, for files of its user that have changed since its start. See

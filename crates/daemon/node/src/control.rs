@@ -71,7 +71,6 @@ fn of_program(
 ) -> Result<Reply, Failure> {
     let caller = Caller::user(user.uid);
     match request {
-        ProgramRequest::CheckOptions(flags) => node.runs.catalog.check_options(&flags).map(|()| Reply::Done),
         ProgramRequest::StopSignal(pid) => Ok(Reply::StopSignal(programs::stop_signal(node, caller, pid))),
         ProgramRequest::Inspect(word) => {
             programs::inspect(node, caller, &word, stream).map(|it| Reply::Inspected(it.into()))

@@ -1,13 +1,12 @@
 //! Passes commands on to who carries them out, another node or the mover, and their replies back.
 
 use dunlin_moves::{Asker, MoveOutcome, Mover, Report};
+use dunlin_peers::Peers;
 use dunlin_peers::failure::{failure, unreachable};
-use dunlin_peers::{Peers, request};
 use dunlin_proto::control::{Failure, FailureKind, MoveRequest, Reply, Request};
 use dunlin_proto::frame;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Purpose};
-use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -15,26 +14,8 @@ use std::sync::mpsc::Receiver;
 /// Sends the caller of a command a reply that is not the last one. After an error nobody listens any more.
 pub type Tell<'a> = &'a mut dyn FnMut(Reply) -> io::Result<()>;
 
-/// Makes a daemon of release 0.2.0 say that it lacks `--max-pause`. At such a command, it only closes the connection.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct KnowsMaxPause;
-
-request!(KnowsMaxPause, "--max-pause", ());
-
-/// The same for the other new options of `drain`.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct KnowsDrainPlans;
-
-request!(KnowsDrainPlans, "--dry-run and --timeout", ());
-
 /// Passes a command on to another node, and its replies back.
 pub fn pass_on(peers: &Peers, to: Slot, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
-    let known = match request {
-        Request::DrainWithin(drain) if drain.max_pause_ms.is_none() => peers.ask(to, &KnowsDrainPlans),
-        Request::MoveWithin(_) | Request::DrainWithin(_) => peers.ask(to, &KnowsMaxPause),
-        _ => Ok(()),
-    };
-    known.map_err(|e| unreachable(&e))?;
     let mut stream = peers.open(to, Purpose::Command(caller)).map_err(|e| unreachable(&e))?;
     let mut exchange = || -> io::Result<Reply> {
         frame::write(&mut stream, request)?;

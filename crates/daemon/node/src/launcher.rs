@@ -45,7 +45,7 @@ pub struct Launch {
 
 impl dunlin_nest::Record for Launch {
     const KIND: &'static str = "launch";
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 }
 
 /// What a program gets on the node where it starts.
@@ -175,15 +175,13 @@ impl Launcher {
         if let Some(pid) = run.pid() {
             let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
             let bundle = container.as_ref().filter(|it| it.1.is_none()).map(|it| &it.0);
-            let chosen = spec.options.stop_signal.or(bundle.and_then(|it| it.chosen_signal));
             self.catalog.add(
                 &RunRow {
                     started_ms,
                     instance,
                     quota,
                     volumes,
-                    stop_signal: chosen.or(bundle.and_then(Bundle::stop_signal)),
-                    is_signal_chosen: chosen.is_some(),
+                    stop_signal: spec.options.stop_signal.or(bundle.and_then(Bundle::stop_signal)),
                     ..row
                 },
                 true,

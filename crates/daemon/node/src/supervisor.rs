@@ -17,7 +17,7 @@ use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::failure::{failure, invalid, log};
 use dunlin_process::files::FileRoot;
 use dunlin_proto::containers::ContainerId;
-use dunlin_proto::control::{Failure, FailureKind, Placement};
+use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::form;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Members;
@@ -105,10 +105,6 @@ impl Supervisor {
             .clone()
             .unwrap_or_else(|| self.free_name(&launch));
         launch.spec.labels.name = Some(name.clone());
-        // The description of a container has a version for that.
-        if launch.spec.options.stop_signal.is_some() && launch.spec.container.is_none() {
-            launch.spec.placement = Placement::NeedsStopSignal;
-        }
         let cwd = Path::new(OsStr::from_bytes(&launch.spec.cwd));
         let service = Service {
             instance: Instance {

@@ -413,8 +413,8 @@ impl Peers {
 pub fn check_protocol(newest: u32, oldest: u32) -> Result<(), String> {
     if newest < OLDEST_PROTOCOL || oldest > PROTOCOL {
         return Err(format!(
-            "protocol {newest} is not spoken here, {OLDEST_PROTOCOL} to {PROTOCOL} are; hint: upgrade the older node first, \
-             one version at a time"
+            "protocol {newest} is not spoken here, {OLDEST_PROTOCOL} to {PROTOCOL} are; hint: install the same \
+             release on all members (\"Upgrading\" in the manual)"
         ));
     }
     Ok(())

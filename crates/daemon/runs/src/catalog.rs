@@ -5,7 +5,6 @@
 //! it, and in those to which that process has come.
 
 mod entries;
-mod options;
 
 pub use entries::remove_all;
 
@@ -87,7 +86,6 @@ impl Catalog {
             Ok(())
         });
         handlers.add(self, |catalog, _, ListRuns(caller)| Ok(catalog.list(caller)));
-        handlers.add(self, |_, _, options::KnowsOptions| Ok(()));
     }
 
     /// The row of a run that was just started here.
@@ -109,7 +107,6 @@ impl Catalog {
             quota: None,
             is_out_of_memory: false,
             stop_signal: None,
-            is_signal_chosen: false,
             volumes: Default::default(),
             end: None,
         }

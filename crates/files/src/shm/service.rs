@@ -102,7 +102,7 @@ impl ShmMount {
         )?)
     }
 
-    /// What is in the way of another node's lock. Fails with ENODATA if the service leaves locks to its kernel, as that of 0.2.0 does.
+    /// What is in the way of another node's lock.
     pub fn rival_of(&self, inode: u64, lock: ShmLock) -> io::Result<Option<LockRival>> {
         let (is_whole, write) = (u8::from(lock.is_whole), u8::from(lock.write));
         let name = format!("{RIVAL_OF}{inode}.{is_whole}.{write}.{}.{}", lock.start, lock.last);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The version of calls, answers and labels.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 /// The daemon's socket in the state directory.
 pub const SOCKET_NAME: &str = "shm.sock";
 /// The size limit of a call.

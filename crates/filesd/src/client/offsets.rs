@@ -8,7 +8,6 @@ use super::View;
 use super::anchor::Anchor;
 use super::callers::Caller;
 use dunlin_files::barrier::Raised;
-use dunlin_files::control::FileSet;
 use dunlin_files::local::{awaited_call, offset_in};
 use dunlin_files::wire::{FileAnswer, FileCall, OWN_OFFSET};
 use dunlin_sys::leases::Strength;
@@ -98,10 +97,6 @@ fn use_by((number, arguments): (i64, [u64; 6]), writes: bool) -> Option<(u64, bo
 impl View {
     /// See [`Order::ShareOffset`](dunlin_files::control::Order::ShareOffset).
     pub fn share_offset(self: &Arc<Self>, handle: u64, user: (i32, i32), is_newer: bool) -> Result<()> {
-        // A server of version 1 would not hand the offset over with its volume.
-        if matches!(self.set, FileSet::Volume(_)) && self.ask(FileCall::Adopt(Vec::new()))? == FileAnswer::Done {
-            return Err(Errno::OPNOTSUPP);
-        }
         let anchor = Arc::new(Anchor::start(user)?);
         let (lease, mut state) = (anchor.lease()?.filter(|_| !is_newer), self.state());
         let open = state.handles.get_mut(&handle).ok_or(Errno::BADF)?;

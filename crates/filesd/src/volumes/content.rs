@@ -5,7 +5,7 @@ use super::steps::{CopyStep, MAX_COMPARED, Receipt};
 use super::tree::read_at;
 use super::window::Window;
 use crate::server::{BLOCK, Dirt};
-use dunlin_files::wire::{MAX_DATA, MAX_FRAME};
+use dunlin_files::wire::MAX_FRAME;
 use dunlin_proto::frame;
 use dunlin_transport::Channel;
 use rustix::fs::{SeekFrom, seek};
@@ -19,14 +19,12 @@ use std::time::Duration;
 const SEND_FROM: usize = 128 << 10;
 /// Fewer bytes are not compressed.
 const PACK_FROM: usize = 16 << 10;
-/// So much is read and compressed while the link sends what it has. Version 1 writes back only after [`MAX_DATA`].
+/// So much is read and compressed while the link sends what it has.
 const WRITE_AT_ONCE: usize = 256 << 10;
 /// After so many bytes, the receiver is asked whether it still takes them.
 const CHECK_AFTER: usize = 128 << 20;
 
 pub(super) struct Feed<'a> {
-    /// Whether the receiver knows the steps after [`CopyStep::Seal`].
-    pub is_recent: bool,
     channel: Channel,
     window: Window,
     packer: Packer,
@@ -39,7 +37,6 @@ pub(super) struct Feed<'a> {
 impl<'a> Feed<'a> {
     pub fn new(channel: Channel, copied: &'a dyn Fn(u64) -> io::Result<()>) -> Feed<'a> {
         Feed {
-            is_recent: false,
             channel,
             window: Window::new(),
             packer: Packer::default(),
@@ -69,8 +66,7 @@ impl<'a> Feed<'a> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.unchecked += self.unsent.len();
-        if self.is_recent
-            && self.window.is_slow()
+        if self.window.is_slow()
             && self.unsent.len() >= PACK_FROM
             && let Some(packed) = self.packer.pack(&self.unsent)
         {
@@ -123,8 +119,7 @@ impl<'a> Feed<'a> {
             Err(Errno::NXIO) => Ok(end),
             found => found.map(|offset| offset.min(end)),
         };
-        let written = if self.is_recent { WRITE_AT_ONCE } else { MAX_DATA };
-        let most = if compares { MAX_COMPARED } else { written as u64 };
+        let most = if compares { MAX_COMPARED } else { WRITE_AT_ONCE as u64 };
         while start < end {
             let data = find(SeekFrom::Data(start))?;
             if data > start {

@@ -87,7 +87,6 @@ impl<'a> Receiver<'a> {
         for some in Vec::from_iter(names).chunks(NAMES_AT_ONCE) {
             tell(channel, &Receipt::Has(some.to_vec()))?;
         }
-        tell(channel, &Receipt::Has(Vec::new()))?;
         tell(channel, &Receipt::Done)
     }
 

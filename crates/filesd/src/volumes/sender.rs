@@ -86,7 +86,7 @@ impl Original<'_> {
         };
         let result = sender.run().inspect_err(|_| turnstile.set(Passage::Open));
         tracking.end();
-        if sender.feed.is_recent && self.lead.is_some_and(|it| it.aim() == Aim::Discard) {
+        if self.lead.is_some_and(|it| it.aim() == Aim::Discard) {
             let _ = sender
                 .feed
                 .set_patience(HELD_PATIENCE)
@@ -155,13 +155,11 @@ impl Sender<'_> {
         self.feed.send(&CopyStep::Begin(original.epoch, now.taken()))?;
         loop {
             match self.feed.receipt()? {
-                Receipt::Has(none) if none.is_empty() && !self.feed.is_recent => self.feed.is_recent = true,
                 Receipt::Has(some) if old.len() <= MAX_NAMES => old.extend(some),
                 Receipt::Done => break,
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             }
         }
-        self.check_offsets()?;
         let before = renaming::pair(old, &now);
         distrust(&mut self.dirt, before.files.keys());
         Ok(self.plan_for(Difference { before, now }))
@@ -267,10 +265,8 @@ impl Sender<'_> {
 
     /// Does all that grows with the volume or with its open files, while the calls go on.
     fn approach(&mut self) -> io::Result<Fence> {
-        if self.feed.is_recent {
-            self.feed.send(&CopyStep::Approach)?;
-            self.feed.confirm(&CopyStep::Sync)?;
-        }
+        self.feed.send(&CopyStep::Approach)?;
+        self.feed.confirm(&CopyStep::Sync)?;
         let Original { outsiders, server, .. } = self.original;
         let fence = outsiders.fence(server, || {
             self.note_events();
@@ -284,10 +280,8 @@ impl Sender<'_> {
     }
 
     fn stage(&mut self) -> io::Result<()> {
-        if self.feed.is_recent {
-            self.staging
-                .update(self.original.server, &self.census, &mut self.feed)?;
-        }
+        self.staging
+            .update(self.original.server, &self.census, &mut self.feed)?;
         self.feed.confirm(&CopyStep::Check)
     }
 
@@ -446,28 +440,13 @@ impl Sender<'_> {
         Ok(same.map(|(found, _, look)| (found, look)))
     }
 
-    fn check_offsets(&self) -> io::Result<()> {
-        let server = self.original.server;
-        match self.feed.is_recent || server.offsets.holdings(&server.table).is_empty() {
-            true => Ok(()),
-            false => Err(io::Error::other(
-                "a descriptor of one of its files was passed to another node, and release 0.2.0 would lose its offset",
-            )),
-        }
-    }
-
     fn seal(&mut self) -> io::Result<()> {
-        self.check_offsets()?;
         let server = self.original.server;
         server
             .clients()?
             .into_iter()
             .try_for_each(|it| self.bequeath(None, it))?;
-        if !self.feed.is_recent {
-            for (_, (file, holding)) in server.held_files()? {
-                self.bequeath(Some(file), holding)?;
-            }
-        } else if self.staging.update(server, &self.census, &mut self.feed)? {
+        if self.staging.update(server, &self.census, &mut self.feed)? {
             self.feed.send(&CopyStep::InheritStaged)?;
         } else {
             return Err(changed_outside());

@@ -2,9 +2,6 @@
 //!
 //! The receiver begins with a [`Receipt`]. The owner then sends [`CopyStep`]s. A step that fails is told in place of the
 //! next receipt, and nothing is done after it.
-//!
-//! A receiver that knows the steps after [`CopyStep::Seal`] says so by an empty [`Receipt::Has`]. Version 1 never sends
-//! one, and ignores it.
 
 pub use crate::server::{HeldFile, SessionState};
 pub use dunlin_files::local::Inode;

@@ -319,8 +319,7 @@ pub(super) fn set_properties(file: &OwnedFd, wanted: &FileProperties) -> io::Res
             removed => check_extended(&name, removed)?,
         }
     }
-    // An owner of version 1 sends the names of XFS.
-    for (name, value) in wanted.extended.iter().filter(|it| !OF_DISK.contains(&&it.0[..])) {
+    for (name, value) in &wanted.extended {
         let set = fs::setxattr(&link, &name[..], value, fs::XattrFlags::empty());
         check_extended(name, set)?;
     }

@@ -40,8 +40,7 @@ pub struct RemoteCall {
 pub enum RemoteOperation {
     /// A call on the POSIX message queue that the daemon exports under this id. The deputy gets a descriptor with it.
     Queue(u64, QueueOperation),
-    /// A call on a System V object. It has no tag, because the previous version knows no other kind.
-    #[serde(untagged)]
+    /// A call on a System V object.
     SystemV(Operation),
 }
 

@@ -48,34 +48,22 @@ impl Nest {
         self.note(Request::SetReaper(pid, reaps))
     }
 
-    /// See [`Request::Offspring`]. An init of 0.2.0 knows of none.
+    /// See [`Request::Offspring`].
     pub fn offspring(&self, makers: BTreeSet<Pid>, known: BTreeSet<Pid>) -> io::Result<Vec<Pid>> {
-        const SINCE_VERSION: u32 = 10;
-        if self.0.version < SINCE_VERSION {
-            return Ok(Vec::new());
-        }
         match self.0.connection.ask(Request::Offspring { makers, known }, &[])?.answer {
             Answer::Offspring(all) => Ok(all),
             other => Err(unexpected(other)),
         }
     }
 
-    /// Has the next fork in the nest reported. An init of 0.2.0 reports none.
+    /// Has the next fork in the nest reported.
     pub fn report_fork(&self) -> io::Result<()> {
-        const SINCE_VERSION: u32 = 10;
-        match self.0.version < SINCE_VERSION {
-            true => Ok(()),
-            false => self.note(Request::ReportFork),
-        }
+        self.note(Request::ReportFork)
     }
 
     /// A thread of a process that has called PR_SET_PDEATHSIG, and its signal. Later threads are preferred.
-    /// A change of credentials may have cleared the signal since. An init of 0.2.0 knows of none.
+    /// A change of credentials may have cleared the signal since.
     pub fn death_signal(&self, pid: Pid) -> io::Result<Option<(Pid, i32)>> {
-        const SINCE_VERSION: u32 = 10;
-        if self.0.version < SINCE_VERSION {
-            return Ok(None);
-        }
         match self.0.connection.ask(Request::DeathSignal(pid), &[])?.answer {
             Answer::DeathSignal(found) => Ok(found),
             other => Err(unexpected(other)),
@@ -84,19 +72,14 @@ impl Nest {
 
     /// Records the death signals that a move has restored, by thread.
     pub fn set_death_signals(&self, all: Vec<(Pid, i32)>) -> io::Result<()> {
-        const SINCE_VERSION: u32 = 10;
-        match all.is_empty() || self.0.version < SINCE_VERSION {
+        match all.is_empty() {
             true => Ok(()),
             false => self.note(Request::SetDeathSignals(all)),
         }
     }
 
-    /// For how long no program is known to have called MADV_GUARD_INSTALL. An init of 0.2.0 does not see that call.
+    /// For how long no program is known to have called MADV_GUARD_INSTALL.
     pub fn since_guard_pages(&self) -> io::Result<Duration> {
-        const SINCE_VERSION: u32 = 10;
-        if self.0.version < SINCE_VERSION {
-            return Ok(Duration::ZERO);
-        }
         match self.0.connection.ask(Request::GuardPages, &[])?.answer {
             Answer::GuardPages(ago_ms) => Ok(ago_ms.map_or(Duration::MAX, Duration::from_millis)),
             other => Err(unexpected(other)),

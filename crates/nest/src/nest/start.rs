@@ -76,7 +76,6 @@ pub fn open(blueprint: &Blueprint, exe: &Path) -> Result<(Nest, Receiver<NestEve
     let pid = rustix::process::Pid::from_raw(init_pid).expect("a peer has a PID");
     let init = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty());
     let inner = Inner {
-        version,
         backlog: Mutex::new(Backlog::start(&connection).map_err(talk)?),
         connection,
         init_pid,

@@ -1,4 +1,4 @@
-//! Init's record of the files that runs have made or written. An init of 0.2.0 has none.
+//! Init's record of the files that runs have made or written.
 
 use super::Nest;
 use super::failure::unexpected;
@@ -8,14 +8,9 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-const SINCE_VERSION: u32 = 10;
-
 impl Nest {
     /// Begins the record, unless it has begun. Returns the device numbers of the mounts that it covers.
     pub fn record_writes(&self, except: &[PathBuf]) -> io::Result<Vec<u64>> {
-        if self.0.version < SINCE_VERSION {
-            return Ok(Vec::new());
-        }
         let except = except.iter().map(|it| it.as_os_str().as_bytes().to_vec()).collect();
         match self.0.connection.ask(Request::RecordWrites(except), &[])?.answer {
             Answer::Recorded(devices) => Ok(devices),
@@ -25,9 +20,6 @@ impl Nest {
 
     /// The record of the run with this first process.
     pub fn written(&self, run: Pid) -> io::Result<Written> {
-        if self.0.version < SINCE_VERSION {
-            return Ok(Written::default());
-        }
         match self.0.connection.ask(Request::Written(run), &[])?.answer {
             Answer::Written(written) => Ok(written),
             other => Err(unexpected(other)),
@@ -51,9 +43,6 @@ impl Nest {
 
     /// That record, if there is one.
     pub fn start_files(&self, service: u64) -> io::Result<Option<StartFiles>> {
-        if self.0.version < SINCE_VERSION {
-            return Ok(None);
-        }
         match self.0.connection.ask(Request::StartFiles(service), &[])?.answer {
             Answer::StartFiles(files) => Ok(files),
             other => Err(unexpected(other)),
@@ -61,9 +50,6 @@ impl Nest {
     }
 
     fn tell_recorder(&self, request: Request) -> io::Result<()> {
-        if self.0.version < SINCE_VERSION {
-            return Ok(());
-        }
         self.0.connection.ask(request, &[]).map(drop)
     }
 }

@@ -21,9 +21,6 @@ pub struct SegmentMsg {
     pub segment: SegmentId,
     /// What is said.
     pub body: SegmentBody,
-    /// Always set. Without it, a node of protocol 8 sends pages one by one.
-    #[serde(default)]
-    pub takes_runs: bool,
 }
 
 /// The content of a message.
@@ -48,12 +45,7 @@ pub struct Content(#[serde(with = "dunlin_proto::bytes")] pub Vec<u8>);
 
 impl SegmentMsg {
     pub(super) fn new(segment: SegmentId, body: SegmentBody) -> SegmentMsg {
-        let takes_runs = true;
-        SegmentMsg {
-            segment,
-            body,
-            takes_runs,
-        }
+        SegmentMsg { segment, body }
     }
 
     pub(super) fn page(segment: SegmentId, message: PageMsg, content: Option<Vec<u8>>) -> SegmentMsg {

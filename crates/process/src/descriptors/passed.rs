@@ -63,7 +63,10 @@ impl PassedFile {
         // The log of a volume spares each barrier the question for its offset.
         let only_appends = volume.is_some() && fcntl_getfl(fd)?.contains(OFlags::WRONLY | OFlags::APPEND);
         let is_opening = files.view().is_none() || files.is_native(fd);
-        let shares_offset = !only_appends && (is_opening || files.share_offset(fd, true)?);
+        let shares_offset = !only_appends;
+        if shares_offset && !is_opening {
+            files.share_offset(fd, true)?;
+        }
         let (opening, _) = files.lend_description(file.served.unwrap_or_default(), fd, 0)?;
         Ok(Some(PassedFile::Served {
             node,
@@ -114,7 +117,8 @@ impl PassedFile {
                 let found = files.find(number, &file.path)?;
                 let fd = files.open_blank(&found, flags - OFlags::LARGEFILE)?;
                 files.bind(&[(files.handle_of(fd.as_fd())?, opening, rights)])?;
-                if (offset.is_none() || shares_offset) && files.share_offset(fd.as_fd(), false)? {
+                if offset.is_none() || shares_offset {
+                    files.share_offset(fd.as_fd(), false)?;
                     offset = None;
                 }
                 fd

@@ -14,7 +14,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 const STDERR: i32 = 2;
-/// What a daemon's new pipe has. An older daemon leaves it so, and that must not replace the owner at the origin.
+/// What a daemon's new pipe has. It must not replace the owner at the origin.
 const UNSET_OWNER: (u32, u32, u32) = (0, 0, 0o600);
 
 /// A standard stream of a run.

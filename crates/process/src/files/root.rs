@@ -102,8 +102,7 @@ pub trait FileRoot: std::fmt::Debug {
     /// The files of a volume, as the processes see them. That is a view on each node.
     fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>>;
     /// In a view: a description uses the offset of the one that it stands for. That first gets its offset, if it `is_newer`.
-    /// `false` for a volume that a file service of release 0.2.0 shows or serves.
-    fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<bool>;
+    fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()>;
     /// In a volume: whether a description has been passed between nodes, and so uses the offset of its opening.
     fn shares_offset(&self, description: BorrowedFd<'_>) -> io::Result<bool>;
 }

@@ -4,7 +4,7 @@ use super::{MoveMode, Obstacle, PauseForecast};
 use crate::ids::Pid;
 use serde::{Deserialize, Serialize};
 
-/// A drain with options that release 0.2.0 lacks.
+/// What a user asks of a drain.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainRequest {
     /// The name of the node.

@@ -11,8 +11,6 @@ use std::collections::BTreeSet;
 /// A program is named by its name, or by the PID of its first process. It may have ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProgramRequest {
-    /// Fails if a node that answers lacks these [flags](super::RunOptions::flags). The answer is `Done`.
-    CheckOptions(Vec<String>),
     /// The answer is `StopSignal`.
     StopSignal(Pid),
     /// The answer is `Inspected`.

@@ -46,9 +46,6 @@ pub struct RunRow {
     /// What ends it, unless that is SIGTERM.
     #[serde(default)]
     pub stop_signal: Option<i32>,
-    /// Whether its user has chosen that signal. It then does not move to a node that would forget it.
-    #[serde(default)]
-    pub is_signal_chosen: bool,
     /// `None` while it runs, or if it was lost with all who knew of it.
     pub end: Option<RunEnd>,
 }
@@ -71,9 +68,6 @@ impl RunRow {
         self.volumes.extend(&other.volumes);
         self.is_interrupted |= other.is_interrupted;
         self.is_out_of_memory |= other.is_out_of_memory;
-        // A node of release 0.2.0 passes a row on without these.
-        self.stop_signal = self.stop_signal.or(other.stop_signal);
-        self.is_signal_chosen |= other.is_signal_chosen;
         let is_unknown = |end: &RunEnd| end.status == ExitStatus::Unknown;
         if self.end.as_ref().is_none_or(is_unknown) && other.end.is_some() {
             self.end.clone_from(&other.end);

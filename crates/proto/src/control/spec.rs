@@ -43,7 +43,7 @@ pub struct RunSpec {
     /// Where it has its files and namespaces, in place of the nest.
     #[serde(default)]
     pub container: Option<Container>,
-    /// What release 0.2.0 lacks.
+    /// The options that it shares with podman.
     #[serde(default)]
     pub options: RunOptions,
 }
@@ -58,8 +58,7 @@ pub enum Placement {
     Automatic,
     /// On the least loaded of these nodes, by their names; of all nodes if there are none.
     Best(Vec<String>),
-    /// On a node that keeps [`RunOptions::stop_signal`]. The register has this for such a service, because release 0.2.0 then
-    /// fails to start it, and names this variant.
+    /// The same as `Here`. Only stored services have it.
     NeedsStopSignal,
 }
 
@@ -86,7 +85,7 @@ pub struct WindowSize {
     pub cols: u16,
 }
 
-/// A daemon of release 0.2.0 would skip these. So [a check](super::ProgramRequest::CheckOptions) comes before a run that has any.
+/// The options of `dunlin run` that it shares with podman.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunOptions {
     /// What ends it, in place of the image's signal or SIGTERM.
@@ -135,26 +134,6 @@ impl RunSpec {
             return None;
         };
         (self.restart.is_some() && self.options.root != RootUse::Kept).then_some((*id, image))
-    }
-}
-
-impl RunOptions {
-    /// The options that are set, as users write them.
-    pub fn flags(&self) -> Vec<String> {
-        let all = [
-            (self.stop_signal.is_some(), "--stop-signal"),
-            (self.starter.is_some() || self.user.is_some(), "--user"),
-            (self.replaces, "--replace"),
-            (self.entry_point.is_some(), "--entrypoint"),
-            (!self.read_only.is_empty(), ":ro"),
-            (!self.tmpfs.is_empty(), "--tmpfs"),
-            (self.skips_health_check, "--no-healthcheck"),
-            (self.root == RootUse::ReadOnly, "--read-only"),
-            (self.root == RootUse::Ephemeral, "--ephemeral"),
-            (self.published.is_some(), "--network private"),
-            (self.shm_bytes.is_some(), "--shm-size"),
-        ];
-        all.into_iter().filter(|it| it.0).map(|it| it.1.into()).collect()
     }
 }
 

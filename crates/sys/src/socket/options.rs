@@ -258,8 +258,7 @@ fn applies(known: &Known, what: What) -> bool {
 }
 
 /// Reads all options that a socket of this kind has. If it is `connected`, the segment size is left out: the path
-/// determines it, not the program. SO_NO_CHECK of a stream is listed only if it is on, because a node of protocol 8
-/// fails to verify a list that has it.
+/// determines it, not the program. SO_NO_CHECK of a stream is listed only if it is on.
 pub fn read(socket: BorrowedFd<'_>, what: What, connected: bool) -> Vec<SocketOption> {
     let mut all = Vec::with_capacity(KNOWN.len());
     let of_path = |known: &Known| connected && known.level == TCP && known.name == libc::TCP_MAXSEG;

@@ -156,9 +156,3 @@ impl Stubs {
 pub fn is_patch(bytes: &[u8]) -> bool {
     matches!(bytes, [JUMP | SHORT_JUMP, ..])
 }
-
-/// Where the instruction at an address leads, if it is a long jump.
-pub fn target(bytes: &[u8], address: u64) -> Option<u64> {
-    let [JUMP, a, b, c, d, ..] = *bytes else { return None };
-    Some((address + JUMP_BYTES as u64).wrapping_add_signed(i32::from_le_bytes([a, b, c, d]).into()))
-}

@@ -24,11 +24,6 @@ pub fn of_device(device: u64) -> u64 {
     3 << 61 | (device % 4093 * 2 + 1) << 48
 }
 
-/// What the file service of release 0.2.0 adds instead.
-pub fn of_mount(id: u64) -> u64 {
-    1 << 62 | (id % 4093 + 1) << 48
-}
-
 /// The root of a file system always has this tag, which is a hash of the name of its mount point.
 pub fn of_top(name: &[u8]) -> u64 {
     let hash = name

@@ -15,7 +15,6 @@ use std::io;
 pub fn tmpfs_changes<'i>(
     around: &Surroundings<'_>,
     images: impl Iterator<Item = &'i ProcessImage>,
-    can_update: bool,
 ) -> Result<TmpfsChanges, CaptureError> {
     let Some(sandbox) = around.files.sandbox() else {
         return Ok(TmpfsChanges::default());
@@ -55,6 +54,6 @@ pub fn tmpfs_changes<'i>(
     let changes = sandbox
         .tmpfs_changes(&used)
         .map_err(refused)?
-        .filter(|it| it.is_empty() || can_update && !is_watched);
+        .filter(|it| it.is_empty() || !is_watched);
     changes.ok_or(CaptureError::Changed("the files of a tmpfs have changed"))
 }

@@ -4,7 +4,6 @@ use crate::restore::blank::Blank;
 use dunlin_process::descriptors::{Common, Description, DescriptionKind, Files, Kit, Recipient, Stowed};
 use dunlin_process::error::{During, RestoreError};
 use dunlin_sys::holders;
-use rustix::fs::{SeekFrom, seek};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
@@ -115,10 +114,8 @@ pub(super) fn bind(all: &[Recipient<'_>], kit: &Kit<'_>) -> Result<(), RestoreEr
             all.push((handle, *opening, *rights));
         }
         root.bind(&all).during(pid, STEP)?;
-        for (key, offset) in descriptions.iter().filter_map(|(key, it)| Some((key, it.2?))) {
-            if !root.share_offset(own(key)?.as_fd(), false).during(pid, STEP)? {
-                seek(own(key)?, SeekFrom::Start(offset)).during(pid, STEP)?;
-            }
+        for (key, _) in descriptions.iter().filter(|(_, (_, _, offset))| offset.is_some()) {
+            root.share_offset(own(key)?.as_fd(), false).during(pid, STEP)?;
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use crate::FILES_PER_PROCESS;
 use crate::destination::Destination;
-use crate::payload::{self, Acceptance, Proposal};
+use crate::payload::{self, Proposal};
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_process::image::Plan;
 use dunlin_process::machine;
@@ -174,20 +174,7 @@ impl Destination {
             ));
         }
         if obstacles.is_empty() {
-            DestinationEvent::Accepted(payload::encode(&Acceptance {
-                takes_changes: true,
-                takes_parts: true,
-                takes_tmpfs: true,
-                shares_pages: true,
-                unpacks: true,
-                is_trial: proposal.is_trial,
-                newcomers: proposal
-                    .pids
-                    .iter()
-                    .copied()
-                    .filter(|pid| !self.tasks.hidden.is_surrogate(*pid))
-                    .collect(),
-            }))
+            DestinationEvent::Accepted(Vec::new())
         } else {
             DestinationEvent::Refused(obstacles)
         }

@@ -192,22 +192,6 @@ impl Parcel {
         }
     }
 
-    /// Leaves everything out, because the destination's daemon is of release 0.2.0.
-    pub(super) fn refuse_old_peer(&self, found: &mut Findings) {
-        let is_carried = |it: &&Finding| {
-            !matches!(
-                it.entry.kind,
-                EntryKind::Directory { .. } | EntryKind::Socket | EntryKind::Fifo { is_open: true }
-            )
-        };
-        found.drop_optional();
-        if let Some(entry) = found.entries.values().find(is_carried).map(|it| it.entry.clone()) {
-            let why = "the destination's dunlin is too old to take a program's files in";
-            self.leave_out(found, entry.run, entry.path(), why);
-        }
-        found.entries.clear();
-    }
-
     /// The file of an entry, found with the rights of its run.
     pub(super) fn open(&self, entry: &FileEntry) -> io::Result<Node> {
         self.as_user(entry.run, || Node::at(self.own.tasks.nest.root(), entry.path()))

@@ -7,7 +7,6 @@ use super::disk::Node;
 use super::messages::{EntryKind, FileEntry, FilePatch, PlaceFiles, bytes_of, path_of};
 use super::parcel::{Finding, Findings, Parcel, Records};
 use dunlin_checkpoint::capture::Source;
-use dunlin_peers::PeerError;
 use dunlin_peers::events::unix_ms;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
@@ -143,7 +142,6 @@ impl Sender {
                 self.left_there.retain(|_, run| self.parcel.runs.contains_key(run));
                 self.parcel.refuse(&mut found, placed.refusals);
             }
-            Err(PeerError::NotUnderstood { .. }) => self.parcel.refuse_old_peer(&mut found),
             Err(error) => return Err(io::Error::other(error).into()),
         }
         if !found.obstacles.is_empty() {

@@ -5,7 +5,7 @@ use super::messages::{FileState, PathRefusal, path_of};
 use super::places::{Place, Places, is_of_package, is_per_machine, is_transient, volume_for};
 use super::{ANSWER_WITHIN, OwnFiles, TOUCH, not_examined};
 use dunlin_peers::failure::{nest_failure, unreachable};
-use dunlin_peers::{PeerError, RequestHandlers, request};
+use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::content::{self, Hash};
 use dunlin_process::files::reopen;
 use dunlin_process::obstacle::obstacle;
@@ -113,10 +113,8 @@ impl OwnFiles {
         let Some(paths) = self.tasks.nest.start_files(service)?.map(|it| it.paths) else {
             return Ok(());
         };
-        match self.tasks.peers.ask(to, &KeepStartFiles { service, run, paths }) {
-            Ok(()) | Err(PeerError::NotUnderstood { .. }) => Ok(()),
-            Err(error) => Err(io::Error::other(error)),
-        }
+        let request = KeepStartFiles { service, run, paths };
+        self.tasks.peers.ask(to, &request).map_err(io::Error::other)
     }
 
     fn compare_start_files(
@@ -147,10 +145,8 @@ impl OwnFiles {
                 .collect()
         };
         let (files, rights) = (self.touch_as(rights.clone(), describe)?, rights.clone());
-        let lacking = match peers.ask_within(to, &CheckStartFiles { rights, files }, ANSWER_WITHIN) {
-            Err(PeerError::NotUnderstood { .. }) => Vec::new(),
-            answer => answer.map_err(|error| unreachable(&error))?,
-        };
+        let lacking = peers.ask_within(to, &CheckStartFiles { rights, files }, ANSWER_WITHIN);
+        let lacking = lacking.map_err(|error| unreachable(&error))?;
         let (here, there) = (&self.tasks.config.name, peers.name(to));
         let name_it = |(path, why): PathRefusal| {
             let path = path_of(&path);

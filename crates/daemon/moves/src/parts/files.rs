@@ -27,8 +27,6 @@ struct AtSource {
     /// The file service frees what a root holds when that is dropped, and the parts of a move live longer.
     root: Weak<Root>,
     write_back: WriteBack,
-    /// Whether the destination takes descriptor tables as their differences from the plans.
-    abridges: bool,
 }
 
 struct AtDestination {
@@ -44,7 +42,6 @@ impl Part for FilesPart {
             tasks: self.0.clone(),
             root: Weak::new(),
             write_back: WriteBack::default(),
-            abridges: false,
         })
     }
 
@@ -97,12 +94,10 @@ impl SourcePart for AtSource {
     }
 
     fn captured(&mut self, stopped: &Stopped<'_, '_>, states: &mut [FrozenProcess]) -> Result<(), CaptureError> {
-        // Both have come with the same protocol.
-        self.abridges = stopped.takes_tmpfs;
         let sources = || stopped.processes.iter().map(|frozen| &frozen.source);
         if let Some(first) = states.first_mut() {
             let images = sources().map(|it| &it.plan.image);
-            first.tmpfs_changes = tmpfs_changes(stopped.around, images, stopped.takes_tmpfs)?;
+            first.tmpfs_changes = tmpfs_changes(stopped.around, images)?;
         }
         let files = || sources().map(|it| (it.pid, it.host, &it.plan.image.files));
         if let Some(found) = stopped.around.hidden_holder(files())? {
@@ -127,7 +122,7 @@ impl SourcePart for AtSource {
 
     fn parked(&mut self, stopped: &[Frozen], captured: &mut Captured) -> Result<(), CaptureError> {
         for (frozen, state) in stopped.iter().zip(&mut captured.processes) {
-            if let Some(files) = state.essence.files.as_mut().filter(|_| self.abridges) {
+            if let Some(files) = state.essence.files.as_mut() {
                 files.abridge(&frozen.source.planned_files);
             }
         }

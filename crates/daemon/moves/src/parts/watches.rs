@@ -11,7 +11,7 @@ use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_peers::failure::failure;
-use dunlin_peers::{PeerError, RequestHandlers, request};
+use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::descriptors::inotify::Witness;
 use dunlin_process::descriptors::{Common, DescriptionKind, Files};
 use dunlin_process::error::CaptureError;
@@ -195,7 +195,7 @@ impl DestinationPart for AtDestination {
         let changed = self.0.tasks.peers.ask(self.1.source, &FindChangedWatch(self.1));
         steps::mark("watches of volumes");
         match changed {
-            Ok(None) | Err(PeerError::NotUnderstood { .. }) => Ok(()),
+            Ok(None) => Ok(()),
             Ok(Some((pid, number))) => {
                 let why = "what it watches changes during each freeze, and the events cannot be made again";
                 let hint = "move it together with the writers, or when they pause";

@@ -64,7 +64,7 @@ pub(crate) fn signalled_arrival(tasks: &Tasks, host: i32, essence: &Essence) -> 
     )))
 }
 
-/// An init of 0.2.0 knows of no signal. `asks_all` finds one nevertheless, by a short stop of each child.
+/// With `asks_all`, a short stop of each child also finds a signal that init has not heard of.
 fn find(
     preflight: &Preflight,
     (pid, host): (Pid, i32),

@@ -223,11 +223,6 @@ impl Preflight {
         let hidden = hidden_features(&self.tasks.config);
         let process_set = sources.iter().map(|source| (source.pid, source.host));
         let mut all = quotas::obstacles(&self.tasks.nest, &self.tasks.peers, process_set, to)?;
-        let option = |it: &&mut Source| {
-            let private = it.plan.image.traits.private_address().map(|_| "--network private");
-            (it.pid, private.or(self.may_borrow(it.host).then_some("--borrow")))
-        };
-        all.extend(self.catalog.lost_option(sources.iter().map(option), to));
         for source in sources.iter_mut() {
             let aimed = source.aim(&machine, (&hidden, self.tasks.nest.init_pid()), notes);
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);

@@ -122,7 +122,6 @@ impl FrozenMove {
         let stopped = Stopped {
             processes: &self.prepared.process_set.stopped,
             around: &around,
-            takes_tmpfs: self.prepared.acceptance.takes_tmpfs,
         };
         for part in &mut self.held.parts {
             part.captured(&stopped, &mut processes)?;
@@ -312,7 +311,6 @@ impl FrozenMove {
             pending: frozen.pending().to_vec(),
             locks: Some(dunlin_process::locks::of(&frozen.source.plan.image.files)),
             adjusted: frozen.adjusted.clone(),
-            streams: Vec::new(),
             is_keeperless: self.prepared.process_set.is_keeperless,
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::asker::Asker;
 use crate::outcome::{MoveOutcome, Reporter};
-use crate::payload::{self, Acceptance, Proposal};
+use crate::payload::{self, Proposal};
 use crate::preflight::Purpose;
 use crate::records::Left;
 use crate::source::Mover;
@@ -256,13 +256,7 @@ fn expect_keepers(process_set: &ProcessSet, history: &mut MoveHistory) -> Result
 impl Work for Outgoing<'_> {
     fn act(&mut self, action: SourceAction, driver: &mut Driver<'_>) -> Result<(), MoveOutcome> {
         match (action, &mut self.stage) {
-            (SourceAction::Prepare(accepted), Stage::Prepared(prepared)) => {
-                prepared.acceptance = payload::decode::<Acceptance>(&accepted).unwrap_or_default();
-                if self.progress.history.is_trial && !prepared.acceptance.is_trial {
-                    let why = "the destination's dunlin makes no trials; upgrade it, or leave out --trial";
-                    driver.push(SourceEvent::Failed(why.into()));
-                    return Ok(());
-                }
+            (SourceAction::Prepare(_), Stage::Prepared(prepared)) => {
                 if let Err(error) = self.progress.copy_volumes(&self.context, prepared, &self.members) {
                     driver.push(SourceEvent::Failed(error.into()));
                     return Ok(());

@@ -21,7 +21,7 @@ use dunlin_process::descriptors::nameless::bulk::Bulk;
 use dunlin_process::descriptors::opened;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::control::{MoveMode, MoveRequest};
-use dunlin_proto::ids::{ImageId, Modulus, Pid};
+use dunlin_proto::ids::{ImageId, Pid};
 use dunlin_sys::random;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,8 +60,6 @@ pub(crate) struct PreparedMove {
     offer: Option<Offer>,
     /// The images as which the memory of the processes is served.
     pub(crate) images: BTreeMap<Pid, ImageId>,
-    /// What the destination can take.
-    pub(crate) acceptance: payload::Acceptance,
     /// The connection for plans and essences.
     pub(crate) state: Option<StateWriter>,
     /// The processes whose forked memory travels once.
@@ -75,7 +73,6 @@ impl PreparedMove {
             parts,
             offer: None,
             images: BTreeMap::new(),
-            acceptance: payload::Acceptance::default(),
             state: None,
             fork_groups: Vec::new(),
         }
@@ -91,7 +88,7 @@ impl PreparedMove {
         let writer = StateWriter::open(&mover.tasks.peers, plan.destination, plan.move_id);
         let writer = self.state.insert(writer.map_err(unsent)?);
         // The state of a few threads is on its way sooner than it is packed.
-        if self.acceptance.unpacks && self.process_set.plans().map(|it| it.image.threads.len()).sum::<usize>() > 4 {
+        if self.process_set.plans().map(|it| it.image.threads.len()).sum::<usize>() > 4 {
             writer.pack();
         }
         let new_image = || ImageId {
@@ -113,18 +110,9 @@ impl PreparedMove {
             let regions = source.is_sent_ahead().then(|| demanded(&source.plan));
             context.serve(source, self.images[&source.pid], regions.unwrap_or_default())?;
         }
-        // The surrogates of a container are replaced. An earlier attempt may have left them.
-        let is_replaced = |source: &Source| {
-            !source.plan.image.lineage.inner.is_empty()
-                && Modulus(mover.tasks.config.modulus).home(source.pid) != Some(plan.destination)
-        };
-        let is_new = |source: &&Source| {
-            self.process_set.stopped.is_empty()
-                && (self.acceptance.shares_pages
-                    || self.acceptance.newcomers.contains(&source.pid)
-                    || is_replaced(source))
-        };
-        self.fork_groups = forked::groups(self.process_set.running.iter().filter(is_new));
+        if self.process_set.stopped.is_empty() {
+            self.fork_groups = forked::groups(self.process_set.running.iter());
+        }
         Ok(payload::encode(&Prepare {
             processes: self.images.len() as u32,
             fork_groups: self.fork_groups.len() as u32,
@@ -142,7 +130,7 @@ impl PreparedMove {
         for source in self.process_set.examined() {
             state.write(&source.plan.image.lineage).map_err(unsent)?;
         }
-        Source::plan_pages(self.process_set.examined_mut(), self.acceptance.shares_pages);
+        Source::plan_pages(self.process_set.examined_mut());
         self.send_forked(nest, &mut state).map_err(unsent)?;
         let ahead = mode != MoveMode::Demand;
         for source in self.process_set.examined_mut() {
@@ -178,14 +166,9 @@ impl PreparedMove {
             }
         }
         for pids in &self.fork_groups {
-            let plans = self
-                .acceptance
-                .shares_pages
-                .then(|| forked::early_plans(&self.process_set.running, pids[0]));
+            let plans = forked::early_plans(&self.process_set.running, pids[0]);
             let mut group = Vec::from_iter(self.process_set.running.iter_mut().filter(|it| pids.contains(&it.pid)));
-            forked::send(&mut group, plans.unwrap_or_default(), deadline, |part| {
-                state.write(part).map(drop)
-            })?;
+            forked::send(&mut group, plans, deadline, |part| state.write(part).map(drop))?;
         }
         Ok(())
     }
@@ -225,7 +208,7 @@ impl PreparedMove {
         Ok(last)
     }
 
-    /// Has the destination open the files that are newer than the plans. One of protocol 8 fails to.
+    /// Has the destination open the files that are newer than the plans.
     fn send_opened(&mut self, Context { mover, plan, .. }: &Context) {
         let set = &mut self.process_set;
         let all = Vec::from_iter(set.running.iter().map(|it| (it.pid, it.host, &it.plan.image.files)));

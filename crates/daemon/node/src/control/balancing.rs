@@ -33,8 +33,8 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
             Place::Nowhere => Err(no_process(*pid)),
         },
         Request::WhyNode { node: name }
-        | Request::Drain { node: name, .. }
-        | Request::DrainWithin(DrainRequest { node: name, .. }) => {
+        | Request::Undrain { node: name }
+        | Request::Drain(DrainRequest { node: name, .. }) => {
             let slot = named_node(&node.tasks.peers, name)?;
             match slot == node.slot() {
                 true => here(node, caller, request, tell),
@@ -58,30 +58,11 @@ pub fn here(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> R
             verdicts.retain(|verdict| caller.privileged || verdict.pid.is_none());
             Ok(Reply::Verdicts(verdicts))
         }
-        Request::Drain { undo: true, .. } => {
+        Request::Undrain { .. } => {
             only_root(caller, FOR_ALL)?;
             node.drain.undo().map(|()| Reply::Done)
         }
-        &Request::Drain {
-            mode,
-            takes_notes,
-            takes_warnings,
-            leaves_files,
-            ..
-        } => {
-            let request = DrainRequest {
-                mode,
-                leaves_files,
-                ..DrainRequest::default()
-            };
-            drain(node, caller, &request, &mut |reply| match reply {
-                Reply::Warning(_) if takes_warnings => tell(reply),
-                Reply::Warning(_) | Reply::Note(_) if !takes_notes => Ok(()),
-                Reply::Warning(warning) => tell(Reply::Note(format!("warning: {warning:#}"))),
-                _ => tell(reply),
-            })
-        }
-        Request::DrainWithin(request) => drain(node, caller, request, tell),
+        Request::Drain(request) => drain(node, caller, request, tell),
         _ => Err(failure(FailureKind::Invalid, "not about this node", None)),
     }
 }

@@ -7,7 +7,7 @@ use crate::control::balancing;
 use crate::control::membership;
 use crate::control::moving;
 use crate::control::{gateway, health, typing};
-use crate::forwarding::{KnowsDrainPlans, KnowsMaxPause, Tell, move_out, pass_on};
+use crate::forwarding::{Tell, move_out, pass_on};
 use crate::node::Node;
 use dunlin_cluster::views::voters;
 use dunlin_moves::{Asker, of_another_user};
@@ -97,7 +97,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
                 .map(|pid| Reply::Stopping(is_service, pid))
         }
         Request::Health => Ok(Reply::Health(health::check(node, caller))),
-        Request::Move(_) | Request::MoveWithin(_) | Request::CanMove { .. } | Request::TryMove { .. } => {
+        Request::Move(_) | Request::CanMove { .. } | Request::TryMove { .. } => {
             move_anywhere(node, caller, request, tell)
         }
         Request::Gateway => gateway(node, caller, request, tell),
@@ -105,8 +105,8 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         Request::Balance { .. }
         | Request::WhyProcess { .. }
         | Request::WhyNode { .. }
-        | Request::Drain { .. }
-        | Request::DrainWithin(_) => balancing::local(node, caller, request, tell),
+        | Request::Drain(_)
+        | Request::Undrain { .. } => balancing::local(node, caller, request, tell),
         Request::Token | Request::RenewKey | Request::RemoveNodes { .. } | Request::Leave => {
             membership::local(node, caller, request, tell)
         }
@@ -121,11 +121,9 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
 pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Reply {
     let done = match request {
         Request::Logs { .. } => logs(node, caller, request, tell),
-        Request::Move(_) | Request::MoveWithin(_) | Request::CanMove { .. } | Request::TryMove { .. } => {
-            move_here(node, caller, request, tell)
-        }
+        Request::Move(_) | Request::CanMove { .. } | Request::TryMove { .. } => move_here(node, caller, request, tell),
         Request::Gateway => gateway::table(node),
-        Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain { .. } | Request::DrainWithin(_) => {
+        Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain(_) | Request::Undrain { .. } => {
             balancing::here(node, caller, request, tell)
         }
         Request::Balance { .. }
@@ -197,9 +195,7 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
     node.runs.locator.permit_details(caller, pid)?;
     let user = |leaves_files| Asker::User { caller, leaves_files };
     let mut reply = match request {
-        Request::Move(request) | Request::MoveWithin(request) => {
-            move_out(&node.moves.mover, user(request.leaves_files), request, tell)
-        }
+        Request::Move(request) => move_out(&node.moves.mover, user(request.leaves_files), request, tell),
         Request::CanMove { tree, leaves_files, .. } => moving::can_move(node, user(*leaves_files), pid, to, *tree),
         Request::TryMove {
             to, tree, leaves_files, ..
@@ -229,7 +225,7 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
 /// The process of a move or of a question about one, and the destination if there is one.
 fn moved(node: &Node, request: &Request) -> Result<(Pid, Option<Slot>), Failure> {
     let (pid, name) = match request {
-        Request::Move(request) | Request::MoveWithin(request) => (request.pid, Some(&request.to)),
+        Request::Move(request) => (request.pid, Some(&request.to)),
         Request::CanMove { pid, to, .. } => (*pid, to.as_ref()),
         Request::TryMove { pid, to, .. } => (*pid, Some(to)),
         _ => return Err(failure(FailureKind::Invalid, "not a move", None)),
@@ -275,8 +271,6 @@ enum Waited {
 /// Registers the requests of other nodes that this module answers.
 pub fn serve_peers(node: &Arc<Node>, handlers: &mut RequestHandlers) {
     handlers.add(node, |node, _, Wait { pid, by }| wait_here(node, pid, by));
-    handlers.add(node, |_, _, KnowsMaxPause| Ok(()));
-    handlers.add(node, |_, _, KnowsDrainPlans| Ok(()));
     typing::serve_peers(node, handlers);
     super::listing::serve_peers(node, handlers);
 }

@@ -172,7 +172,7 @@ fn next_launch(node: &Node, user: &Starter, program: &Program, stream: &UnixStre
     spec.labels = row.labels.clone();
     let (limits, tasks) = (row.quota.map(|it| it.limits).unwrap_or_default(), None);
     spec.limits = Limits { tasks, ..limits };
-    // Release 0.2.0 has not stored when a service starts again.
+    // The description of an old container lacks when its service starts again.
     spec.restart = spec.restart.or(row.instance.map(|_| Restart::OnFailure));
     let table = node.tasks.peers.members.table();
     let owner = table.register.volumes.get(&id.directory()).map(|it| it.owner);

@@ -77,9 +77,6 @@ impl StateDir {
             .mode(0o600)
             .open(path.join("daemon.lock"));
         let lock = options.map_err(io_error(format!("{shown}/daemon.lock")))?;
-        // The file may be from an older version, which let others open it.
-        let closed = lock.set_permissions(Permissions::from_mode(0o600));
-        closed.map_err(io_error(format!("{shown}/daemon.lock")))?;
         let began = Instant::now();
         let may_end = || began.elapsed() < DYING_WITHIN || began.elapsed() < CLOSED_WITHIN && !has_daemon(path);
         loop {

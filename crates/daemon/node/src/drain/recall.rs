@@ -176,7 +176,7 @@ impl Trip {
                 &request,
                 quiet,
             ),
-            false => pass_on(&drain.tasks.peers, at, caller, &Request::from(request), quiet),
+            false => pass_on(&drain.tasks.peers, at, caller, &Request::Move(request), quiet),
         };
         match reply {
             Ok(Reply::Moved(reports)) => Ok(reports.len()),

@@ -3,9 +3,8 @@
 use super::{Supervisor, decode};
 use dunlin_cluster::services::{Fate, Testimony, fate};
 use dunlin_peers::failure::{nest_failure, not_yet, unreachable};
-use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request, timers};
+use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request, timers};
 use dunlin_proto::control::Failure;
-use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
 use dunlin_proto::register::Instance;
 use dunlin_sys::mutex::lock;
@@ -23,20 +22,11 @@ struct TestifyAll(Vec<Instance>);
 
 request!(TestifyAll, "testify all", Vec<Option<Testimony>>);
 
-/// The same for one instance. Release 0.2.0 knows only this.
-#[derive(Debug, Serialize, Deserialize)]
-struct Testify(Instance);
-
-request!(Testify, "testify", Testimony);
-
 impl Supervisor {
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |this, _, TestifyAll(all)| {
             Ok(Vec::from_iter(all.into_iter().map(|it| this.testify(it))))
-        });
-        handlers.add(self, |this, _, Testify(instance)| {
-            this.testify(instance).ok_or_else(|| not_yet("it is being started"))
         });
     }
 
@@ -46,15 +36,11 @@ impl Supervisor {
         let mut fates = Vec::new();
         for some in instances.chunks(MOST_IN_REQUEST) {
             let mut answers: Vec<Vec<Option<Testimony>>> = Vec::new();
-            for (node, answer) in self
+            for (_, answer) in self
                 .tasks
                 .peers
                 .ask_each(&living, &TestifyAll(some.to_vec()), LOOK_WITHIN)
             {
-                let answer = match answer {
-                    Err(PeerError::NotUnderstood { .. }) => some.iter().map(|it| self.ask_singly(node, *it)).collect(),
-                    answer => answer,
-                };
                 answers.push(answer.map_err(|error| unreachable(&error))?);
             }
             fates.extend((0..some.len()).map(|at| {
@@ -90,13 +76,6 @@ impl Supervisor {
             Ok(idle)
         };
         timers::retry(5 * LOOK_WITHIN, LOOK_WITHIN / 20, ask, Result::is_err)
-    }
-
-    fn ask_singly(&self, node: Slot, instance: Instance) -> Result<Option<Testimony>, PeerError> {
-        match self.tasks.peers.ask_within(node, &Testify(instance), LOOK_WITHIN) {
-            Err(PeerError::Failed(_)) => Ok(None),
-            answer => answer.map(Some),
-        }
     }
 
     fn testify(&self, instance: Instance) -> Option<Testimony> {

@@ -189,20 +189,10 @@ impl Supervisor {
 
     /// Has instances replaced that were found to be over under the table with this number.
     fn replace(&self, table: u64, successors: Vec<(Instance, Option<Service>)>) -> Result<(), Failure> {
-        let Some((old, new)) = successors.first().cloned() else {
-            return Ok(());
-        };
-        if successors.len() > 1
-            && self
-                .tasks
-                .consensus
-                .amend(Amendment::ReplaceAll(table, successors))
-                .is_ok()
-        {
+        if successors.is_empty() {
             return Ok(());
         }
-        // Voters of release 0.2.0 replace one at a time.
-        self.tasks.consensus.amend(Amendment::Replace(old, table, new))
+        self.tasks.consensus.amend(Amendment::ReplaceAll(table, successors))
     }
 
     fn start_some(&self, mut due: Vec<Missed<'_>>) -> Result<(), Failure> {

@@ -28,7 +28,7 @@ pub(super) fn serve(consensus: &Arc<Consensus>, handlers: &mut RequestHandlers) 
 }
 
 impl Consensus {
-    /// What is wrong with the disks of these members. Those of release 0.2.0 do not tell.
+    /// What is wrong with the disks of these members.
     pub fn disk_faults(&self, members: &[Slot]) -> Vec<String> {
         let answers = self.peers.ask_each(members, &GetDisks, LOOK_WITHIN).into_iter();
         answers.filter_map(|(_, it)| it.ok()).flat_map(|it| it.faults).collect()

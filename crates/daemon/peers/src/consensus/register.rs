@@ -2,14 +2,12 @@
 
 use super::Consensus;
 use crate::failure::invalid;
-use crate::{LOOK_WITHIN, RequestHandlers, request};
+use crate::{RequestHandlers, request};
 use dunlin_cluster::networks::{MAX_NETWORKS, MAX_PORTS};
 use dunlin_cluster::register::{Amendment, MAX_SERVICES_OF_USER, MAX_VOLUMES, MAX_VOLUMES_OF_USER, Objection};
-use dunlin_proto::OLDEST_PROTOCOL;
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Slot;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -19,14 +17,7 @@ struct Amend(Amendment);
 
 request!(Amend, "amend", ());
 
-/// Asks a member for its protocol.
-#[derive(Debug, Serialize, Deserialize)]
-struct GetProtocol;
-
-request!(GetProtocol, "protocol", u32);
-
 pub(super) fn serve(consensus: &Arc<Consensus>, handlers: &mut RequestHandlers) {
-    handlers.add(consensus, |_, _, GetProtocol| Ok(dunlin_proto::PROTOCOL));
     handlers.add(consensus, |consensus, from, Amend(amendment)| {
         consensus.decide(from, &amendment)
     });
@@ -45,49 +36,37 @@ impl Consensus {
         self.amend(Amendment::Retire)
     }
 
-    /// Asks the members whose entries are older than their upgrade. A node of 0.2.0 needs the result in the table, to be
-    /// upgraded itself (`packaging/debian/preinst`).
-    fn newer_protocols(&self) -> BTreeMap<Slot, u32> {
-        let table = self.peers.members.table();
-        let stale = table
-            .all()
-            .filter(|node| node.protocol < OLDEST_PROTOCOL && !node.is_away);
-        let stale = Vec::from_iter(stale.map(|node| node.slot));
-        let answers = self.peers.ask_each(&stale, &GetProtocol, LOOK_WITHIN).into_iter();
-        answers
-            .filter_map(|(node, answer)| Some((node, answer.ok()?)))
-            .collect()
-    }
-
     fn decide(&self, from: Slot, amendment: &Amendment) -> Result<(), Failure> {
-        let newer = self.newer_protocols();
-        let changed = self.change_table(|table, members, register| {
-            for member in members.iter_mut() {
-                member.protocol = newer.get(&member.slot).copied().unwrap_or(member.protocol);
-            }
-            match amendment.apply((from, table), members, register) {
-                Ok(()) => Ok(()),
-                Err(Objection::NameTaken) => invalid("another program has this name", "choose another name"),
-                Err(Objection::TooMany) => invalid(
-                    format!("a user has at most {MAX_SERVICES_OF_USER} services"),
-                    "`dunlin stop` ends one",
-                ),
-                Err(Objection::Overlap) => invalid("the directory overlaps a volume", "`dunlin volumes` lists them"),
-                Err(Objection::TooManyVolumes) => {
-                    let (each, all) = (MAX_VOLUMES_OF_USER, MAX_VOLUMES);
-                    let why = format!("a user has at most {each} volumes, and a cluster {all}, half of them for root");
-                    invalid(why, "`dunlin volumes release` ends one")
-                }
-                Err(Objection::TooManyNetworks) => invalid(
-                    format!("a cluster has at most {MAX_NETWORKS} private networks, and {MAX_PORTS} published ports"),
-                    "`dunlin images prune` removes those of ended containers",
-                ),
-                Err(Objection::TooLarge) => invalid(
-                    "the arguments and environments of all services together are too large",
-                    "`dunlin stop` ends one; `env -i dunlin run` makes a small one",
-                ),
-            }
-        });
+        let changed =
+            self.change_table(
+                |table, members, register| match amendment.apply((from, table), members, register) {
+                    Ok(()) => Ok(()),
+                    Err(Objection::NameTaken) => invalid("another program has this name", "choose another name"),
+                    Err(Objection::TooMany) => invalid(
+                        format!("a user has at most {MAX_SERVICES_OF_USER} services"),
+                        "`dunlin stop` ends one",
+                    ),
+                    Err(Objection::Overlap) => {
+                        invalid("the directory overlaps a volume", "`dunlin volumes` lists them")
+                    }
+                    Err(Objection::TooManyVolumes) => {
+                        let (each, all) = (MAX_VOLUMES_OF_USER, MAX_VOLUMES);
+                        let why =
+                            format!("a user has at most {each} volumes, and a cluster {all}, half of them for root");
+                        invalid(why, "`dunlin volumes release` ends one")
+                    }
+                    Err(Objection::TooManyNetworks) => invalid(
+                        format!(
+                            "a cluster has at most {MAX_NETWORKS} private networks, and {MAX_PORTS} published ports"
+                        ),
+                        "`dunlin images prune` removes those of ended containers",
+                    ),
+                    Err(Objection::TooLarge) => invalid(
+                        "the arguments and environments of all services together are too large",
+                        "`dunlin stop` ends one; `env -i dunlin run` makes a small one",
+                    ),
+                },
+            );
         changed.map(drop)
     }
 }

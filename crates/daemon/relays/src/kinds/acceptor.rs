@@ -18,7 +18,7 @@ use crate::relay::record::ProxyRecord;
 use crate::transfer::check_socket_counts;
 use crate::{CHECK_EVERY, RETRY_AFTER, Relays};
 use dunlin_files::control::FileSet;
-use dunlin_peers::{PeerError, timers};
+use dunlin_peers::timers;
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_process::relaying::{Inode, Original};
 use dunlin_sys::mutex::lock;
@@ -123,11 +123,9 @@ pub(crate) fn listen_at_origin(relays: &Relays, proxy: &Proxy) -> io::Result<()>
         acceptor: proxy.id,
         rights: acceptor.rights.get().cloned(),
     };
-    match relays.peers.ask(proxy.original.origin, &request) {
-        // An origin of 0.2.0 listens from the start.
-        Ok(()) | Err(PeerError::NotUnderstood { .. }) => acceptor.is_deferred.store(false, SeqCst),
-        Err(error) => return Err(io::Error::other(error)),
-    }
+    let origin = proxy.original.origin;
+    relays.peers.ask(origin, &request).map_err(io::Error::other)?;
+    acceptor.is_deferred.store(false, SeqCst);
     Ok(())
 }
 

@@ -215,7 +215,7 @@ fn forward(relays: &Relays, to: SocketAddr, (near, is_six): (Inode, bool), far: 
             }
             Ok(Err(ServerPlace::At(next))) if next != relays.peers.own() => lock(routes).follow(route, next),
             Ok(Err(ServerPlace::At(_) | ServerPlace::Nowhere)) => return Err(io::ErrorKind::ConnectionRefused.into()),
-            Err(error @ (PeerError::Failed(_) | PeerError::NotUnderstood { .. })) => {
+            Err(error @ PeerError::Failed(_)) => {
                 return Err(io::Error::other(error));
             }
             Ok(Err(ServerPlace::Here | ServerPlace::Busy)) | Err(_) => {}

@@ -5,7 +5,7 @@ use super::routes::{MOST_OF_A_NODE, ServerRoute};
 use crate::{CHECK_EVERY, Relays};
 use dunlin_peers::failure::{log, nest_failure};
 use dunlin_peers::watcher::readiness;
-use dunlin_peers::{PeerError, RequestHandlers, request, timers};
+use dunlin_peers::{RequestHandlers, request, timers};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_sys::localhost::{Callee, LocalCall};
 use dunlin_sys::mutex::lock;
@@ -158,8 +158,6 @@ impl Departure {
             match relays.peers.ask(self.to, &request) {
                 Ok(true) => self.servers = served.iter().map(route).collect(),
                 Ok(false) => return Ok(false),
-                // A node of release 0.2.0 takes no forwarded connections.
-                Err(PeerError::NotUnderstood { .. }) => {}
                 Err(error) => return Err(io::Error::other(error)),
             }
         }

@@ -30,7 +30,7 @@ struct Stored {
 
 impl Record for Stored {
     const KIND: &'static str = "catalog";
-    const VERSION: u16 = 2;
+    const VERSION: u16 = 3;
 }
 
 pub(super) struct Entries {

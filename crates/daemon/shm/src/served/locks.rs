@@ -21,7 +21,7 @@ struct TestShmLock {
 request!(TestShmLock, "test shm lock", Option<LockRival>);
 
 /// Asks whether a node has a lock of a segment that does not exclude the processes of the calling node. That is so if either has
-/// the shm service of 0.2.0.
+/// a native nest.
 #[derive(Debug, Serialize, Deserialize)]
 struct IsShmLocked {
     segment: SegmentId,

@@ -67,7 +67,7 @@ impl Union {
     }
 
     /// Grants the monopoly to the service at the other end of `line`. Returns the names of the other nodes, without types.
-    /// Fails with EAGAIN unless each living node yields. A native node and one of 0.2.0 do not know the request.
+    /// Fails with EAGAIN unless each living node yields. A native node does not know the request.
     pub fn monopolize(&self, line: &UnixStream) -> Result<BTreeMap<Vec<u8>, u32>> {
         let ends = lock(&self.monopoly).ends;
         // The other nodes do not wait for a drained or a dead one.

@@ -22,8 +22,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The first version of the file service whose views have several devices.
-const SINCE_VERSION: u32 = 2;
 /// How many such mounts a view has at most. Those with the shortest paths come first.
 const MAX_POINTS: usize = 2 * MAX_DEVICES;
 /// When a mount is tried again whose files were in use, and one that has failed. Each attempt delays an arrival.
@@ -67,9 +65,6 @@ pub(super) fn serve(roots: &Arc<FileRoots>, handlers: &mut RequestHandlers) {
 }
 
 fn offer(roots: &Arc<FileRoots>) -> io::Result<Vec<DeviceBoundary>> {
-    if roots.service()?.version < SINCE_VERSION {
-        return Ok(Vec::new());
-    }
     let text = ProcDir::process(roots.nest.init_pid()).bytes("mountinfo")?;
     let all = boundaries(&Vec::from_iter(mounts::parse(&text)));
     roots
@@ -162,9 +157,8 @@ pub(super) fn update_for(roots: Arc<FileRoots>, node: Slot, is_new_generation: b
     );
 }
 
-/// `None` if the other daemon is away, or either node is of an earlier version.
+/// `None` if the other daemon is away.
 fn wanted(roots: &Arc<FileRoots>, view: &View) -> Option<Vec<DeviceBoundary>> {
-    roots.service().ok().filter(|it| it.version >= SINCE_VERSION)?;
     let mut all = roots.peers.ask(view.node, &GetBoundaries).ok()?;
     let bound = lock(&view.bound).clone();
     let mut own = [roots.own_paths(), shared_paths(&roots.config, &roots.nest), bound].concat();

@@ -98,15 +98,11 @@ fn keep_new_points(roots: &Arc<FileRoots>) {
 
 /// Another node may have renamed a name of the path since the mount. Its lookup would then take the mount off.
 fn keep(roots: &Arc<FileRoots>, mounted: &Mounted, path: &Path) -> io::Result<()> {
-    /// The first version of the file service that remembers lookups.
-    const SINCE_VERSION: u32 = 2;
     let link = roots.link()?;
-    if roots.service()?.version >= SINCE_VERSION {
-        link.tell(
-            &Order::KeepPath(mounted.set, path.as_os_str().as_encoded_bytes().into()),
-            None,
-        )?;
-    }
+    link.tell(
+        &Order::KeepPath(mounted.set, path.as_os_str().as_encoded_bytes().into()),
+        None,
+    )?;
     mounted.keep_names(&link, path).map(drop)
 }
 

@@ -13,7 +13,6 @@ use dunlin_sys::holders::{self, FuseHandle};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, makedev, statx};
-use rustix::io::Errno;
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -93,7 +92,6 @@ impl Root {
     /// Asks each view once for the openings of these stopped processes, which have these PIDs on the machine. The answers
     /// replace earlier ones, and hold until the processes run.
     pub fn ask_for_openings(&self, hosts: impl Iterator<Item = i32>) -> io::Result<()> {
-        const SINCE_VERSION: u32 = 2;
         let mut openings = lock(&self.loans.openings);
         openings.clear();
         let mut by_device: HashMap<u64, HashSet<FuseHandle>> = HashMap::new();
@@ -103,10 +101,7 @@ impl Root {
         }
         for (device, handles) in by_device {
             let service = self.roots.service()?;
-            let Some(set) = self
-                .set_with(device, service.key)
-                .filter(|_| service.version >= SINCE_VERSION)
-            else {
+            let Some(set) = self.set_with(device, service.key) else {
                 continue;
             };
             let order = Order::PlainOpenings(set, handles.iter().map(|it| (it.node, it.handle)).collect());
@@ -312,10 +307,7 @@ impl FileRoot for Root {
     }
 
     fn is_mapped_elsewhere(&self) -> io::Result<bool> {
-        /// The first version of the file service that tells.
-        const SINCE_VERSION: u32 = 2;
-        Ok(self.roots.service()?.version < SINCE_VERSION
-            || self.link()?.ask(&Order::HasLockouts, None)?.0 != Fulfilled::Number(0))
+        Ok(self.link()?.ask(&Order::HasLockouts, None)?.0 != Fulfilled::Number(0))
     }
 
     fn offset_place(&self, description: BorrowedFd<'_>) -> io::Result<OffsetPlace> {
@@ -423,17 +415,9 @@ impl FileRoot for Root {
         }))
     }
 
-    fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<bool> {
-        /// The first version of the file service whose barrier covers volumes.
-        const SINCE_VERSION: u32 = 2;
-        if self.volume.is_some() && self.roots.service()?.version < SINCE_VERSION {
-            return Ok(false);
-        }
+    fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()> {
         let (view, link) = self.in_view()?;
-        match view.share_offset(link, description, is_newer) {
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::OPNOTSUPP) => Ok(false),
-            told => told.map(|()| true),
-        }
+        view.share_offset(link, description, is_newer)
     }
 
     fn shares_offset(&self, description: BorrowedFd<'_>) -> io::Result<bool> {

@@ -156,7 +156,6 @@ impl FileRoots {
     /// Precedes a watch of a file on this device. Fails if that is a volume, and the watch would miss changes of its owner.
     pub fn prepare_watch(self: &Arc<Self>, device: u64) -> Result<(), Errno> {
         let volume = self.mounted_volumes().into_iter().find(|it| it.1 == device);
-        // A service of release 0.2.0 does not know the order.
         match volume.and_then(|it| self.tend(it.0, VolumeOrder::AwaitEchoes).err()) {
             Some(error) if Errno::from_io_error(&error) == Some(Errno::NOSPC) => Err(Errno::NOSPC),
             Some(_) | None => Ok(()),

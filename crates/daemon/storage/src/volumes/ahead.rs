@@ -14,8 +14,6 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The first version of the file service that copies ahead, and tells of the end of a copy.
-pub(super) const LEADS_SINCE: u32 = 2;
 /// How long a move waits for its volumes. Its destination waits twice as long for the freeze.
 const LONGEST_WAIT: Duration = Duration::from_secs(1800);
 /// A smaller volume can be compared again after the move without a long wait.
@@ -113,9 +111,6 @@ impl Volumes {
     }
 
     fn lead(&self, id: VolumeId, to: Slot) -> io::Result<Link> {
-        if self.roots.service()?.version < LEADS_SINCE {
-            return Err(io::Error::other("the file service is of an earlier release"));
-        }
         let (_turn, link) = (lock(&self.attempts), self.roots.link()?);
         link.tell(&Order::Volume(id, VolumeOrder::Lead(to)), None)?;
         self.roots.connect(to, Traffic::Copy(id)).map(|()| link)

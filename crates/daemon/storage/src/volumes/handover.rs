@@ -1,6 +1,5 @@
 //! Has volumes copied to the nodes of their programs, and away from a node that is drained.
 
-use super::ahead::LEADS_SINCE;
 use super::{Volumes, failed, paths};
 use dunlin_cluster::services::is_open;
 use dunlin_files::control::{Traffic, VolumeOrder};
@@ -193,7 +192,7 @@ impl Volumes {
                 tell(note);
             }
             let is_leaving = status.sending.is_some() || matches!(status.standing.role, VolumeRole::Offered(_));
-            match is_leaving && self.roots.service()?.version >= LEADS_SINCE {
+            match is_leaving {
                 true => drop(self.roots.tend(id, VolumeOrder::AwaitHandover)?),
                 false => std::thread::sleep(LOOK_EVERY),
             }

@@ -6,7 +6,7 @@ use dunlin_process::files::{KERNEL_TREES, proc_fd};
 use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::volumes::Volume;
 use dunlin_sys::namespace::in_mounts;
-use dunlin_sys::procfs::{ProcDir, mounts};
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{self, Mode, OFlags, ResolveFlags, StatVfsMountFlags};
 use rustix::io::Errno;
@@ -98,10 +98,6 @@ pub(super) fn open_container(nest: &Nest, config: &NodeConfig, path: &str, volum
     let (directory, init) = (open(nest, config, path, volume)?, ProcDir::process(nest.init_pid()));
     let flags = fs::fstatvfs(&directory)?.f_flag;
     if !flags.intersects(StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC) {
-        return Ok(directory);
-    }
-    // The new mount would hide the containers that release 0.2.0 has mounted.
-    if mounts::parse(&init.bytes("mountinfo")?).any(|it| it.point.parent() == Some(Path::new(CONTAINERS))) {
         return Ok(directory);
     }
     let mut kept = MountFlags::BIND;

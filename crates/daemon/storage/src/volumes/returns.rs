@@ -1,7 +1,6 @@
 //! Decides when a volume is to become a plain directory: once all its users are on its owner. See docs/design/volumes.md.
 
 use super::Volumes;
-use super::ahead::LEADS_SINCE;
 use super::natives::Side;
 use super::switch::Refusal;
 use super::to_plain::Stage;
@@ -93,11 +92,9 @@ impl Volumes {
     }
 
     fn link_for_bypass(&self, id: VolumeId) -> io::Result<Link> {
-        match self.owner(id) == Some(self.tasks.peers.own()) && self.roots.service()?.version >= LEADS_SINCE {
+        match self.owner(id) == Some(self.tasks.peers.own()) {
             true => self.roots.link(),
-            false => Err(io::Error::other(
-                "another node has it, or the file service is of an earlier release",
-            )),
+            false => Err(io::Error::other("another node has it")),
         }
     }
 

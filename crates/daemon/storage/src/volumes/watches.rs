@@ -48,10 +48,9 @@ impl Volumes {
     /// Returns when the watches of all nodes have got the changes that the volume's server has made so far.
     pub fn settle_changes(&self, id: VolumeId) -> io::Result<()> {
         let (peers, owner) = (&self.tasks.peers, self.find(id)?.1.owner);
-        match peers.ask_within(owner, &SendChanges(id), LOOK_WITHIN) {
-            Ok(()) | Err(PeerError::NotUnderstood { .. }) => Ok(()),
-            Err(error) => Err(io::Error::other(error)),
-        }
+        peers
+            .ask_within(owner, &SendChanges(id), LOOK_WITHIN)
+            .map_err(io::Error::other)
     }
 
     /// Those of these volumes whose plain directory may have writers when these processes have left.
@@ -132,7 +131,6 @@ impl Volumes {
 
     fn send_all(&self, id: VolumeId) -> io::Result<()> {
         let (deadline, _turn) = (Instant::now() + LOOK_WITHIN, lock(&self.sending));
-        // A service of release 0.2.0 does not know the order.
         while let Ok(Fulfilled::Echoes(due)) = self.roots.tend(id, VolumeOrder::TakeEchoes) {
             let has_more = due.iter().any(|it| it.1.len() >= ECHOES_AT_ONCE);
             for (node, all) in due {
@@ -165,7 +163,7 @@ impl Volumes {
                 PAUSES.1
             }
             Ok(true) => PAUSES.0,
-            Ok(false) | Err(PeerError::NotUnderstood { .. } | PeerError::Failed(_)) => {
+            Ok(false) | Err(PeerError::Failed(_)) => {
                 let order = VolumeOrder::Unwatched(node, began.elapsed().as_micros() as u64);
                 log(
                     "telling of a node without watches",

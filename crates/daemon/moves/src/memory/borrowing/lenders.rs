@@ -2,7 +2,7 @@
 
 use crate::memory::loans::{GetLoans, Lender, OpenLoan};
 use dunlin_cluster::loans;
-use dunlin_peers::{LOOK_WITHIN, PeerError, Peers, Request};
+use dunlin_peers::{LOOK_WITHIN, Peers, Request};
 use dunlin_proto::ids::{ImageId, Slot};
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeMap;
@@ -33,8 +33,7 @@ impl Lenders {
 
     /// Asks all other nodes.
     pub(super) fn ask(&self) -> Answers {
-        let mut all = self.peers.ask_others(&GetLoans, LOOK_WITHIN);
-        all.retain(|it| !matches!(it.1, Err(PeerError::NotUnderstood { .. })));
+        let all = self.peers.ask_others(&GetLoans, LOOK_WITHIN);
         let all = Answers::from_iter(all.into_iter().map(|(node, it)| (node, it.ok())));
         *lock(&self.rooms) = all
             .iter()

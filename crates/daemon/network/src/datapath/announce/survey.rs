@@ -65,8 +65,7 @@ pub(super) fn serve_peers(inner: &Arc<Inner>, handlers: &mut RequestHandlers) {
 
 /// Has a peer repeat what this node may have lost by a reboot. Returns whether it has answered.
 pub(super) fn recall(peers: &Peers, peer: Slot) -> bool {
-    let answer = peers.ask_within(peer, &RetellConnections, ANSWER_WITHIN);
-    matches!(answer, Ok(()) | Err(dunlin_peers::PeerError::NotUnderstood { .. }))
+    peers.ask_within(peer, &RetellConnections, ANSWER_WITHIN).is_ok()
 }
 
 /// Leaves out late news of connections that the named node has no longer. The next connection may have their ports already.

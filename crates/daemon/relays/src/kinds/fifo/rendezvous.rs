@@ -231,7 +231,6 @@ impl PartnerSearch {
                 return Ok(self.leaving(READERS).is_some()
                     && match self.meet(relays, READERS, None)? {
                         FifoPartner::Kept => true,
-                        // An origin of 0.2.0 keeps nothing.
                         FifoPartner::Waiting | FifoPartner::Joined(_) => is_early,
                         FifoPartner::Nobody => false,
                     });

@@ -9,8 +9,8 @@ use crate::Relays;
 use crate::opening::Opening;
 use crate::relay::proxy::Proxy;
 use crate::transfer::{ALL_BYTES, or_nothing, pipe, to_pipe};
+use dunlin_peers::request;
 use dunlin_peers::watcher::reopen;
-use dunlin_peers::{PeerError, request};
 use rustix::fs::OFlags;
 use rustix::pipe::{SpliceFlags, splice};
 use serde::{Deserialize, Serialize};
@@ -99,8 +99,8 @@ pub(super) fn other_readers(
 ) -> io::Result<Option<bool>> {
     let door = rendezvous.id;
     let request = FindFifoReaders { door, file, has_bytes };
-    match relays.peers.ask(rendezvous.far_node(), &request) {
-        Err(PeerError::NotUnderstood { .. }) => Ok(None),
-        found => found.map_err(io::Error::other),
-    }
+    relays
+        .peers
+        .ask(rendezvous.far_node(), &request)
+        .map_err(io::Error::other)
 }

@@ -49,7 +49,7 @@ struct LacksRoom {
 
 request!(LacksRoom, "fifo-lacks-room", bool);
 
-/// The rendezvous must have a reader. An origin of 0.2.0 takes nothing back anyway.
+/// The rendezvous must have a reader.
 pub(super) fn lacks_room(relays: &Relays, rendezvous: &Proxy) -> bool {
     let request = LacksRoom { door: rendezvous.id };
     let reply = relays.peers.ask_within(rendezvous.far_node(), &request, FLUSH_WITHIN);

@@ -1,6 +1,6 @@
 //! Answers the calls of inotify(7) that programs make in a view.
 
-use super::origin::{AddWatch, LastNumber, LastWatch, OpenWatcher, RemoveWatch};
+use super::origin::{AddWatch, LastNumber, OpenWatcher, RemoveWatch};
 use super::{Inotify, NewWatch, error_number, is_instance, last_number, new_instance, new_proxy};
 use crate::opening::Opening;
 use crate::relay::proxy::Proxy;
@@ -106,8 +106,7 @@ fn add(relays: &Relays, call: &Call, proxy: &Proxy, kind: &Inotify) -> io::Resul
     let last = match *known {
         Some(last) => last,
         None => {
-            let present = ask(relays, call, origin, &LastWatch { id })?;
-            let there = relays.peers.ask(origin, &LastNumber { id }).unwrap_or(present);
+            let there = ask(relays, call, origin, &LastNumber { id })?;
             there.max(kind.local.get().map_or(Ok(0), last_number)?)
         }
     };

@@ -50,7 +50,7 @@ pub(crate) struct LastWatch {
 
 request!(LastWatch, "watcher-last", i32);
 
-/// The same with the watches that were removed. A daemon of 0.2.0 does not know it.
+/// The same with the watches that were removed.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LastNumber {
     pub id: u64,

@@ -1,11 +1,10 @@
-//! Nodes are upgraded one after another, under a program that goes on: docs/design/versions.md.
+//! Nodes are upgraded to the next version one after another, under programs that go on: docs/design/versions.md.
 
 use crate::segments::{are_exact, sweeps};
 use crate::support::Workshop;
 use crate::support::agent::{Agent, agent_spec};
-use crate::support::commands::{must, rows, start};
+use crate::support::commands::{must, rows};
 use crate::support::disks::Disks;
-use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{RunSpec, WindowSize};
 use std::path::PathBuf;
@@ -14,43 +13,17 @@ use std::process::Command;
 const MEMORY: &str = "import hashlib, random; data = bytearray(random.Random(5).randbytes(24 << 20))";
 const DIGEST: &str = "hashlib.sha256(data).hexdigest()";
 
-/// A build of another version, from `scripts/build`.
-pub fn other_build(variable: &str) -> PathBuf {
-    let path = std::env::var_os(variable);
-    path.unwrap_or_else(|| panic!("{variable} is not set; hint: scripts/soak upgrade"))
+/// This source with higher version numbers, from `scripts/build next`.
+fn next_build() -> PathBuf {
+    let path = std::env::var_os("DUNLIN_NEXT_BIN");
+    path.expect("DUNLIN_NEXT_BIN is not set; hint: scripts/soak upgrade")
         .into()
 }
 
-/// The nests keep the init and the packet programs of the release.
 #[test]
-fn a_program_moves_while_the_nodes_are_upgraded_from_the_last_release() {
-    upgrade(other_build("DUNLIN_RELEASED_BIN"), binary_under_test());
-}
-
-#[test]
-fn the_last_release_refuses_the_options_that_it_lacks() {
-    let lab = Lab::up("upgrade-pause", &Options::new(other_build("DUNLIN_RELEASED_BIN")));
-    let pid = start(&lab, "n1", &[], "exec sleep 1000").to_string();
-    lab.upgrade_daemon("n2", &binary_under_test());
-    for asked in ["n1", "n2"] {
-        for words in [
-            &["move", &pid, "n2", "--max-pause", "9999"][..],
-            &["drain", "n1", "--max-pause", "9999"],
-            &["drain", "n1", "--timeout", "9999"],
-            &["drain", "n1", "--dry-run"],
-        ] {
-            let mut command = Command::new(binary_under_test());
-            command.arg("--socket").arg(lab.layout().control_socket(asked));
-            let output = command.args(words).output().unwrap();
-            let names_version = String::from_utf8_lossy(&output.stderr).contains("version");
-            assert!(!output.status.success() && names_version, "{output:?}");
-        }
-    }
-    assert_eq!(rows(&lab, &["ps"])[0]["node"], "n1");
-}
-
-fn upgrade(old: PathBuf, next: PathBuf) {
-    let lab = Lab::up("upgrade", &Options::new(old));
+fn a_program_moves_while_the_nodes_are_upgraded() {
+    let next = next_build();
+    let lab = Lab::up("upgrade", &Options::default());
     let workshop = Workshop::new("upgrade");
     let (mut program, _) = Agent::start(&lab, &workshop, "program");
     program.ask(&format!("exec({MEMORY:?})"));
@@ -82,16 +55,10 @@ fn upgrade(old: PathBuf, next: PathBuf) {
     lab.kill(program.pid, 15);
 }
 
-/// Prints numbered lines, and upgrades the nodes in this order. The programs were moved from n1 to n2 by the release.
+/// Prints numbered lines, and upgrades the nodes in this order. The programs were moved from n1 to n2 before.
 fn output_survives(name: &str, order: [&str; 3]) {
     let lines = 100;
-    let lab = Lab::up(
-        name,
-        &Options {
-            program: other_build("DUNLIN_RELEASED_BIN"),
-            ..Options::default()
-        },
-    );
+    let lab = Lab::up(name, &Options::default());
     let workshop = Workshop::new(name);
     let tty = Some(WindowSize { rows: 24, cols: 80 });
     let on_terminal = lab.node("n1").run_as(RunSpec {
@@ -117,7 +84,7 @@ fn output_survives(name: &str, order: [&str; 3]) {
             .for_each(|program| assert_eq!(program.ask(&print), lines.to_string()));
     };
     for node in order {
-        lab.upgrade_daemon(node, &binary_under_test());
+        lab.upgrade_daemon(node, &next_build());
         print_all(&mut programs);
         for to in ["n3", "n2"] {
             lab.move_process(programs[0].pid, to);
@@ -141,85 +108,29 @@ fn output_survives(name: &str, order: [&str; 3]) {
 }
 
 #[test]
-fn no_output_is_lost_if_its_origin_is_upgraded_first() {
+fn no_output_is_lost_whether_its_origin_is_upgraded_first_or_last() {
     output_survives("upgrade-origin", ["n1", "n2", "n3"]);
-}
-
-#[test]
-fn no_output_is_lost_if_its_origin_is_upgraded_last() {
     output_survives("upgrade-writer", ["n2", "n3", "n1"]);
 }
 
-mod soak {
-    #[test]
-    fn a_program_moves_while_the_nodes_are_upgraded_to_the_next_version() {
-        super::upgrade(super::binary_under_test(), super::other_build("DUNLIN_NEXT_BIN"));
-    }
-
-    #[test]
-    fn no_output_is_lost_in_the_other_orders() {
-        for order in [
-            ["n1", "n3", "n2"],
-            ["n2", "n1", "n3"],
-            ["n3", "n1", "n2"],
-            ["n3", "n2", "n1"],
-        ] {
-            super::output_survives(&format!("upgrade-{}", order.concat()), order);
-        }
-    }
-}
-
 #[test]
-fn shared_pages_travel_while_the_nodes_are_upgraded_from_the_last_release() {
-    let lab = Lab::up("segment-upgrade", &Options::new(other_build("DUNLIN_RELEASED_BIN")));
+fn shared_pages_travel_while_the_nodes_are_upgraded() {
+    let lab = Lab::up("segment-upgrade", &Options::default());
     let workshop = Workshop::new("segment-upgrade");
     let first = sweeps::start(&lab, &workshop);
     sweeps::go_on(&lab, first);
     for node in ["n2", "n1", "n3"] {
-        lab.upgrade_daemon(node, &binary_under_test());
+        lab.upgrade_daemon(node, &next_build());
         sweeps::go_on(&lab, first);
     }
     are_exact(&lab, &workshop, first);
 }
 
-/// A node gets a new file service when it is started anew. That puts many entries in place before the vote.
-#[test]
-fn a_wide_volume_goes_between_old_and_new_file_services() {
-    const DATA: &str = "/srv/wide";
-    let options = Options {
-        program: other_build("DUNLIN_RELEASED_BIN"),
-        ..Options::default()
-    };
-    let lab = Lab::up("upgrade-wide", &options);
-    for node in ["n2", "n3"] {
-        must(&lab, &["lab", "off", node]);
-        let mut new = Command::new(binary_under_test());
-        let started = new.args(["--lab", lab.name(), "lab", "on", node]).output().unwrap();
-        assert!(started.status.success(), "{started:?}");
-    }
-    let on_old = |script: &str| must(&lab, &["--node", "n1", "run", "--cwd", "/", "--", "sh", "-ec", script]);
-    let original = on_old(&format!("mkdir -p {DATA}; cd {DATA}; seq 300 | split -l 1; seq 300"));
-    let pid = start(&lab, "n1", &["--volume", DATA, "--cwd", "/"], "exec sleep 1000").to_string();
-    for to in ["n2", "n3", "n1"] {
-        must(&lab, &["move", &pid, to]);
-        lab.until("the volume follows", |_| {
-            rows(&lab, &["volumes"])
-                .iter()
-                .any(|row| row["node"] == to && row["state"] == "ready")
-        });
-        assert_eq!(on_old(&format!("export LC_ALL=C; cat {DATA}/x*")), original);
-    }
-}
-
-/// The init, the deputy, the file service and the shm service stay those of the release.
+/// The init, the deputy, the file service and the shm service stay as they are.
 #[test]
 fn a_volume_a_segment_a_relay_and_a_container_outlast_the_upgrade_of_each_node() {
     const DATA: &str = "/disk/data";
-    let options = Options {
-        program: other_build("DUNLIN_RELEASED_BIN"),
-        ..Options::default()
-    };
-    let lab = Lab::up("upgrade-all", &options);
+    let lab = Lab::up("upgrade-all", &Options::default());
     let (workshop, _disks) = (Workshop::new("upgrade-all"), Disks::new(&lab, [64; 3]));
 
     let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/make-image"));
@@ -281,7 +192,7 @@ fn a_volume_a_segment_a_relay_and_a_container_outlast_the_upgrade_of_each_node()
     use_all(&mut child);
     // The moves go from new to old, from old to new, and from new to new.
     for (upgraded, to) in [("n2", "n3"), ("n1", "n2"), ("n3", "n1")] {
-        lab.upgrade_daemon(upgraded, &binary_under_test());
+        lab.upgrade_daemon(upgraded, &next_build());
         use_all(&mut child);
         move_all(to);
         use_all(&mut child);
