@@ -82,18 +82,10 @@ pub fn images(args: ImagesArgs, target: &Target) -> Outcome {
 }
 
 /// The id of an image, which is fetched if the node lacks it. Warns of what its author does not expect.
-pub fn get(reference: &str, is_private: bool, target: &Target) -> Result<String, Failed> {
+pub fn get(reference: &str, target: &Target) -> Result<String, Failed> {
     let store = store(target)?;
     let image = store.get(reference).map_err(about(reference))?;
     let settings = store.settings(&image).map_err(about(reference))?;
-    if !settings.ports.is_empty() && !is_private {
-        exit::say(&format!(
-            "warning: the image exposes {}: open to everyone who reaches the cluster's nodes or its outside address, and at \
-             127.0.0.1 to all programs and users of its node\nhint: -p PORT:PORT opens only that port, and \
-             `--network private` none",
-            plain(&settings.ports.join(", "))
-        ));
-    }
     if let Some(name) = settings
         .stop_signal
         .as_ref()

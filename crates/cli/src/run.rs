@@ -292,7 +292,7 @@ fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed>
     let (removes, mut spec) = (args.rm, spec(args, target.names_daemon())?);
     let (mut made, mut has_started) = (None, false);
     if let Some(Container::New { id, image, .. }) = &mut spec.container {
-        (*image, made) = (images::get(image, spec.options.published.is_some(), target)?, Some(*id));
+        (*image, made) = (images::get(image, target)?, Some(*id));
     }
     let ended = converse(spec, target, &mut has_started);
     if let Some(id) = made.filter(|_| !has_started || removes && ended.is_ok()) {

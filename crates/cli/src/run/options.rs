@@ -36,7 +36,7 @@ pub struct OptionArgs {
     /// Give the service a new container at each start, so that it starts on another node when its own dies
     #[arg(long, requires_all = ["image", "restart"], conflicts_with = "read_only")]
     ephemeral: bool,
-    /// Give the container a network of its own, or that of the cluster [default: host; private with -p]
+    /// Give the container a network of its own, or that of the cluster [default: private]
     #[arg(long, value_enum, value_name = "KIND", requires = "image")]
     network: Option<Network>,
     /// Open a port of the container's private network at the cluster's addresses, or only at ADDRESS (repeatable)
@@ -76,10 +76,11 @@ fn stop_signal(text: &str) -> Result<i32, String> {
 }
 
 impl OptionArgs {
-    /// Those of `dunlin exec`.
+    /// Those of `dunlin exec`, which asks for no new network.
     pub fn of_user(user: Option<String>) -> OptionArgs {
         OptionArgs {
             user,
+            network: Some(Network::Host),
             ..OptionArgs::default()
         }
     }
@@ -96,7 +97,7 @@ impl OptionArgs {
             let message = "-p needs a private network, and --network host opens all ports\nhint: leave one of them out";
             return Err(Failed::new(USAGE, message));
         }
-        let is_private = self.network == Some(Network::Private) || !self.publish.is_empty();
+        let is_private = is_container && self.network != Some(Network::Host);
         let options = RunOptions {
             published: is_private.then(|| self.publish.concat()),
             stop_signal: self.stop_signal,

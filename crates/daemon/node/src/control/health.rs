@@ -1,12 +1,15 @@
 //! `dunlin status`: whether all is well, and what to do if not.
 
+use crate::launcher::Launch;
 use crate::node::Node;
+use crate::supervisor::decode;
 use dunlin_cluster::services::{Fate, place};
 use dunlin_cluster::views::voters;
 use dunlin_network::datapath::paths;
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Absence, AbsentRow, HealthRow, HealthState};
 use dunlin_proto::peer::Caller;
+use dunlin_proto::register::Service;
 
 fn row(topic: &str, text: impl Into<String>, hint: Option<&str>) -> HealthRow {
     HealthRow {
@@ -56,6 +59,7 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
         );
     }
     rows.extend(services(node, caller));
+    rows.extend(shared_networks(node, caller));
     rows.extend(volumes(node, caller));
     let waiting = statuses.iter().filter(|status| !status.awaits_reboot.is_empty());
     let mut settings = Vec::from_iter(waiting.map(|status| {
@@ -186,6 +190,25 @@ fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
             ),
         }
     })
+}
+
+/// Names the services whose containers have the cluster's network. That is no fault, because `--network host` asks for it.
+fn shared_networks(node: &Node, caller: Caller) -> Option<HealthRow> {
+    let table = node.tasks.peers.members.table();
+    let is_open = |service: &Service| {
+        let Ok(Launch { spec, .. }) = decode(&service.launch) else {
+            return false;
+        };
+        // The launch of a container that `dunlin restart` has brought back does not repeat its options.
+        let mut networks = table.register.networks.values();
+        let has_network = networks.any(|network| spec.volumes.contains(&network.container));
+        spec.container.is_some() && spec.options.published.is_none() && !has_network
+    };
+    let services = table.register.services.iter();
+    let open = services.filter(|(_, service)| caller.privileged && is_open(service));
+    let names = Vec::from_iter(open.map(|(name, _)| name.as_str())).join(", ");
+    let text = format!("these containers share the cluster's network, so all their ports are open: {names}");
+    (!names.is_empty()).then(|| row("services", text, None))
 }
 
 fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
