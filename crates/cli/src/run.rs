@@ -15,6 +15,7 @@ use crate::relay::{Input, Relay};
 use crate::text::{plain, plain_problem};
 use crate::{Target, images, limits, output, terminal};
 use clap::{Args, ValueEnum};
+use dunlin_images::last_of_each_key;
 use dunlin_lab::control::Connection;
 use dunlin_proto::containers::{Container, ContainerId};
 use dunlin_proto::control::{ExitStatus, Labels, Limits, Placement, Reply, Request, RunSpec, Tmpfs};
@@ -52,7 +53,7 @@ pub struct RunArgs {
     /// Start in this directory [default: the current one]
     #[arg(short = 'w', long, visible_alias = "workdir", value_name = "D")]
     cwd: Option<PathBuf>,
-    /// Set an environment variable, in addition to those of the caller; K alone passes the caller's value on
+    /// Set an environment variable, in addition to those of the caller, of which --user keeps only PATH, TERM and the locale; K alone passes the caller's value on
     #[arg(short, long, value_name = "K=V")]
     env: Vec<OsString>,
     /// Set the variables of a file with lines of K=V; --env overrides them (repeatable)
@@ -365,6 +366,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
         false => terminal::to_share(),
     };
     let given = environment::variables(&args.env_file, args.env)?;
+    let names_user = args.options.names_user();
     let (mut options, of_user) = args
         .options
         .resolve(args.image.is_some() || args.container_of.is_some())?;
@@ -404,18 +406,18 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
     if !options.tmpfs.is_empty() {
         exit::say("warning: --tmpfs is on the disk, so that it can move, and has no limit of size");
     }
-    let mut environment: Vec<Vec<u8>> = Vec::new();
+    let inherits = |key: &[u8]| match (&container, names_user) {
+        (Some(_), _) => key == b"TERM" && tty.is_some(),
+        (None, true) => environment::suits_any_user(key),
+        (None, false) => true,
+    };
     let own = std::env::vars_os()
-        .filter(|(key, _)| container.is_none() || key == "TERM" && tty.is_some())
+        .filter(|(key, _)| inherits(key.as_encoded_bytes()))
         .map(|(key, value)| [key.into_vec(), b"=".to_vec(), value.into_vec()].concat());
     let switch = args
         .no_stat_shim
         .then(|| dunlin_sys::stat_shim::SWITCHED_OFF.as_bytes().to_vec());
-    for entry in own.chain(of_user).chain(given).chain(switch) {
-        let key = |e: &[u8]| e.split(|b| *b == b'=').next().map(<[u8]>::to_vec);
-        environment.retain(|e| key(e) != key(&entry));
-        environment.push(entry);
-    }
+    let environment = last_of_each_key(own.chain(of_user).chain(given).chain(switch).collect());
     let here = || std::env::current_dir().map_err(|e| Failed::new(FAILED, format!("the current directory: {e}")));
     let cwd = match args.cwd {
         Some(path) if path.is_absolute() => path,

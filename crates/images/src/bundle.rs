@@ -263,9 +263,7 @@ impl Bundle {
         if let Some(user) = &spec.options.user {
             self.process.user = users::resolve(&self.root(nest)?, user)?;
         }
-        for variable in texts(&spec.env)? {
-            self.process.set_variable(variable);
-        }
+        self.process.set_variables(texts(&spec.env)?);
         match self.process.args.is_empty() {
             true => Err(Problem::new("the container has no program to run", "add -- CMD").into()),
             false => Ok(()),

@@ -15,5 +15,5 @@ mod stored;
 mod tools;
 mod users;
 
-pub use settings::{HealthCheck, Settings};
+pub use settings::{HealthCheck, Settings, last_of_each_key};
 pub use stored::Image;

@@ -4,6 +4,7 @@ use crate::users::{self, User};
 use dunlin_proto::signals;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -32,12 +33,23 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Takes `KEY=VALUE` in place of an earlier value.
-    pub(crate) fn set_variable(&mut self, variable: String) {
-        self.env
-            .retain(|old| old.split('=').next() != variable.split('=').next());
-        self.env.push(variable);
+    /// Takes each `KEY=VALUE` in place of an earlier value.
+    pub(crate) fn set_variables(&mut self, variables: Vec<String>) {
+        self.env.extend(variables);
+        self.env = last_of_each_key(std::mem::take(&mut self.env));
     }
+}
+
+/// Drops each `KEY=VALUE` whose key comes again. The others keep their order.
+pub fn last_of_each_key<T: AsRef<[u8]>>(mut variables: Vec<T>) -> Vec<T> {
+    let mut keys = HashSet::new();
+    variables.reverse();
+    variables.retain(|variable| {
+        let key = variable.as_ref().split(|byte| *byte == b'=').next();
+        keys.insert(key.map(<[u8]>::to_vec))
+    });
+    variables.reverse();
+    variables
 }
 
 /// What an image says beside its process.
@@ -125,7 +137,7 @@ pub(crate) fn process(config: &Value, root: &File) -> io::Result<(Process, Vec<S
         cwd: absolute(text(config, "WorkingDir").unwrap_or_default()),
         user: users::resolve(root, text(config, "User").unwrap_or_default())?,
     };
-    list("Env")?.into_iter().for_each(|it| process.set_variable(it));
+    process.set_variables(list("Env")?);
     Ok((process, entry_point))
 }
 
@@ -150,6 +162,16 @@ fn absolute(path: &str) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn the_last_value_of_each_key_counts() {
+        let variables = vec!["A=1", "AB=2", "B=x=y", "A=", "B=x=z"];
+        assert_eq!(last_of_each_key(variables), ["AB=2", "A=", "B=x=z"]);
+
+        let twice = (0..100_000).map(|number| format!("KEY{}={number}", number % 50_000));
+        let twice = Vec::from_iter(twice);
+        assert!(last_of_each_key(twice.clone()) == twice[50_000..]);
+    }
 
     #[test]
     fn the_settings_are_read_as_docker_writes_them() {

@@ -61,6 +61,11 @@ pub fn variables(files: &[PathBuf], options: Vec<OsString>) -> Result<Vec<Vec<u8
     Ok(all)
 }
 
+/// Whether a program of `--user` gets this variable of its caller. Any other may hold a secret, or name the caller's files.
+pub fn suits_any_user(key: &[u8]) -> bool {
+    matches!(key, b"PATH" | b"TERM" | b"LANG" | b"LANGUAGE") || key.starts_with(b"LC_")
+}
+
 /// The key of an entry whose value a shell would read differently, and the part that a shell would drop.
 fn shell_syntax(entry: &[u8]) -> Option<(String, &'static str)> {
     let text = String::from_utf8_lossy(entry);

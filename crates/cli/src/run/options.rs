@@ -85,6 +85,11 @@ impl OptionArgs {
         }
     }
 
+    /// Whether `--user` is given.
+    pub fn names_user(&self) -> bool {
+        self.user.is_some()
+    }
+
     /// Also returns the variables that tell a plain program who its user is.
     pub fn resolve(self, is_container: bool) -> Result<(RunOptions, Vec<Vec<u8>>), Failed> {
         let (user, of_machine) = if is_container {
