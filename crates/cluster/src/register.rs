@@ -3,7 +3,7 @@
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
 use dunlin_proto::networks::PublishedPort;
-use dunlin_proto::register::{Bearer, Instance, Register, Service};
+use dunlin_proto::register::{Bearer, Instance, Pull, Register, Service};
 use dunlin_proto::volumes::{Volume, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -47,6 +47,8 @@ pub enum Amendment {
     ReplaceAll(u64, Vec<(Instance, Option<Service>)>),
     /// The private network with this name is that of this container, and has these ports in place of any other network.
     Connect(String, String, Vec<PublishedPort>),
+    /// The image with this full name was pulled, unless the register knows of a later pull.
+    Pulled(String, Pull),
 }
 
 /// Why a name, a service or a volume is not added.
@@ -139,6 +141,7 @@ impl Amendment {
                     register.custodians.push((*maker, next));
                 }
             }
+            Amendment::Pulled(name, pull) => crate::images::note_pull(register, name, pull),
             Amendment::Connect(name, container, ports) => {
                 crate::networks::connect(register, name, container, ports).ok_or(Objection::TooManyNetworks)?;
             }

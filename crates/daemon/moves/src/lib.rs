@@ -10,6 +10,7 @@
 
 mod asker;
 mod attempts;
+mod binds;
 mod commits;
 mod destination;
 pub mod ends;

@@ -109,14 +109,6 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         true => renewal::Predecessor::of(node, &caller, identity.uid, &mut spec)?,
         false => None,
     };
-    let was_private = |name| node.tasks.peers.members.table().register.networks.contains_key(name);
-    if predecessor.is_some() && spec.options.published.is_none() && spec.labels.name.as_ref().is_some_and(was_private) {
-        let what = "it had a private network, and now all its ports are open";
-        programs::warn(
-            stream,
-            Problem::new(what, "repeat the command with its -p or --network private"),
-        );
-    }
     let place = match spec.container {
         Some(Container::Of(first)) => volumes::node_of(node, first)?,
         _ => node.policy.balance.place(&spec)?,
@@ -128,6 +120,7 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         .published
         .iter()
         .try_for_each(|ports| node.network.check_private(ports))?;
+    containers.prepare_directories(&mut spec)?;
     spec.volumes = node.storage.volumes.define(&spec.volumes, &identity)?;
     if let Some(Failure { message, hint, .. }) = containers.prepare(&mut spec, &identity)? {
         let what = format!("no second node has its image, so it cannot fail over yet: {message}");

@@ -113,7 +113,10 @@ impl Supervisor {
             },
             node: self.tasks.peers.own(),
             files,
-            is_portable: launch.spec.container.is_some() || self.files.shared_paths().contains(cwd),
+            is_portable: match launch.spec.container {
+                Some(_) => !launch.spec.needs_file_root(),
+                None => self.files.shared_paths().contains(cwd),
+            },
             restart,
             failures: 0,
             uid: launch.starter.uid,
@@ -221,7 +224,7 @@ impl Supervisor {
         }
         let mut launch = decode(&service.launch).map_err(|error| start_failure(&error))?;
         let setting = || -> io::Result<Setting> {
-            let root = (service.files != self.tasks.peers.own() && launch.spec.container.is_none())
+            let root = (service.files != self.tasks.peers.own() && launch.spec.needs_file_root())
                 .then(|| self.roots.open_anew(Some(service.files)));
             let mounts = root.map(|root| root?.namespace().try_clone_to_owned()).transpose()?;
             self.tasks.nest.end_instances(service.instance)?;

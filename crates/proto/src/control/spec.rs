@@ -5,7 +5,7 @@ use crate::containers::{Container, ContainerId};
 use crate::networks::PublishedPort;
 use crate::register::Restart;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A program to start, and its surroundings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -100,7 +100,7 @@ pub struct RunOptions {
     pub entry_point: Option<Vec<String>>,
     /// The mount points of the volumes that its container cannot write.
     pub read_only: BTreeSet<String>,
-    /// The directories of its container that are empty at each start.
+    /// The directories of its container that are in memory, and new at each start.
     pub tmpfs: Vec<Tmpfs>,
     /// Whether the health check of its image is left out.
     pub skips_health_check: bool,
@@ -110,9 +110,16 @@ pub struct RunOptions {
     /// Gives its container a private network, which has these ports open.
     #[serde(default)]
     pub published: Option<Vec<PublishedPort>>,
-    /// Makes the /dev/shm of its container a tmpfs of so many bytes.
+    /// The size of its container's /dev/shm.
     #[serde(default)]
     pub shm_bytes: Option<u64>,
+    /// The files and directories of its file root that its container reads, by their mount points. The daemon that is asked
+    /// puts each read-only mount here that is no volume.
+    #[serde(default)]
+    pub binds: BTreeMap<String, String>,
+    /// Whether a directory with the machine's own files may become a volume of its container.
+    #[serde(default)]
+    pub adopts: bool,
 }
 
 /// What a container may do with the files of its image.
@@ -128,6 +135,11 @@ pub enum RootUse {
 }
 
 impl RunSpec {
+    /// Whether it uses the files of a node. A container does so only by its binds.
+    pub fn needs_file_root(&self) -> bool {
+        self.container.is_none() || !self.options.binds.is_empty()
+    }
+
     /// The image of a service that gets a new container at each start, and so can start on any node.
     pub fn disposable(&self) -> Option<(ContainerId, &str)> {
         let Some(Container::New { id, image, .. }) = &self.container else {
@@ -159,4 +171,10 @@ pub struct Tmpfs {
     pub owner: (u32, u32),
     /// Whether programs in it can be executed.
     pub allows_programs: bool,
+    /// Its size. `None` leaves the kernel's default, which is half of the node's memory.
+    #[serde(default)]
+    pub size_bytes: Option<u64>,
+    /// Whether it begins with what the container's files have at its path.
+    #[serde(default)]
+    pub copies_up: bool,
 }

@@ -242,6 +242,13 @@ impl Preflight {
         if !of_volumes.is_empty() {
             return Ok([all, of_volumes].concat());
         }
+        let container = sources.iter().find(|source| self.volumes.container_of(source.pid).is_some());
+        if let (Some(first), Asker::Drain { leaves_files: false }) = (container, terms.0) {
+            let of_binds = crate::binds::examine(&self.tasks.peers, first, to)?;
+            if !of_binds.is_empty() {
+                return Ok([all, of_binds].concat());
+            }
+        }
         let plans: Vec<&ProcessPlan> = sources.iter().map(|source| &source.plan).collect();
         let own = self
             .own_files

@@ -9,6 +9,7 @@ use crate::launcher::{Launch, start_failure};
 use crate::node::Node;
 use crate::supervisor::{Supervisor, decode};
 use dunlin_cluster::services::{Fate, is_open};
+use dunlin_images::bundle::bound;
 use dunlin_peers::failure::{failure, invalid};
 use dunlin_peers::timers;
 use dunlin_proto::containers::{Container, ContainerId};
@@ -169,6 +170,7 @@ fn next_launch(node: &Node, user: &Starter, program: &Program, stream: &UnixStre
         );
     }
     let mut spec = node.policy.containers.read(id)?.next_run();
+    node.policy.containers.check_binds(&spec)?;
     spec.labels = row.labels.clone();
     let (limits, tasks) = (row.quota.map(|it| it.limits).unwrap_or_default(), None);
     spec.limits = Limits { tasks, ..limits };
@@ -249,7 +251,7 @@ fn mounted(spec: RunSpec) -> Vec<VolumeUse> {
         is_read_only: spec.options.read_only.contains(&point),
         point,
     });
-    each.collect()
+    each.chain(bound(&spec.options.binds)).collect()
 }
 
 /// The program whose place a new run takes.

@@ -97,9 +97,10 @@ impl Supervisor {
             return Ok(());
         };
         let files = self.roots.node_of(run.pid).unwrap_or(self.tasks.peers.own());
-        // A process that has just ended or left shows no file root.
-        let is_here =
-            || self.roots.has_own_files(run.pid) == (files == self.tasks.peers.own()) && self.runs_here(run.pid);
+        // A process that has just ended or left shows no file root. Nor does a container that binds this node's files.
+        let binds_files = || !service.is_portable && self.containers.is_first(run.pid);
+        let shows_root = || self.roots.has_own_files(run.pid) == (files == self.tasks.peers.own());
+        let is_here = || (shows_root() || binds_files()) && self.runs_here(run.pid);
         match files != service.files && !self.roots.shares_all() && is_here() {
             true => self.tasks.consensus.amend(Amendment::Files(service.instance, files)),
             false => Ok(()),
