@@ -12,13 +12,13 @@ use crate::connect::lost;
 use crate::ended::{self, Named};
 use crate::exit::{self, FAILED, Failed, NOT_THERE, OWN_FAILURE, Outcome, USAGE};
 use crate::relay::{Input, Relay};
-use crate::text::{plain, plain_problem};
+use crate::text::plain_problem;
 use crate::{Target, images, limits, output, terminal};
 use clap::{Args, ValueEnum};
 use dunlin_images::last_of_each_key;
 use dunlin_lab::control::Connection;
 use dunlin_proto::containers::{Container, ContainerId};
-use dunlin_proto::control::{ExitStatus, Labels, Limits, Placement, Reply, Request, RunSpec, Tmpfs};
+use dunlin_proto::control::{ExitStatus, Labels, Limits, Placement, Reply, Request, RunSpec};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::register::Restart;
 use options::OptionArgs;
@@ -67,7 +67,7 @@ pub struct RunArgs {
     #[arg(long)]
     leave_files: bool,
     /// Have this directory move with it, from disk to disk; it is made if it is missing. A container has it at PATH, and
-    /// cannot write it with :ro (repeatable)
+    /// takes the name of a volume for DIR too. With :ro, it only reads a file or a directory, which stays where it is (repeatable)
     #[arg(short, long, value_name = "DIR[:PATH[:ro]]", value_parser = mounts::volume)]
     volume: Vec<mounts::Volume>,
     /// Run it in a container of this image: a registry's, oci:DIR:TAG, oci-archive:FILE or docker-archive:FILE. The image gives
@@ -370,42 +370,18 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
     let (mut options, of_user) = args
         .options
         .resolve(args.image.is_some() || args.container_of.is_some())?;
-    let points = Vec::from_iter(
-        args.volume
-            .iter()
-            .map(|it| it.point.as_ref().unwrap_or(&it.path).clone()),
-    );
+    mounts::check(&args.volume, &options.tmpfs, args.image.is_some()).map_err(|why| Failed::new(USAGE, why))?;
+    let points = Vec::from_iter(args.volume.iter().filter_map(|volume| volume.point.clone()));
     let read_only = args.volume.iter().filter(|it| it.is_read_only);
     options.read_only = read_only.filter_map(|it| it.point.clone()).collect();
-    let is_taken = |(index, it): &(usize, &Tmpfs)| {
-        points.contains(&it.point) || options.tmpfs[..*index].iter().any(|other| other.point == it.point)
-    };
-    if let Some((_, it)) = options.tmpfs.iter().enumerate().find(is_taken) {
-        return Err(Failed::new(
-            USAGE,
-            format!("{} has two mounts\nhint: name it once", plain(&it.point)),
-        ));
-    }
     let container = match args.image {
         Some(image) => Some(Container::New {
             id: ContainerId(dunlin_sys::random()),
             image,
             points,
         }),
-        None if args.volume.iter().any(|it| it.point.is_some()) => {
-            return Err(Failed::new(
-                USAGE,
-                "a volume has the same path everywhere, but in a container\nhint: name one directory, or add --image",
-            ));
-        }
         None => args.container_of.map(Container::Of),
     };
-    for warning in args.volume.iter().filter_map(|it| it.warning.as_ref()) {
-        exit::say(&format!("warning: {warning}"));
-    }
-    if !options.tmpfs.is_empty() {
-        exit::say("warning: --tmpfs is on the disk, so that it can move, and has no limit of size");
-    }
     let inherits = |key: &[u8]| match (&container, names_user) {
         (Some(_), _) => key == b"TERM" && tty.is_some(),
         (None, true) => environment::suits_any_user(key),

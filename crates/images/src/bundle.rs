@@ -1,14 +1,16 @@
 //! The directory of a container, and its configuration for crun.
 
 mod data;
+mod mounts;
 mod names;
 
-pub use data::check_root;
+pub use data::{check_root, make_named_volume};
+pub use mounts::{Staged, bound};
 
 use crate::confinement::{CAPABILITIES, SeccompFilter};
 use crate::settings::{self, HealthCheck, Process, Settings};
 use crate::store::Store;
-use crate::stored::{self, FIRST_VERSION, Image, ROOT, VERSION};
+use crate::stored::{self, Image, ROOT, VERSION};
 use crate::users;
 use dunlin_proto::containers::{Container, ContainerId, MASKED_PATHS, READ_ONLY_PATHS};
 use dunlin_proto::control::{ContainerRow, Inspection, RootUse, RunOptions, RunSpec, Tmpfs, VolumeUse, WindowSize};
@@ -18,15 +20,12 @@ use dunlin_proto::problem::Problem;
 use dunlin_proto::register::Restart;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 const DESCRIPTION: &str = "container.json";
-/// The container's /dev/shm.
-const SHM: &str = "shm";
 /// Where a container finds its control groups.
 pub const GROUPS: &str = "/sys/fs/cgroup";
 
@@ -51,7 +50,10 @@ pub struct Bundle {
     read_only: BTreeSet<String>,
     #[serde(default)]
     tmpfs: Vec<Tmpfs>,
-    /// The size of its /dev/shm, if that is a tmpfs.
+    /// The paths of the file root that it reads, by their mount points.
+    #[serde(default)]
+    binds: BTreeMap<String, String>,
+    /// The size of its /dev/shm.
     #[serde(default)]
     shm_bytes: Option<u64>,
     /// That of `--stop-signal`.
@@ -114,8 +116,6 @@ impl Bundle {
         points: &[String],
     ) -> io::Result<Bundle> {
         let (path, options) = (directory(nest, id), &spec.options);
-        DirBuilder::new().recursive(true).mode(0o700).create(path.join(SHM))?;
-        fs::set_permissions(path.join(SHM), Permissions::from_mode(0o1777))?;
         let root = File::open(path.join(ROOT))?;
         let (process, entry_point) = first_process((store, image), &root, options)?;
         let mut settings = store.settings(image)?;
@@ -129,6 +129,7 @@ impl Bundle {
             image_names: image.names.clone(),
             read_only: options.read_only.clone(),
             tmpfs: options.tmpfs.clone(),
+            binds: options.binds.clone(),
             shm_bytes: options.shm_bytes,
             chosen_signal: options.stop_signal,
             restart: spec.restart,
@@ -142,13 +143,7 @@ impl Bundle {
         bundle.change(nest, spec, &entry_point)?;
         bundle.make_own_volumes(&root);
         names::copy(&File::open(nest)?, &root)?;
-        let has_plain_mounts = bundle.read_only.is_empty()
-            && bundle.tmpfs.is_empty()
-            && bundle.shm_bytes.is_none()
-            && options.root == RootUse::Kept;
-        let suits_all = has_plain_mounts && bundle.chosen_signal.is_none() && bundle.published.is_none();
-        let version = if suits_all { FIRST_VERSION } else { VERSION };
-        stored::write(&path.join(DESCRIPTION), version, &bundle)?;
+        stored::write(&path.join(DESCRIPTION), VERSION, &bundle)?;
         // A service starts from these files after a power cut.
         if spec.restart.is_some() && bundle.service.is_none() {
             rustix::fs::syncfs(root)?;
@@ -190,14 +185,17 @@ impl Bundle {
         self.settings.as_ref()?.health_check.as_ref()
     }
 
-    /// The volumes of `--volume`.
+    /// The volumes and the binds of `--volume`.
     pub fn volumes(&self) -> Vec<VolumeUse> {
-        let each = self.volumes.iter().map(|(point, path)| VolumeUse {
+        self.true_volumes().chain(bound(&self.binds)).collect()
+    }
+
+    fn true_volumes(&self) -> impl Iterator<Item = VolumeUse> {
+        self.volumes.iter().map(|(point, path)| VolumeUse {
             path: path.clone(),
             point: point.clone(),
             is_read_only: self.read_only.contains(point),
-        });
-        each.collect()
+        })
     }
 
     /// A name that its image had, or else the beginning of that image's id.
@@ -240,6 +238,11 @@ impl Bundle {
             volumes,
             restart: self.restart,
             container: Some(Container::New { id, image, points }),
+            takes_files: !self.binds.is_empty(),
+            options: RunOptions {
+                binds: self.binds.clone(),
+                ..RunOptions::default()
+            },
             ..RunSpec::default()
         }
     }
@@ -271,11 +274,13 @@ impl Bundle {
     }
 
     /// The text of config.json. With `first`, the program joins the namespaces of that process, and gets equal mounts.
-    /// `groups` has each mount point at or below [`GROUPS`], with the directory that it shows.
+    /// `groups` has each mount point at or below [`GROUPS`], with the directory that it shows. `staged` has the
+    /// results of [`Bundle::new_mounts`] or [`Bundle::mounts_of`].
     pub fn configuration(
         &self,
         first: Option<Pid>,
         groups: &[(String, String)],
+        staged: &[Staged],
         profile: Option<&str>,
         filter: &SeccompFilter,
         change_environment: impl FnOnce(&mut Vec<Vec<u8>>),
@@ -295,15 +300,6 @@ impl Bundle {
                 "nosuid,noexec,ptmxmode=0666,mode=0620,gid=5",
             ),
             mount("/dev/mqueue", "mqueue", "mqueue", "nosuid,noexec,nodev"),
-            match self.shm_bytes {
-                Some(bytes) => mount(
-                    "/dev/shm",
-                    "tmpfs",
-                    "shm",
-                    &format!("nosuid,noexec,nodev,mode=1777,size={bytes}"),
-                ),
-                None => mount("/dev/shm", "bind", &format!("{path}/{SHM}"), "bind,nosuid,noexec,nodev"),
-            },
             mount("/proc/cpuinfo", "bind", "/proc/cpuinfo", "bind,nosuid,noexec,nodev,ro"),
         ];
         if groups.iter().any(|it| it.0 != GROUPS) {
@@ -316,17 +312,17 @@ impl Bundle {
         }
         let group = |(point, source): &(String, String)| mount(point, "bind", source, "bind,nosuid,noexec,nodev,ro");
         mounts.extend(groups.iter().map(group));
-        let volumes = self.volumes().into_iter().map(|it| {
+        let volumes = self.true_volumes().map(|it| {
             let access = if it.is_read_only { ",ro" } else { "" };
             (it.point, it.path, format!("bind,nodev{access}"))
         });
-        let tmpfs = self.scratch().into_iter().enumerate().map(|(index, it)| {
-            let programs = if it.allows_programs { "" } else { ",noexec" };
-            let source = format!("{path}/{}/{index}", data::TMPFS);
-            (it.point, source, format!("bind,nosuid,nodev{programs}"))
+        let of_start = self.start_mounts().into_iter().zip(staged);
+        let of_start = of_start.map(|(mount, staged)| {
+            let options = mount.options(staged).into();
+            (mount.point().into(), staged.path.clone(), options)
         });
         // Sorted, so that each mount comes before those below it.
-        let chosen = BTreeSet::from_iter(volumes.chain(tmpfs));
+        let chosen = BTreeSet::from_iter(volumes.chain(of_start));
         mounts.extend(
             chosen
                 .iter()

@@ -38,6 +38,10 @@ pub(crate) fn make_directory(root: &File, path: &Path, (uid, gid): (u32, u32)) -
     }
 }
 
+pub(crate) fn is_empty(directory: &File) -> io::Result<bool> {
+    Ok(std::fs::read_dir(path_of(directory))?.next().is_none())
+}
+
 /// Whether a path leads to anything but empty directories. The mount points of other volumes are such directories.
 pub(crate) fn has_files(root: &File, path: &str) -> io::Result<bool> {
     const MAX_DEPTH: usize = 16;

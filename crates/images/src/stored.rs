@@ -10,9 +10,9 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-/// The version of a file that release 0.2.0 may use. It skips the fields that it does not know.
+/// The version of the files of images and layers, and of the containers that release 0.2.0 has made.
 pub(crate) const FIRST_VERSION: u64 = 1;
-/// That of a container with options which that release would drop.
+/// That of other containers.
 pub(crate) const VERSION: u64 = 2;
 /// Registries limit a manifest to this size.
 const MAX_BYTES: u64 = 4 << 20;

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 /// Each container has a volume in this directory.
 pub const CONTAINERS: &str = "/var/lib/dunlin-containers";
 
+/// Has the directory of each named volume. Only root may enter, because those begin with the files of images.
+pub const NAMED_VOLUMES: &str = "/var/lib/dunlin-volumes";
+
 /// What podman hides from a container by default.
 pub const MASKED_PATHS: [&str; 13] = [
     "/proc/acpi",

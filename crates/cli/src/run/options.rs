@@ -17,12 +17,15 @@ pub struct OptionArgs {
     /// Replace the image's entry point and command by a program, or by a JSON array of words; '' leaves only CMD
     #[arg(long, value_name = "PROGRAM", requires = "image", value_parser = entry_point)]
     entrypoint: Option<Words>,
-    /// Give the container a directory that is empty at each start. It is on the disk, so that it can move (repeatable)
+    /// Give the container a directory in memory, which is new at each start (repeatable)
     #[arg(long, value_name = "PATH[:OPTIONS]", requires = "image", value_parser = mounts::tmpfs)]
     tmpfs: Vec<Tmpfs>,
-    /// Make the container's /dev/shm a tmpfs of this size, such as 256M [default: a directory among its files]
+    /// Limit the container's /dev/shm to this size, such as 256M [default: half of the node's memory]
     #[arg(long, value_name = "SIZE", requires = "image", value_parser = crate::limits::memory_bytes, allow_hyphen_values = true)]
     shm_size: Option<u64>,
+    /// Let --volume take a directory with content below /etc, /usr or /home, which then leaves the machine with the container
+    #[arg(long, requires = "image")]
+    adopt: bool,
     /// End it by this signal in `dunlin stop`, `dunlin restart` and a shutdown [default: the image's, or TERM]
     #[arg(long, value_name = "SIGNAL", value_parser = stop_signal)]
     stop_signal: Option<i32>,
@@ -111,6 +114,8 @@ impl OptionArgs {
             user,
             entry_point: self.entrypoint,
             read_only: Default::default(),
+            binds: Default::default(),
+            adopts: self.adopt,
             tmpfs: self.tmpfs,
             shm_bytes: self.shm_size,
             skips_health_check: self.no_healthcheck,

@@ -2,6 +2,7 @@
 //!
 //! A container's files are a volume. Once it runs, it is a tree of processes like any other.
 
+mod directories;
 mod disposable;
 mod groups;
 mod health;
@@ -164,6 +165,11 @@ impl Containers {
         Ok(bundle::check_root(&settings.map_err(failed)?, &spec.options, points)?)
     }
 
+    /// Whether a process here is the first of a container.
+    pub fn is_first(&self, pid: Pid) -> bool {
+        self.volumes.container_of(pid).is_some()
+    }
+
     /// The containers that run on this node, with the rows of their runs.
     fn here(&self) -> BTreeMap<RunId, (ContainerId, RunRow)> {
         let mut here = BTreeMap::new();
@@ -198,7 +204,8 @@ impl Containers {
             .map_err(failed)
             .inspect_err(|_| log("removing a half-made container", self.layer(*id).remove()))?;
         spec.volumes.extend(self.volumes.define(&[id.directory()], user)?);
-        (spec.argv, spec.takes_files) = (bundle.argv(), false);
+        spec.argv = bundle.argv();
+        spec.takes_files = spec.needs_file_root();
         Ok(())
     }
 
@@ -241,7 +248,6 @@ impl Containers {
             Some(Container::New { id, .. }) => {
                 let mut bundle = self.open(id).map_err(failed)?;
                 bundle.name.clone_from(&spec.labels.name);
-                bundle.clear_tmpfs(&self.nests_root()).map_err(failed)?;
                 return Ok(Some((bundle, None)));
             }
             Some(Container::Of(first)) => first,

@@ -1,25 +1,57 @@
-//! The directories of a container with a life of their own: the `VOLUME`s of its image, and those of `--tmpfs`.
+//! The directories in which a container keeps data: the `VOLUME`s of its image, and named volumes.
 
-use super::{Bundle, directory};
+use super::{Bundle, first_process};
 use crate::settings::Settings;
-use crate::store::remove_all;
-use crate::{copy, inside};
-use dunlin_proto::control::{RootUse, RunOptions, Tmpfs};
+use crate::store::{Store, remove_all};
+use crate::stored::Image;
+use crate::{copy, inside, users};
+use dunlin_proto::control::{RootUse, RunOptions};
 use dunlin_proto::problem::Problem;
 use rustix::fs::OFlags;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, fchown};
 use std::path::Path;
 
-/// Has a directory for each `--tmpfs`, by its place in the list.
-pub(super) const TMPFS: &str = "tmpfs";
-/// Where a container with a read-only root can still write, as with podman.
-const WRITABLE: [&str; 3] = ["/run", "/tmp", "/var/tmp"];
+/// Makes the directory of a named volume at `place`, unless that has files. As with podman, it begins as a copy of what the
+/// image has at `point`. If the image has no such directory, it belongs to the container's user.
+pub fn make_named_volume(
+    (store, image): (&Store, &Image),
+    options: &RunOptions,
+    point: &str,
+    place: &Path,
+) -> io::Result<()> {
+    if File::open(place).is_ok_and(|directory| !inside::is_empty(&directory).unwrap_or(false)) {
+        return Ok(());
+    }
+    let root = store.root(image)?;
+    let user = match &options.user {
+        Some(name) => users::resolve(&root, name)?,
+        None => first_process((store, image), &root, options)?.0.user,
+    };
+    // A half-made copy must never count as the volume's data.
+    let draft = place.with_file_name(format!(".new-{:016x}", dunlin_sys::random()));
+    DirBuilder::new().recursive(true).mode(0o700).create(&draft)?;
+    let fill = || {
+        let directory = File::open(&draft)?;
+        match inside::open(&root, point, OFlags::DIRECTORY) {
+            Ok(original) => copy::content(&original, &directory)?,
+            Err(_) => {
+                fchown(&directory, Some(user.uid), Some(user.gid))?;
+                directory.set_permissions(Permissions::from_mode(0o755))?;
+            }
+        }
+        rustix::fs::syncfs(&directory)?;
+        fs::rename(&draft, place)
+    };
+    let filled = fill();
+    remove_all(&draft).and(filled)
+}
 
 /// Fails if a container that keeps nothing would lose the data of a `VOLUME`. `points` are those of `--volume`.
 pub fn check_root(settings: &Settings, options: &RunOptions, points: &[String]) -> Result<(), Problem> {
-    let mounts = || points.iter().chain(options.tmpfs.iter().map(|it| &it.point));
+    let in_memory = options.tmpfs.iter().map(|tmpfs| &tmpfs.point);
+    let mounts = || points.iter().chain(options.binds.keys()).chain(in_memory.clone());
     let is_bare = |path: &&String| !mounts().any(|point| Path::new(path).starts_with(point));
     match settings.volumes.iter().find(is_bare) {
         Some(path) if options.root != RootUse::Kept => Err(Problem::new(
@@ -37,12 +69,12 @@ impl Bundle {
         declared.filter(|path| !self.covers(path)).cloned().collect()
     }
 
-    fn covers(&self, path: &str) -> bool {
-        let (volumes, tmpfs) = (
-            self.volumes.iter().map(|it| &it.0),
-            self.tmpfs.iter().map(|it| &it.point),
-        );
-        volumes.chain(tmpfs).any(|point| Path::new(path).starts_with(point))
+    /// Whether a mount of an option is at or above a path.
+    pub(super) fn covers(&self, path: &str) -> bool {
+        let volumes = self.volumes.iter().map(|(point, _)| point);
+        let in_memory = self.tmpfs.iter().map(|tmpfs| &tmpfs.point);
+        let mut points = volumes.chain(in_memory).chain(self.binds.keys());
+        points.any(|point| Path::new(path).starts_with(point))
     }
 
     /// Makes the `VOLUME`s that the image lacks, for the container's user.
@@ -89,35 +121,5 @@ impl Bundle {
             .into_iter()
             .chain(taken.into_iter().filter(|it| it == "/"))
             .collect())
-    }
-
-    /// The directories that each start makes anew: those of `--tmpfs`, and then those of a read-only root.
-    pub(super) fn scratch(&self) -> Vec<Tmpfs> {
-        let writable = WRITABLE.iter().filter(|it| self.has_read_only_root && !self.covers(it));
-        let added = writable.map(|point| Tmpfs {
-            point: point.to_string(),
-            mode: 0o1777,
-            owner: (0, 0),
-            allows_programs: true,
-        });
-        self.tmpfs.iter().cloned().chain(added).collect()
-    }
-
-    /// Makes those directories. Those of `--tmpfs` are empty, and the others have what the image has there. No process of the
-    /// container may run.
-    pub fn clear_tmpfs(&self, nest: &Path) -> io::Result<()> {
-        for (index, tmpfs) in self.scratch().iter().enumerate() {
-            let path = directory(nest, self.id).join(TMPFS).join(index.to_string());
-            remove_all(&path)?;
-            DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
-            chown(&path, Some(tmpfs.owner.0), Some(tmpfs.owner.1))?;
-            fs::set_permissions(&path, Permissions::from_mode(tmpfs.mode))?;
-            if index >= self.tmpfs.len()
-                && let Ok(original) = inside::open(&self.root(nest)?, &tmpfs.point, OFlags::DIRECTORY)
-            {
-                copy::content(&original, &File::open(&path)?)?;
-            }
-        }
-        Ok(())
     }
 }

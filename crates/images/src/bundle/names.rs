@@ -42,6 +42,10 @@ impl Bundle {
     /// Gives its `/etc/hosts` these lines for the private networks, and keeps the others. A reader sees the old file or the new.
     pub fn set_private_hosts(&self, nest: &Path, lines: &str) -> io::Result<()> {
         const NEXT: &str = ".hosts.dunlin";
+        // The rename would take the user's own mount off.
+        if self.covers("/etc/hosts") {
+            return Ok(());
+        }
         let etc = inside::open(&self.root(nest)?, "etc", OFlags::DIRECTORY)?;
         // The container may have put a device or a pipe there.
         let found = inside::open(&etc, "hosts", OFlags::PATH | OFlags::NOFOLLOW)?;

@@ -48,8 +48,8 @@ pub fn tmpfs_changes<'i>(
         }
     }
     let refused = |why: io::Error| {
-        let hint = "remove them, or keep them in a volume";
-        CaptureError::Obstacles(vec![obstacle(pid, "file", "/dev/shm", why.to_string(), hint)])
+        let hint = "remove some, or keep them in a volume";
+        CaptureError::Obstacles(vec![obstacle(pid, "file", "its files in memory", why.to_string(), hint)])
     };
     let changes = sandbox
         .tmpfs_changes(&used)

@@ -2,6 +2,7 @@
 
 use super::{Containers, Entrance, groups};
 use dunlin_images::apparmor;
+use dunlin_images::bundle::Staged;
 use dunlin_moves::machine::hidden_features;
 use dunlin_nest::{SpawnError, SpawnSpec};
 use dunlin_peers::timers;
@@ -14,6 +15,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{attach_mount, detached_mount, in_copy_of_mounts, in_mounts};
 use dunlin_sys::procfs::ProcDir;
+use rustix::fs::FileType;
 use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
 use rustix::process::{Signal, pidfd_send_signal};
 use std::fs::{self, File};
@@ -56,7 +58,11 @@ impl Containers {
             Some(first) => self.roots.has_native_root(self.host_of(*first)?),
             None => bypass.is_some(),
         };
-        let (mounts, groups) = in_copy_of_mounts(nests.as_fd(), || {
+        let trees = match first {
+            Some(first) => bundle.mounts_of(&ProcDir::process(self.host_of(*first)?))?,
+            None => bundle.new_mounts(&self.nests_root(), spec.mounts.as_ref().map_or(nests.as_fd(), AsFd::as_fd))?,
+        };
+        let (mounts, (groups, staged)) = in_copy_of_mounts(nests.as_fd(), || {
             if is_native {
                 unmount(bundle.id.directory(), UnmountFlags::DETACH)?;
             }
@@ -72,7 +78,7 @@ impl Containers {
             if Path::new(HYBRID[0]).exists() {
                 mount_bind(HYBRID[0], HYBRID[1])?;
             }
-            Ok(groups)
+            Ok((groups, stage(&trees)?))
         })?;
         let desk = proc_fd(&desk);
         fs::set_permissions(&desk, PermissionsExt::from_mode(0o700))?;
@@ -83,7 +89,7 @@ impl Containers {
         let filter = lock(&self.filter).current()?;
         fs::write(
             desk.join("config.json"),
-            bundle.configuration(*first, &groups, profile.as_deref(), &filter, |env| {
+            bundle.configuration(*first, &groups, &staged, profile.as_deref(), &filter, |env| {
                 hidden_features(&self.tasks.config).add_to(env)
             })?,
         )?;
@@ -198,6 +204,21 @@ impl Containers {
             let _ = pidfd_send_signal(process, Signal::KILL);
         }
     }
+}
+
+/// Attaches mounts to the desk of the calling thread's namespace.
+fn stage(trees: &[OwnedFd]) -> io::Result<Vec<Staged>> {
+    let each = trees.iter().enumerate().map(|(index, tree)| {
+        let path = format!("{DESK}/mount-{index}");
+        let is_directory = FileType::from_raw_mode(rustix::fs::fstat(tree)?.st_mode).is_dir();
+        match is_directory {
+            true => fs::create_dir(&path)?,
+            false => fs::write(&path, "")?,
+        }
+        attach_mount(tree, File::open(&path)?)?;
+        Ok(Staged { path, is_directory })
+    });
+    each.collect()
 }
 
 fn complaint(desk: &Path, spec: &SpawnSpec, status: ExitStatus) -> SpawnError {

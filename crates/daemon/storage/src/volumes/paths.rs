@@ -3,7 +3,7 @@
 use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_process::files::{KERNEL_TREES, proc_fd};
-use dunlin_proto::containers::CONTAINERS;
+use dunlin_proto::containers::{CONTAINERS, NAMED_VOLUMES};
 use dunlin_proto::volumes::Volume;
 use dunlin_sys::namespace::in_mounts;
 use dunlin_sys::procfs::ProcDir;
@@ -71,6 +71,12 @@ pub(super) fn open(nest: &Nest, config: &NodeConfig, path: &str, volume: &Volume
     }
     if let Some(other) = config.shared.iter().map(|it| &**it).find(overlaps) {
         return Err(io::Error::other(format!("the nodes share {} already", other.display())));
+    }
+    if path.starts_with(NAMED_VOLUMES) {
+        match fs::mkdirat(nest.root(), NAMED_VOLUMES.trim_start_matches('/'), Mode::RWXU) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
     let step = |above: OwnedFd, name: Component<'_>| {
         let (name, resolve) = (name.as_os_str(), ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);

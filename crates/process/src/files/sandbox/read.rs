@@ -34,8 +34,8 @@ pub(super) struct Reading {
     renames: Renames,
     /// The device number of each file system of the table.
     devices: Vec<u64>,
-    /// A mount of each tmpfs that can be written, by its place in the table, and whether that has only its outline.
-    writable: BTreeMap<usize, (OwnedFd, bool)>,
+    /// A mount of each tmpfs that can be written, by its place in the table, and what that has of it.
+    writable: BTreeMap<usize, (OwnedFd, Extent<'static>)>,
     /// The place of each mount in the table, by its number. A hidden one may have none.
     pub places: BTreeMap<u64, Option<usize>>,
     /// The numbers of the mounts of the nest and of the file root.
@@ -52,7 +52,7 @@ struct Reader<'a> {
     nests_devices: u64,
     table: MountTable,
     devices: Vec<u64>,
-    writable: BTreeMap<usize, (OwnedFd, bool)>,
+    writable: BTreeMap<usize, (OwnedFd, Extent<'static>)>,
 }
 
 impl<'a> Reader<'a> {
@@ -178,19 +178,22 @@ impl<'a> Reader<'a> {
                     .find_map(|it| visible(self.root, it).ok()?)
                     .ok_or_else(partial)?;
                 let alone = in_mounts(self.namespace, || copy_of(widest)).map_err(|_| partial())?;
-                let (is_writable, whole) = (options.starts_with("rw"), tmpfs::read(&alone, Extent::All));
+                let is_writable = options.starts_with("rw");
                 let is_shm = same
                     .map(|it| (&*it.point, &*it.top))
                     .eq([(Path::new("/dev/shm"), base)]);
-                let is_outline =
-                    is_writable && is_shm && whole.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::FileTooLarge);
-                let files = if is_outline {
-                    tmpfs::read(&alone, Extent::Outline)
-                } else {
-                    whole
+                let mut extent = if is_writable && is_shm { Extent::Outline } else { Extent::Small };
+                let files = match tmpfs::read(&alone, extent) {
+                    Err(error) if error.kind() == io::ErrorKind::FileTooLarge && matches!(extent, Extent::Small) => {
+                        extent = Extent::Hollow;
+                        tmpfs::read(&alone, extent)
+                    }
+                    files => files,
                 }?;
-                self.writable
-                    .extend(is_writable.then_some((self.devices.len(), (alone, is_outline))));
+                // The freeze reads only those again that can change, or lack their content.
+                if is_writable || matches!(extent, Extent::Hollow) {
+                    self.writable.insert(self.devices.len(), (alone, extent));
+                }
                 FileSystem::Tmpfs { options, files }
             }
             None => {
@@ -314,17 +317,14 @@ impl Reading {
     /// See [`Sandbox::tmpfs_changes`](super::Sandbox::tmpfs_changes).
     pub fn tmpfs_changes(&self, used: &BTreeSet<FileId>) -> io::Result<Option<TmpfsChanges>> {
         let mut changes = Vec::new();
-        for (system, (top, is_outline)) in &self.writable {
-            let new = match tmpfs::read(
-                top,
-                if *is_outline {
-                    Extent::Without(used)
-                } else {
-                    Extent::All
+        let mut room = tmpfs::MAX_BYTES;
+        for (system, (top, planned)) in &self.writable {
+            let new = match planned {
+                Extent::Small => tmpfs::read(top, Extent::Small).ok(),
+                Extent::Hollow | Extent::Outline | Extent::Without(..) => match tmpfs::read(top, Extent::Without(used, room)) {
+                    Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(error),
+                    new => new.ok().inspect(|files| room -= files.iter().map(tmpfs::weight).sum::<usize>()),
                 },
-            ) {
-                Err(error) if *is_outline && error.kind() == io::ErrorKind::FileTooLarge => return Err(error),
-                new => new.ok(),
             };
             match self.table.tmpfs(*system).zip(new) {
                 Some((old, new)) if old == &new[..] => {}

@@ -88,6 +88,8 @@ pub(super) struct TmpfsFile {
     /// The target, for a symbolic link.
     #[serde(with = "dunlin_proto::bytes")]
     pub content: Vec<u8>,
+    /// The length of a regular file. It exceeds that of `content` while the content is left for the freeze.
+    pub length: u64,
 }
 
 /// All files of each tmpfs that has changed since its table was read, with its place among the file systems there.
@@ -125,6 +127,15 @@ impl MountTable {
             .iter()
             .filter_map(|it| self.outer(it))
             .any(|it| !it.is_in_kernel_tree())
+    }
+
+    /// The mount point and the path of each mount for which the destination takes its own files at that path.
+    pub fn binds_by_path(&self) -> impl Iterator<Item = (&Path, &Path)> {
+        self.mounts.iter().filter_map(|mount| {
+            let file = self.outer(mount)?;
+            let is_nodes = file.served.is_none() && file.handle.is_none() && !file.is_in_kernel_tree();
+            is_nodes.then(|| (&*mount.point, file.as_path()))
+        })
     }
 
     /// A runtime shows a container its own control group in place of each hierarchy. This puts these groups there, read-only.

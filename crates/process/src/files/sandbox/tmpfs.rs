@@ -1,4 +1,6 @@
-//! Copies a small tmpfs, such as the /dev of a container. A /dev/shm may be larger, because its used files travel apart.
+//! Copies a tmpfs of a sandbox. A small one travels with the plan, and the content of a larger one in the freeze.
+//!
+//! A socket or a named pipe is only a name here. One that is in use is made again with its descriptor, and replaces that name.
 
 use super::paths::{AS_PATH, at, open_below};
 use super::table::TmpfsFile;
@@ -10,39 +12,47 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 
-/// The plan of each process has the content, and the freeze reads it again.
-const MAX_BYTES: usize = 256 << 10;
+/// The most of a small tmpfs. The plan of each process has its content, and the freeze reads it again.
+const MAX_SMALL_BYTES: usize = 256 << 10;
+/// The most of all other ones together. The freeze sends them in one message.
+pub(super) const MAX_BYTES: usize = 32 << 20;
 /// What a file counts beside its path and its content.
 const FILE_BYTES: usize = 256;
-/// What the freeze sends of a larger /dev/shm.
-const MAX_UNUSED_BYTES: usize = 32 << 20;
 
 /// Which files of a tmpfs are read.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(super) enum Extent<'a> {
-    All,
-    /// For the plan of a larger /dev/shm: no regular files.
+    /// All, if it is small.
+    Small,
+    /// For the plan of a larger one. Only programs have their content, because nobody can write one that a blank executes.
+    Hollow,
+    /// For the plan of a /dev/shm: no regular files, because the used ones travel with their processes.
     Outline,
-    /// For its freeze: all but the files that travel with the processes which use them.
-    Without(&'a BTreeSet<FileId>),
+    /// For the freeze after one of those two: all but these used files, within so many bytes.
+    Without(&'a BTreeSet<FileId>, usize),
 }
 
 impl Extent<'_> {
     fn most_bytes(self) -> usize {
-        if let Extent::Without(_) = self {
-            MAX_UNUSED_BYTES
-        } else {
-            MAX_BYTES
+        match self {
+            Extent::Small => MAX_SMALL_BYTES,
+            Extent::Hollow | Extent::Outline => MAX_BYTES,
+            Extent::Without(_, room) => room,
         }
     }
 
     fn leaves_out(self, file: &fs::Stat) -> bool {
         match self {
-            Extent::All => false,
+            Extent::Small | Extent::Hollow => false,
             Extent::Outline => true,
-            Extent::Without(used) => used.contains(&FileId(file.st_dev, file.st_ino)),
+            Extent::Without(used, _) => used.contains(&FileId(file.st_dev, file.st_ino)),
         }
     }
+}
+
+/// What a file counts towards the limits.
+pub(super) fn weight(file: &TmpfsFile) -> usize {
+    (FILE_BYTES + file.path.len()).saturating_add(file.content.len().max(file.length as usize))
 }
 
 /// The files, with each directory before its entries. The error for too many has the kind `FileTooLarge`.
@@ -54,16 +64,15 @@ pub(super) fn read(top: &OwnedFd, extent: Extent<'_>) -> io::Result<Vec<TmpfsFil
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             file => file.map_err(at(relative(&path)))?,
         };
-        let why = || match extent {
-            Extent::Without(_) => format!(
-                "it has more than {} MiB in files that no process uses",
-                MAX_UNUSED_BYTES >> 20
-            ),
-            Extent::All | Extent::Outline => format!("its tmpfs has more than {} KiB", MAX_BYTES >> 10),
+        let too_much = || {
+            let why = format!(
+                "more than {} MiB are in a tmpfs, beside the files of /dev/shm that are in use",
+                MAX_BYTES >> 20
+            );
+            io::Error::new(io::ErrorKind::FileTooLarge, why)
         };
-        let too_much = || io::Error::new(io::ErrorKind::FileTooLarge, why());
         room = room
-            .checked_sub(FILE_BYTES + path.len() + file.content.len())
+            .checked_sub(weight(&file))
             .filter(|room| *room >= left.len() * FILE_BYTES)
             .ok_or_else(too_much)?;
         all.push(file);
@@ -74,6 +83,7 @@ pub(super) fn read(top: &OwnedFd, extent: Extent<'_>) -> io::Result<Vec<TmpfsFil
 fn read_one(top: &OwnedFd, path: &[u8], extent: Extent<'_>, left: &mut Vec<Vec<u8>>) -> io::Result<TmpfsFile> {
     let found = open_below(top, relative(path), AS_PATH | OFlags::NOFOLLOW)?;
     let (stat, mut content) = (fs::fstat(&found)?, Vec::new());
+    let mut length = 0;
     let open = || {
         let file = open_below(
             top,
@@ -96,18 +106,19 @@ fn read_one(top: &OwnedFd, path: &[u8], extent: Extent<'_>, left: &mut Vec<Vec<u
         }
         _ if stat.st_nlink > 1 => return Err(io::Error::other("it has several names")),
         FileType::RegularFile if extent.leaves_out(&stat) => return Err(io::ErrorKind::NotFound.into()),
-        FileType::RegularFile => drop(
-            File::from(open()?)
-                .take(extent.most_bytes() as u64)
-                .read_to_end(&mut content)?,
-        ),
+        FileType::RegularFile => {
+            let file = File::from(open()?);
+            let is_hollow = matches!(extent, Extent::Hollow) && stat.st_mode & 0o111 == 0;
+            length = stat.st_size as u64;
+            // A longer one fails the limit by its length.
+            if !is_hollow && length <= extent.most_bytes() as u64 {
+                length = file.take(length).read_to_end(&mut content)? as u64;
+            }
+        }
         FileType::Symlink => content = fs::readlinkat(&found, "", Vec::new())?.into_bytes(),
         FileType::CharacterDevice if is_harmless(stat.st_rdev) => {}
-        _ => {
-            return Err(io::Error::other(
-                "it is a socket, a named pipe or a device of this machine",
-            ));
-        }
+        FileType::Socket | FileType::Fifo => {}
+        _ => return Err(io::Error::other("it is a device of this machine")),
     }
     let (owner, modified) = ((stat.st_uid, stat.st_gid), (stat.st_mtime, stat.st_mtime_nsec as i64));
     Ok(TmpfsFile {
@@ -117,6 +128,7 @@ fn read_one(top: &OwnedFd, path: &[u8], extent: Extent<'_>, left: &mut Vec<Vec<u
         device: stat.st_rdev,
         modified,
         content,
+        length,
     })
 }
 
@@ -194,6 +206,14 @@ fn write_one(top: &OwnedFd, file: &TmpfsFile, before: Option<&TmpfsFile>) -> io:
             fs::mknodat(&directory, name, kind, Mode::empty(), file.device).and_then(|()| own())?;
             return Ok(fs::chmodat(&directory, name, mode, AtFlags::empty())?);
         }
+        FileType::Socket | FileType::Fifo => {
+            // chmod(2) by name would follow a link, so the file gets its whole mode at once.
+            return dunlin_sys::threads::scoped("tmpfs-node", || {
+                dunlin_sys::namespace::unshare_directories()?;
+                rustix::process::umask(Mode::empty());
+                Ok(fs::mknodat(&directory, name, kind, mode, 0).and_then(|()| own())?)
+            });
+        }
         FileType::Directory if before.is_some() || file.path == b"/" => OFlags::DIRECTORY,
         FileType::Directory => fs::mkdirat(&directory, name, Mode::empty()).map(|()| OFlags::DIRECTORY)?,
         _ if before.is_some() => OFlags::WRONLY,
@@ -208,7 +228,7 @@ fn write_one(top: &OwnedFd, file: &TmpfsFile, before: Option<&TmpfsFile>) -> io:
     if kind != FileType::Directory {
         // O_TRUNC would drop the private pages of a mapping.
         opened.write_all(&file.content)?;
-        opened.set_len(file.content.len() as u64)?;
+        opened.set_len(file.length)?;
     }
     fs::fchown(&opened, user, group)?;
     Ok(fs::fchmod(&opened, mode)?)
@@ -235,9 +255,9 @@ mod tests {
         std::fs::create_dir(&directory).unwrap();
         let file = File::create(directory.join("file")).unwrap();
         let top = OwnedFd::from(File::open(&directory).unwrap());
-        let before = read(&top, Extent::All).map(|all| all.len());
+        let before = read(&top, Extent::Small).map(|all| all.len());
         fs::fsetxattr(&file, "user.colour", b"grey", fs::XattrFlags::empty()).unwrap();
-        let after = read(&top, Extent::All).map(|all| all.len());
+        let after = read(&top, Extent::Small).map(|all| all.len());
         std::fs::remove_dir_all(&directory).unwrap();
         assert_eq!(before.unwrap(), 2);
         assert!(after.unwrap_err().to_string().contains("extended attributes"));
