@@ -5,8 +5,8 @@ use crate::table::{Column, aligned};
 use crate::text::{bytes, plain, plain_problem};
 use crate::{Target, programs};
 use clap::{Args, Subcommand};
-use dunlin_images::Image;
 use dunlin_images::store::Store;
+use dunlin_images::{Image, names};
 use dunlin_proto::containers::{ContainerId, ContainerRequest};
 use dunlin_proto::control::{ProgramRequest, Reply, Request};
 use dunlin_proto::problem::Problem;
@@ -25,7 +25,7 @@ pub struct ImagesArgs {
 
 #[derive(Debug, Subcommand)]
 enum Change {
-    /// Fetch an image, also if this node has one of that name
+    /// Fetch an image, also if the cluster has one of that name; all nodes then take this one for the name
     Pull {
         /// A registry's image, oci:DIR:TAG, oci-archive:FILE or docker-archive:FILE
         #[arg(value_name = "REF")]
@@ -52,9 +52,7 @@ pub fn images(args: ImagesArgs, target: &Target) -> Outcome {
     let store = store(target)?;
     match args.change {
         None => list(&store.list().map_err(about("the images"))?, args.json),
-        Some(Change::Pull { reference }) => {
-            exit::print(&(store.pull(&reference).map_err(about(&reference))?.id + "\n"))
-        }
+        Some(Change::Pull { reference }) => exit::print(&(pull(&store, &reference, target)?.id + "\n")),
         Some(Change::Rm { name }) => {
             let missing = || {
                 Failed::new(
@@ -84,7 +82,10 @@ pub fn images(args: ImagesArgs, target: &Target) -> Outcome {
 /// The id of an image, which is fetched if the node lacks it. Warns of what its author does not expect.
 pub fn get(reference: &str, target: &Target) -> Result<String, Failed> {
     let store = store(target)?;
-    let image = store.get(reference).map_err(about(reference))?;
+    let image = match find(&store, reference, target)? {
+        Some(image) => image,
+        None => pull(&store, reference, target)?,
+    };
     let settings = store.settings(&image).map_err(about(reference))?;
     if let Some(name) = settings
         .stop_signal
@@ -96,6 +97,40 @@ pub fn get(reference: &str, target: &Target) -> Result<String, Failed> {
         ));
     }
     Ok(image.id)
+}
+
+/// The image that a reference means in this cluster, unless it must be pulled.
+fn find(store: &Store, reference: &str, target: &Target) -> Result<Option<Image>, Failed> {
+    if names::is_local(reference) {
+        return store.find_local(reference).map_err(about(reference));
+    }
+    if let Some(image) = store.with_id(reference).map_err(about(reference))? {
+        return Ok(Some(image));
+    }
+    let name = names::full(reference);
+    let Some(id) = ask(ContainerRequest::LastPull(name.clone()), target)?.pop() else {
+        return store.find(&name).map_err(about(&name));
+    };
+    // This node may still have an older image under that name.
+    let image = store.with_id(&id).map_err(about(&name))?;
+    if let Some(image) = &image {
+        store.give_name(image, &name).map_err(about(&name))?;
+    }
+    Ok(image)
+}
+
+/// Fetches an image, and makes it the one that all nodes take for its name.
+fn pull(store: &Store, reference: &str, target: &Target) -> Result<Image, Failed> {
+    let name = names::full(reference);
+    if !names::is_local(&name) {
+        exit::say(&format!("pulling {}", plain(&name)));
+    }
+    let image = store.pull(reference).map_err(about(&name))?;
+    if names::is_tag(&name) {
+        let id = image.id.clone();
+        ask(ContainerRequest::Pulled { name, id }, target)?;
+    }
+    Ok(image)
 }
 
 /// Removes the files of a container that has ended or has not started. A failure is only told.

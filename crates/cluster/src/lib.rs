@@ -8,6 +8,7 @@ pub mod allotment;
 pub mod balance;
 pub mod custody;
 pub mod groups;
+pub mod images;
 pub mod lease;
 pub mod loans;
 pub mod names;

@@ -41,6 +41,7 @@ const UNDECIDED: Duration = Duration::from_secs(1);
 
 /// A message between two voters, or from a voter to a node whose view is old.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "few of these exist at a time")]
 pub enum ViewMsg {
     /// A step of the vote on the view after `view`.
     Vote {

@@ -8,6 +8,7 @@ pub mod confinement;
 mod copy;
 mod inside;
 pub mod layer;
+pub mod names;
 mod pull;
 mod settings;
 pub mod store;

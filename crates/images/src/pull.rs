@@ -2,7 +2,7 @@
 
 use crate::settings::{self, HealthCheck};
 use crate::stored::{BLOBS, Image, LAYOUT, ROOT, is_digest, read_json};
-use crate::tools;
+use crate::{names, tools};
 use dunlin_proto::problem::Problem;
 use rustix::fs::Mode;
 use serde_json::Value;
@@ -13,17 +13,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The ways to name an image that is no registry's. See containers-transports(5).
-const LOCAL: [&str; 3] = ["oci:", "oci-archive:", "docker-archive:"];
 /// An image may unpack to so many times the size of its layers, and to so many bytes in any case.
 const MOST_GROWTH: u64 = 100;
 const ALWAYS_BYTES: u64 = 256 << 20;
 /// How long a tool may take to read a page. A registry can stall.
 const STALLS_FOR: Duration = Duration::from_secs(60);
-
-pub(crate) fn is_local(reference: &str) -> bool {
-    LOCAL.iter().any(|it| reference.starts_with(it))
-}
 
 /// The id of a local image, if its manifest shows it.
 pub(crate) fn id_of(reference: &str) -> Option<String> {
@@ -52,18 +46,12 @@ pub(crate) fn pull(reference: &str, work: &Path, lock: &File) -> io::Result<Imag
     })
 }
 
-/// The reference as skopeo takes it. That refuses a tag beside a digest, where podman ignores the tag.
-fn source_of(reference: &str) -> String {
-    if is_local(reference) {
-        return reference.into();
+/// A full name as skopeo takes it.
+fn source_of(name: &str) -> String {
+    match names::is_local(name) {
+        true => name.into(),
+        false => format!("docker://{name}"),
     }
-    let name = reference.strip_prefix("docker://").unwrap_or(reference);
-    let untagged = name.split_once('@').and_then(|(tagged, digest)| {
-        let (name, tag) = tagged.rsplit_once(':')?;
-        // Otherwise the colon is that of a port.
-        (!tag.contains('/')).then(|| format!("{name}@{digest}"))
-    });
-    format!("docker://{}", untagged.as_deref().unwrap_or(name))
 }
 
 fn unpack(reference: &str, work: &Path, lock: &File) -> io::Result<Image> {
@@ -222,23 +210,5 @@ pub(crate) fn hint(error: &str) -> &'static str {
         "the image is damaged, or its download was cut; try again"
     } else {
         "name a registry's image, oci:DIR:TAG, oci-archive:FILE or docker-archive:FILE"
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_tag_beside_a_digest_is_dropped() {
-        for (reference, source) in [
-            ("host:5000/it:1@sha256:ab", "docker://host:5000/it@sha256:ab"),
-            ("docker://it:1@sha256:ab", "docker://it@sha256:ab"),
-            ("host:5000/it@sha256:ab", "docker://host:5000/it@sha256:ab"),
-            ("host:5000/it:1", "docker://host:5000/it:1"),
-            ("oci:dir:a@b", "oci:dir:a@b"),
-        ] {
-            assert_eq!(source_of(reference), source);
-        }
     }
 }

@@ -6,7 +6,7 @@ pub use layers::Packed;
 
 use crate::settings::Settings;
 use crate::stored::{self, FIRST_VERSION, Image, LAYOUT, ROOT};
-use crate::{copy, pull};
+use crate::{copy, names, pull};
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::problem::Problem;
 use rustix::fs::{FlockOperation, flock};
@@ -49,48 +49,81 @@ impl Store {
                 image => all.push(image?),
             }
         }
+        // Releases 0.2.0 and 0.3.0 have stored each name as it was typed.
+        for image in &mut all {
+            image.names = image.names.iter().map(|name| names::full(name)).collect();
+        }
         all.sort_by(|a, b| a.names.cmp(&b.names));
         Ok(all)
     }
 
-    /// The image with this name, or whose id begins with these 12 or more digits.
-    pub fn find(&self, name: &str) -> io::Result<Option<Image>> {
-        Ok(self
-            .list()?
-            .into_iter()
-            .find(|it| it.names.contains(name) || name.len() >= 12 && it.id.starts_with(name)))
+    /// The image whose id begins with these 12 or more digits.
+    pub fn with_id(&self, digits: &str) -> io::Result<Option<Image>> {
+        let mut all = self.list()?.into_iter();
+        Ok(all.find(|image| digits.len() >= 12 && image.id.starts_with(digits)))
     }
 
-    /// Like [`Store::pull`], unless the store has the image. A registry is not asked then.
-    pub fn get(&self, reference: &str) -> io::Result<Image> {
-        let name = if pull::is_local(reference) {
-            pull::id_of(reference)
-        } else {
-            Some(reference.into())
-        };
-        name.map_or(Ok(None), |it| self.find(&it))?
-            .map_or_else(|| self.pull(reference), Ok)
+    /// The image with this id, or with this name in any spelling.
+    pub fn find(&self, reference: &str) -> io::Result<Option<Image>> {
+        if let Some(image) = self.with_id(reference)? {
+            return Ok(Some(image));
+        }
+        let name = names::full(reference);
+        let mut named = self.list()?.into_iter().filter(|image| image.names.contains(&name));
+        match (named.next(), named.next()) {
+            // They were pulled under two spellings, when those counted as two names.
+            (Some(one), Some(other)) => Err(Problem::new(
+                format!("it could mean the image {:.12} or {:.12}", one.id, other.id),
+                format!("give one of these ids, or `dunlin images pull {name}`"),
+            )
+            .into()),
+            (image, _) => Ok(image),
+        }
+    }
+
+    /// The image that a directory or an archive holds, if the store has it.
+    pub fn find_local(&self, reference: &str) -> io::Result<Option<Image>> {
+        pull::id_of(reference).map_or(Ok(None), |id| self.with_id(&id))
+    }
+
+    /// Gives a full name to this image, and takes it from all others.
+    pub fn give_name(&self, image: &Image, name: &str) -> io::Result<()> {
+        let is_right = |other: &Image| other.names.contains(name) == (other.id == image.id);
+        if self.list()?.iter().all(is_right) {
+            return Ok(());
+        }
+        let _lock = self.lock(FlockOperation::LockExclusive)?;
+        self.describe(image, name)
+    }
+
+    /// Stores the health check and a name of an image, and takes that name from all others. The caller has the lock.
+    fn describe(&self, image: &Image, name: &str) -> io::Result<()> {
+        for mut other in self.list()? {
+            let is_changed = if other.id == image.id {
+                let old_check = std::mem::replace(&mut other.health_check, image.health_check.clone());
+                other.names.insert(name.into()) || old_check != image.health_check
+            } else {
+                other.names.remove(name)
+            };
+            if is_changed {
+                stored::write(&self.0.join(&other.id).join(DESCRIPTION), FIRST_VERSION, &other)?;
+            }
+        }
+        Ok(())
     }
 
     /// Fetches an image. The progress goes to standard error. An error has a hint.
     pub fn pull(&self, reference: &str) -> io::Result<Image> {
+        if stored::is_digest(reference) {
+            return Err(Problem::new("an id cannot be pulled", "`dunlin images` lists the ids of this node").into());
+        }
+        let name = names::full(reference);
         let (lock, work) = (self.lock(FlockOperation::LockExclusive)?, self.0.join(WORK));
         let add = || {
             fs::create_dir(&work)?;
-            let image = pull::pull(reference, &work, &lock)?;
+            let image = pull::pull(&name, &work, &lock)?;
             self.add(&image, &lock)?;
-            for mut other in self.list()? {
-                let is_changed = if other.id == image.id {
-                    let old_check = std::mem::replace(&mut other.health_check, image.health_check.clone());
-                    other.names.insert(reference.into()) || old_check != image.health_check
-                } else {
-                    other.names.remove(reference)
-                };
-                if is_changed {
-                    stored::write(&self.0.join(&other.id).join(DESCRIPTION), FIRST_VERSION, &other)?;
-                }
-            }
-            Ok(image)
+            self.describe(&image, &name).map(|()| image)
         };
         let added = add().map_err(|error: io::Error| {
             let problem = Problem::of(&error);

@@ -28,7 +28,7 @@ pub(crate) const BLOBS: &str = "blobs/sha256";
 pub struct Image {
     /// The SHA-256 of its configuration, in hexadecimal digits.
     pub id: String,
-    /// The references that have led to it last.
+    /// The [full names](crate::names::full) that have led to it last.
     pub names: BTreeSet<String>,
     /// The size of its layers.
     pub packed_bytes: u64,

@@ -86,12 +86,22 @@ pub enum Container {
 }
 
 /// The answer is `Directories`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerRequest {
     /// Asks where the node keeps images.
     Store,
     /// Removes the files of a container that has ended, or of all such without data in a `VOLUME`.
     Remove(Option<ContainerId>),
+    /// Asks for the id of the image that the cluster has pulled last under this full name, if any. The node fetches it from
+    /// another one if it can.
+    LastPull(String),
+    /// Tells that the node has just pulled an image.
+    Pulled {
+        /// Its full name.
+        name: String,
+        /// Its id.
+        id: String,
+    },
 }
 
 /// The AppArmor profile of a container. Its number rises with each change of its rules.

@@ -1,5 +1,5 @@
-//! What the voters keep beside the members: the drained nodes, the names, the services, the volumes, the custodians and
-//! the private networks.
+//! What the voters keep beside the members: the drained nodes, the names, the services, the volumes, the custodians, the
+//! private networks and the last pulls of images.
 
 use crate::ids::{RunId, Slot};
 use crate::networks::PrivateNetwork;
@@ -31,6 +31,18 @@ pub struct Register {
     /// The private networks of containers, by their host names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: BTreeMap<String, PrivateNetwork>,
+    /// The last pull from a registry, by the full name of the image.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<String, Pull>,
+}
+
+/// What a registry has given for a name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pull {
+    /// The id of the image.
+    pub id: String,
+    /// When, in milliseconds since 1970. The numbers of TOML have a sign.
+    pub at_ms: i64,
 }
 
 /// The run that has a name.

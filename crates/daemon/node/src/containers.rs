@@ -7,6 +7,7 @@ mod disposable;
 mod groups;
 mod health;
 mod hosts;
+mod pulls;
 mod runtime;
 mod spares;
 

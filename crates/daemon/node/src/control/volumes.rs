@@ -26,6 +26,8 @@ pub fn of_containers(node: &Node, user: &Starter, request: ContainerRequest) -> 
     crate::containers::permit(user)?;
     match request {
         ContainerRequest::Store => Ok(vec![node.policy.containers.store().to_string_lossy().into()]),
+        ContainerRequest::LastPull(name) => Ok(Vec::from_iter(node.policy.containers.last_pull(&name))),
+        ContainerRequest::Pulled { name, id } => node.policy.containers.note_pull(name, &id).map(|()| Vec::new()),
         ContainerRequest::Remove(only) => {
             let services = node.policy.supervisor.volumes().map_err(nest_failure)?;
             // `run --rm` removes the data too, as podman does.
