@@ -3,13 +3,17 @@
 //! The directory itself is the upper layer, and the nest has the overlay mounted on it. So outside the nest it shows only what
 //! the container has changed. A description beside it names the image. Each step can be repeated after a power cut.
 
+mod origins;
+
 use crate::bundle::directory;
 use crate::store::{Store, remove_all};
 use crate::stored::{self, FIRST_VERSION, Image, ROOT};
 use dunlin_proto::containers::{CONTAINERS, ContainerId};
+use dunlin_proto::problem::Problem;
 use dunlin_sys::namespace::{attach_mount, in_copy_of_mounts, in_mounts};
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::io::Errno;
 use rustix::mount::{self, FsMountFlags, FsOpenFlags, MountAttrFlags, OpenTreeFlags, UnmountFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
@@ -109,8 +113,14 @@ impl Layer {
         let Description { image, aside } = stored::read(&self.path(DESCRIPTION))?;
         let (lower, top) = (store.directory(&image)?, self.top());
         if !self.is_mounted() {
-            self.stack_on(&lower)
-                .map_err(|error| io::Error::other(format!("its files cannot be laid over its image: {error}")))?;
+            let stacked = match self.stack_on(&lower) {
+                // The lower directory has the image's id for its name, so a copy of it has the same files.
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::STALE) => {
+                    origins::forget(&top, &self.path("work/index")).and_then(|()| self.stack_on(&lower))
+                }
+                stacked => stacked,
+            };
+            stacked.map_err(|error| Problem::of(&error).about("its files cannot be laid over its image"))?;
         }
         let beside = Vec::from_iter(fs::read_dir(&lower)?.flatten().map(|it| it.file_name()));
         for name in beside.iter().filter(|it| *it != ROOT && top.join(it).exists()) {
