@@ -15,6 +15,8 @@ from drive.outside import Server, addresses, again, client, run
 from drive.report import Row, row
 
 HERE = Path(__file__).parent
+# For a comparison with a plain program, or with podman on its host's network.
+HOST = ("--network", "host")
 REDIS = ("--protected-mode", "no", "--save", "", "--enable-debug-command", "yes")
 Command = Callable[..., str]
 
@@ -64,7 +66,7 @@ def pause(lab: Lab, quick: bool) -> Iterator[Row]:
     keys, own, peer = str((256 if quick else 1024) << 10), [], []
     fill = ("debug", "populate", keys, "key", "1000")
     with docks(lab, "redis") as (apart, podman, image):
-        redis, address = Workload(None, int(apart.call("run", "-d", "--image", image, "--", *REDIS))), addresses(apart)[0]
+        redis, address = Workload(None, int(apart.call("run", "-d", "-p", "6379:6379", "--image", image, "--", *REDIS))), addresses(apart)[0]
         again(lambda: client(apart, "redis-cli", "-h", address, *fill), "filling redis")
         (lab.work / "door").mkdir()
         podman("run", "-d", "--name=redis", f"--volume={lab.work}/door:/tmp", image, *REDIS, "--port", "0", "--unixsocket", "/tmp/door")
@@ -86,7 +88,7 @@ def pause(lab: Lab, quick: bool) -> Iterator[Row]:
 def freeze(lab: Lab, quick: bool) -> Iterator[Row]:
     """An idle redis moves in turns with one that has no container."""
     with docks(lab, "redis") as (apart, _, image):
-        starts = [("--image", image, "--"), ("--cwd", "/", "--", "redis-server", "--port", "7000")]
+        starts = [(*HOST, "--image", image, "--"), ("--cwd", "/", "--", "redis-server", "--port", "7000")]
         both = [Workload(None, int(apart.call("run", "-d", *words, *REDIS))) for words in starts]
         own: list[float] = []
         plain: list[float] = []
@@ -103,10 +105,10 @@ def start(lab: Lab, quick: bool) -> Iterator[Row]:
         for figure, script, most in (("run --rm", "true", 1), ("with 100 programs", "for _ in $(seq 100); do postgres -V; done", 1.15)):
             own, peer = [], []
             for _ in range(3 if quick else 7):
-                own.append(milliseconds(apart.call, "run", "--rm", "--image", image, "--", "sh", "-ec", script))
+                own.append(milliseconds(apart.call, "run", "--rm", *HOST, "--image", image, "--", "sh", "-ec", script))
                 peer.append(milliseconds(podman, "run", "--rm", image, "sh", "-ec", script))
             yield row("start", figure, "ms", own, against="podman, ms", reference=median(peer), at_most=most, goal=f"≤ {most}")
-        apart.call("run", "-d", "--name", "box", "--image", image, "--", "sleep", "86400")
+        apart.call("run", "-d", "--name", "box", *HOST, "--image", image, "--", "sleep", "86400")
         podman("run", "-d", "--name", "box", image, "sleep", "86400")
         for node in ("n2", "n3", "n1"):
             apart.call("move", "box", node)
@@ -124,7 +126,7 @@ def failover(lab: Lab, quick: bool) -> Iterator[Row]:
     for _ in range(1 if quick else 5):
         with Lab(lab.dunlin, 3, ["--own-files"]) as apart:
             image, address = f"oci:{lab.work}/layout:redis", addresses(apart)[0]
-            apart.call("run", "-d", "--restart", "always", "--read-only", "--image", image, "--", *REDIS, node="n3")
+            apart.call("run", "-d", "--restart", "always", "--read-only", "-p", "6379:6379", "--image", image, "--", *REDIS, node="n3")
             ping = functools.partial(client, apart, "timeout", "0.2", "redis-cli", "-h", address, "ping")
             again(ping, "the first start of redis")
             apart.command("lab", "off", "--name", apart.name, "n3")
@@ -165,7 +167,7 @@ def private(lab: Lab, quick: bool) -> Iterator[Row]:
     run(HERE.parent / "scripts/make-image", lab.work / "layout", "redis")
     with Lab(lab.dunlin, 3, ["--own-files"]) as apart, contextlib.ExitStack() as clients:
         image, both = ("--image", f"oci:{lab.work}/layout:redis", "--", *REDIS), []
-        for port, options in (("7000", ("-p", "7000:7000")), ("7001", ())):
+        for port, options in (("7000", ("-p", "7000:7000")), ("7001", HOST)):
             both.append(Workload(None, int(apart.call("run", "-d", *options, *image, "--port", port))))
             server = ("-h", addresses(apart)[0], "-p", port)
             again(functools.partial(client, apart, "redis-cli", *server, "ping"), "the start of redis")

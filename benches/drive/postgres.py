@@ -31,7 +31,7 @@ class Postgres:
         server = [f"{programs()}/postgres", "-h", "*", "-k", "", "-c", "shared_buffers=512MB", "-D"]
         if in_container:
             cluster.shell(f"chown -R 999:999 {VOLUME}")
-            cluster.start("--image", cluster.image("postgres"), "--volume", f"{VOLUME}:/data", "--", *server, "/data")
+            cluster.start("-p", "5432:5432", "--image", cluster.image("postgres"), "--volume", f"{VOLUME}:/data", "--", *server, "/data")
         else:
             cluster.start("--volume", VOLUME, "--", *AS_POSTGRES.split(), *server, VOLUME)
         self.ask("timeout", "60", "sh", "-c", "until pg_isready -q; do sleep 0.1; done")

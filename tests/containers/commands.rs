@@ -75,7 +75,7 @@ fn a_service_keeps_its_files_and_its_limit_until_it_is_pruned() {
         "--memory",
         "64M",
         "--volume",
-        "/srv/kept",
+        "/srv/kept:/srv/kept",
         "--",
         "sh",
         "-c",

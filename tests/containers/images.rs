@@ -137,9 +137,90 @@ fn a_registry_is_asked_once_and_its_faults_are_named() {
         std::fs::remove_file(file).unwrap();
     }
     has(said(&run("5000/shell"), 0), "Copying blob");
+    assert_eq!(
+        rows(&it.lab, &["images"])[0]["names"][0],
+        format!("{address}:5000/shell:latest")
+    );
+
+    // n2 gets the first release by a move, and must not start that after the update.
+    let name = format!("{address}:5000/shell");
+    must(
+        &it.lab,
+        &[
+            "--node", "n1", "run", "-d", "--name", "box", "--image", &name, "--", "sleep", "1000",
+        ],
+    );
+    must(&it.lab, &["move", "box", "n2"]);
+    it.sh("umoci config --image layout:shell --config.env RELEASE=2");
+    said(&on_n1(format!("skopeo copy {} docker://{name}", it.image)), 0);
+    let dunlin = format!("{} --lab {}", binary_under_test().display(), it.lab.name());
+    said(
+        &on_n1(format!("{dunlin} --node n1 images pull docker://{name}:latest")),
+        0,
+    );
     drop(registry);
-    assert_eq!(said(&run("5000/shell"), 0), "runs\n");
-    assert_eq!(rows(&it.lab, &["images"]).len(), 1);
+    for node in ["n1", "n2", "n3"] {
+        let release = [
+            "--node",
+            node,
+            "run",
+            "--rm",
+            "--image",
+            &name,
+            "--",
+            "sh",
+            "-c",
+            "echo $RELEASE",
+        ];
+        assert_eq!(said(&it.lab.dunlin(&release), 0), "2\n", "on {node}");
+    }
+}
+
+#[test]
+fn a_name_that_was_stored_as_it_was_typed_is_found_unless_two_images_have_it() {
+    let dock = Dock::new("box-old-names", "shell");
+    let store_as = |name: &str| {
+        let id = must(&dock.lab, &["--node", "n1", "images", "pull", &dock.image]);
+        let file = format!("{}/{}/image.json", store(&dock), id.trim());
+        dock.sh(&format!("sed -i 's|{}|{name}|' {file}", dock.image));
+    };
+    let run = || {
+        dock.lab.dunlin(&[
+            "--node",
+            "n1",
+            "run",
+            "--rm",
+            "--image",
+            "localhost/app:latest",
+            "--",
+            "true",
+        ])
+    };
+    store_as("localhost/app");
+    said(&run(), 0);
+    dock.sh("umoci config --image layout:shell --config.env RELEASE=2");
+    store_as("docker://localhost/app");
+    has(said(&run(), 125), "it could mean the image");
+}
+
+#[test]
+fn a_service_starts_with_its_changes_after_the_images_were_copied() {
+    let dock = Dock::new("box-copied", "shell");
+    dock.start(&["--restart", "always", "--", "sleep", "1000"]);
+    dock.exec("echo more >>/etc/group; rm /bin/ls; echo new >/data/new; sync");
+    dock.sh(&format!(
+        "cp -a {0} {0}.new; mv {0} {0}.old; mv {0}.new {0}; sync -f {0}",
+        store(&dock)
+    ));
+    must(&dock.lab, &["lab", "off", "n1"]);
+    must(&dock.lab, &["lab", "on", "n1"]);
+    until("it runs again", || {
+        dock.lab.dunlin(&["exec", "box", "true"]).status.success()
+    });
+    assert_eq!(
+        dock.exec("test ! -e /bin/ls; tail -1 /etc/group; cat /data/new"),
+        "more\nnew\n"
+    );
 }
 
 #[test]

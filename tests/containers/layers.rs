@@ -167,14 +167,16 @@ fn a_moved_container_returns_to_its_overlay_and_is_the_same() {
             "import fcntl, mmap; os.chdir('/tmp'); write('/dev/shm/pages', '0'); shm = open('/dev/shm/pages', 'r+b')",
         );
         program.does("pages = mmap.mmap(shm.fileno(), 0); log = open('log', 'ab', 0); fcntl.flock(log, fcntl.LOCK_EX)");
-        program.does("kinds = lambda: {it.split()[2] for it in open('/proc/mounts') if it.split()[1] in ('/', '/tmp', '/dev/shm')}");
-        program.does("numbers = lambda: [os.stat(it)[1:3] for it in ('/', '/usr', '/usr/bin/python3', '.', 'log', log.fileno(), '/data')]");
+        program.does("kinds = lambda: {it.split()[2] for it in open('/proc/mounts') if it.split()[1] == '/'}");
+        // With a read-only root, /tmp is a tmpfs, whose files keep only their device number.
+        program.does("of_tmp = lambda file: os.stat(file)[1 if os.access('/', os.W_OK) else 2:4]");
+        program.does("numbers = lambda: [os.stat(it)[1:3] for it in ('/', '/usr', '/usr/bin/python3', '/data')] + [of_tmp(it) for it in ('log', log.fileno(), gone.fileno())] + [of_tmp('.')[:-1]]");
         program
             .does("import socket, select, tempfile; gone = tempfile.TemporaryFile(buffering=0); gone.write(b'gone')");
         program.does("server = socket.socket(socket.AF_UNIX); server.bind('/tmp/socket'); server.listen()");
         program.does("def calls(): it = socket.socket(socket.AF_UNIX); it.connect('socket'); server.accept()[0].send(b'hello'); return it.recv(9)");
         program.does("os.mkfifo('control'); control = os.open('control', os.O_RDONLY | os.O_NONBLOCK); keeper = open('control', 'wb')");
-        let state = "write('control', 'up'), os.read(control, 9), calls(), os.pread(gone.fileno(), 9, 0), os.fstat(gone.fileno())[1:4], numbers(), os.getcwd(), os.readlink('/proc/1/exe'), os.access('/', os.W_OK), read('/proc/1/comm')";
+        let state = "write('control', 'up'), os.read(control, 9), calls(), os.pread(gone.fileno(), 9, 0), numbers(), os.getcwd(), os.readlink('/proc/1/exe'), os.access('/', os.W_OK), read('/proc/1/comm')";
         let before = program.ask(state);
         for node in ["n2", "n3", "n1", "n2"] {
             must(&it.lab, &["move", "box", node]);

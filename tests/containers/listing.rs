@@ -8,7 +8,7 @@ use serde_json::json;
 #[test]
 fn a_run_has_one_row_wherever_its_processes_are() {
     let it = Dock::new("box-listing", "nginx");
-    let first = it.start(&["--restart", "always", "-v", "/srv/site:/data"]);
+    let first = it.start(&["--restart", "always", "-p", "80:80", "-v", "/srv/site:/data"]);
     // The first sleeper loses its parent and its session.
     let job = start(
         &it.lab,

@@ -7,6 +7,7 @@ mod failover;
 mod images;
 mod layers;
 mod listing;
+mod mounts;
 mod moves;
 mod options;
 mod podman;

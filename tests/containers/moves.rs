@@ -126,14 +126,14 @@ fn what_cannot_be_kept_is_refused_by_name() {
     program.does(&format!("def confine(): {landlock}"));
     for (make, why, undo) in [
         (
-            "write('/dev/large', 'x' * 300000)",
-            "/dev: its tmpfs has more than 256 KiB",
+            "write('/dev/large', 'x' * (33 << 20))",
+            "more than 32 MiB are in a tmpfs",
             "os.unlink('/dev/large')",
         ),
         (
-            "os.mkfifo('/dev/pipe')",
-            "/dev: pipe: it is a socket, a named pipe",
-            "os.unlink('/dev/pipe')",
+            "write('/dev/one', ''); os.link('/dev/one', '/dev/two')",
+            "it has several names",
+            "os.unlink('/dev/two')",
         ),
         ("ends = os.openpty()", "terminal", "[os.close(it) for it in ends]"),
         (
@@ -245,7 +245,7 @@ fn a_shm_with_a_size_is_a_tmpfs_that_moves_with_its_used_and_unused_files() {
     program.does("pages.close(); file.close()");
     has(
         said(&it.lab.dunlin(&["move", "box", "n2"]), 4),
-        "more than 32 MiB in files that no process uses",
+        "more than 32 MiB are in a tmpfs",
     );
     program.does("os.unlink('mapped')");
     must(&it.lab, &["move", "box", "n2"]);

@@ -15,6 +15,7 @@ fn words(line: &str) -> Vec<&str> {
 fn a_service_keeps_its_options_over_a_move_and_a_restart() {
     let it = Dock::new("box-options", "shell");
     let file = it.workshop.file("env", "\u{feff}A=1\r\n# B=2\r\n\r\nC=3\r\n");
+    said(&it.run(&words("--rm -v /srv/a:/a -- true")), 0);
     let flags = "--restart on-failure -e C=4 -v /srv/a:/a:ro --tmpfs /scratch -u server -w /tmp --stop-signal USR1 --entrypoint sh";
     it.start(
         &[
@@ -93,6 +94,14 @@ fn a_plain_program_takes_a_user_only_from_root() {
     assert_eq!(must(&it.lab, &["logs", &pid]), "ready\n65534 65534 nobody\n");
 
     let (binary, lab) = (binary_under_test(), it.lab.name());
+    let of_root = "env -i PATH=/usr/bin LANG=C LC_TIME=C TOKEN=secret HOME=/root";
+    assert_eq!(
+        it.sh(&format!(
+            "{of_root} {} --lab {lab} run -w / -u nobody -e A=b env </dev/null | sort",
+            binary.display()
+        )),
+        "A=b\nHOME=/nonexistent\nLANG=C\nLC_TIME=C\nLOGNAME=nobody\nPATH=/usr/bin\nUSER=nobody\n"
+    );
     let user = format!(
         "setpriv --reuid 1000 --regid 1000 --clear-groups /proc/self/fd/3 3<{} --lab {lab}",
         binary.display()

@@ -72,7 +72,7 @@ fn tour(name: &str, single_device: bool) {
     let ([outside, _], inside) = (addresses(&it.lab), it.lab.layout().inside().0.to_string());
     let mut client = Caller::start(&it, "", "7000");
     let mut plain = Caller::start(&it, "--name plain --on n2 --leave-files --cwd /", "7001");
-    let mut other = Caller::start(&it, "--name other --network private --image IMAGE", "80");
+    let mut other = Caller::start(&it, "--name other --image IMAGE", "80");
     let mut own = Caller::start(&it, "--name box -p 8080:80 -p 8080:80/udp --image IMAGE", "80");
     let address = it.inspect()["container"]["address"].as_str().unwrap().to_owned();
     let world = address_of(&mut client, &outside);
@@ -236,10 +236,41 @@ fn a_taken_port_or_a_bad_option_is_named_and_leaves_nothing() {
     has(said(&binds("n1"), 1), "Address already in use");
     must(&it.lab, &["kill", "-s", "KILL", "box"]);
     until("the port is free", || binds("n1").status.success());
-    has(said(&run("-d --name box --replace"), 0), "now all its ports are open");
+    said(&run("-d --name box --replace --network host"), 0);
     until("the name is gone", || {
         !must(&it.lab, &["run", "--cwd", "/", "cat", "/etc/hosts"]).contains("box #")
     });
+}
+
+#[test]
+fn only_network_host_opens_a_container_and_status_names_it() {
+    let dock = Dock::new("box-default-net", "nginx");
+    let [outside, _] = addresses(&dock.lab);
+    let client = || {
+        dock.lab
+            .node("client")
+            .exec(&["curl", "-sm", "2", "--noproxy", "*", &outside])
+            .stdout
+    };
+    let program = |host| {
+        dock.lab
+            .node("n1")
+            .run(&["curl", "-sm", "2", "--noproxy", "*", host])
+            .wait()
+            .stdout
+    };
+    dock.start(&["--restart", "always"]);
+    until("it serves under its name", || program("box") == "hello\n");
+    assert_eq!((client(), program("127.0.0.1")), (Vec::new(), String::new()));
+    must(&dock.lab, &["stop", "box"]);
+    must(&dock.lab, &["restart", "box"]);
+
+    said(
+        &dock.run(&["-d", "--name", "open", "--restart", "always", "--network", "host"]),
+        0,
+    );
+    until("the other one serves a client", || client() == b"hello\n");
+    has(must(&dock.lab, &["status"]), "so all their ports are open: open\n");
 }
 
 mod soak {

@@ -29,7 +29,7 @@ fn page(it: &Dock) -> String {
 #[test]
 fn redis_outlives_its_first_node() {
     let it = Dock::new("box-redis", "redis");
-    until_it_says(&it.lab, it.start(&[]), "Ready to accept");
+    until_it_says(&it.lab, it.start(&["-p", "6379:6379"]), "Ready to accept");
     let mut client = Outside::start(
         &it.lab,
         &[
@@ -62,7 +62,7 @@ fn redis_outlives_its_first_node() {
 #[test]
 fn nginx_outlives_its_first_node() {
     let it = Dock::new("box-nginx", "nginx");
-    it.start(&[]);
+    it.start(&["--network", "host"]);
     until("it serves", || page(&it) == "hello\n");
     let script = format!(
         "echo $(wrk -t 1 -c 2 -d 1h --timeout 60s http://{}/ & read _; kill -INT $!; wait)",
@@ -85,7 +85,7 @@ mod soak {
             .node("n1")
             .run(&["install", "-d", "-o", "999", "/srv/base"])
             .wait();
-        it.start(&["--volume", "/srv/base:/data", "--shm-size", "64M"]);
+        it.start(&["--volume", "/srv/base:/data", "-p", "5432:5432"]);
         let [outside, _] = addresses(&it.lab);
         must(
             &it.lab,
@@ -119,7 +119,7 @@ mod soak {
 
     fn with_kills(name: &str, of_source: bool) {
         let it = Dock::new(name, "nginx");
-        let pid = it.start(&[]);
+        let pid = it.start(&["--network", "host"]);
         until("it serves", || page(&it) == "hello\n");
         it.lab.until("it has its workers", |rows| rows.len() == 3);
         let pids = Vec::from_iter(it.lab.ps().iter().map(|row| row.pid));

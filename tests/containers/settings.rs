@@ -15,8 +15,8 @@ fn the_stop_signal_and_the_data_of_an_image_are_kept() {
         "umoci config --image layout:shell --config.stopsignal SIGUSR1 --config.volume /data --config.exposedports 80",
     );
     let is_ready = || it.lab.dunlin(&["exec", "box", "rm", "/data/ready"]).status.success();
-    let started = said(&it.run(&["-d", "--name", "box", "--", "sh", "-c", TRAPS]), 0);
-    has(started, "warning: the image exposes 80/tcp");
+    it.start(&["--", "sh", "-c", TRAPS]);
+    assert_eq!(it.inspect()["container"]["ports"][0], "80/tcp");
     until("it is ready", is_ready);
     must(&it.lab, &["move", "box", "n2"]);
     must(&it.lab, &["--node", "n3", "stop", "box"]);

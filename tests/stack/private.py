@@ -34,7 +34,7 @@ class PrivateStack(Stack):
             sed -i s/www-data/server/ /srv/web/nginx.conf"""
         self.lab.must("--node", "n1", "run", "--env", "INSIDE=app", "sh", "-ec", prepare)
         for name, (_, command) in CONTAINERS.items():
-            network = ["-p", "80:80"] if name == "web" else ["--network", "private"]
+            network = ["-p", "80:80"] if name == "web" else []
             self.lab.must("--node", "n1", "run", "-d", "--restart", "always", "--name", name, *network, "--image", images[name],
                           "--volume", f"/srv/{name}:/srv/{name}", "--cwd", f"/srv/{name}", "--", *shlex.split(command))
             self.names[json.loads(self.lab.must("inspect", name))["container"]["directory"]] = name

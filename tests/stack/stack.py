@@ -53,7 +53,7 @@ class Stack:
         service = [*run, "-d", "--restart", "always", "--name"]
         for name, command in PROGRAMS.items():
             self.lab.must(*service, name, "--volume", f"/srv/{name}", "--cwd", f"/srv/{name}", *shlex.split(command))
-        self.lab.must(*service, "box", "--image", image, "--", "sh", "-c", (HERE / "files/redis").read_text())
+        self.lab.must(*service, "box", "--network", "host", "--image", image, "--", "sh", "-c", (HERE / "files/redis").read_text())
 
     def owner_of(self, _container):
         return "box"

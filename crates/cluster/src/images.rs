@@ -21,7 +21,10 @@ pub(crate) fn note_pull(register: &mut Register, name: &str, pull: &Pull) {
         return;
     }
     if !all.contains_key(name) && all.len() >= MAX_NAMES {
-        let oldest = all.iter().min_by_key(|(_, last)| last.at_ms).map(|(name, _)| name.clone());
+        let oldest = all
+            .iter()
+            .min_by_key(|(_, last)| last.at_ms)
+            .map(|(name, _)| name.clone());
         all.retain(|name, _| Some(name) != oldest.as_ref());
     }
     all.insert(name.into(), pull.clone());
@@ -50,7 +53,12 @@ mod tests {
     fn the_oldest_name_makes_room() {
         let mut register = Register::default();
         for number in 0..=MAX_NAMES {
-            pull(&mut register, &format!("app:{}", MAX_NAMES - number), "id", number as i64);
+            pull(
+                &mut register,
+                &format!("app:{}", MAX_NAMES - number),
+                "id",
+                number as i64,
+            );
         }
         assert_eq!(register.images.len(), MAX_NAMES);
         assert!(!register.images.contains_key(&format!("app:{MAX_NAMES}")));

@@ -17,7 +17,8 @@ fn a_container_moves_between_kernels_and_outlives_its_first_machine() {
         machine.must("dpkg -i dunlin.deb && tar xf tools.tar --skip-old-files -C /");
     });
     site.form_cluster("");
-    site.n1.must("dunlin run -d --name web --image oci:/layout:nginx");
+    site.n1
+        .must("dunlin run -d --name web -p 80:80 --image oci:/layout:nginx");
     let look = "dunlin exec web sh -c 'exec 2>&1; wget -qO- 127.0.0.1 && pidof nginx && cat /proc/1/attr/current /proc/self/attr/current && wc -c /proc/1/root/proc/kcore && ! echo >/proc/1/root/proc/sys/kernel/hostname'";
     site.n1.until("[ $(pgrep -cx nginx) = 3 ]");
     let before = site.n1.until(look);

@@ -24,7 +24,10 @@ pub struct Volume {
 pub fn volume(word: &str) -> Result<Volume, String> {
     let is_option = |option: &str| VOLUME_OPTIONS.contains(&option);
     let Some((source, rest)) = word.split_once(":/") else {
-        if let Some((source, options)) = word.rsplit_once(':').filter(|(_, options)| options.split(',').all(is_option)) {
+        if let Some((source, options)) = word
+            .rsplit_once(':')
+            .filter(|(_, options)| options.split(',').all(is_option))
+        {
             return Err(format!(
                 "only a container's mount takes :{options}\nhint: write {source}:PATH:{options}, with --image"
             ));
@@ -77,7 +80,10 @@ pub fn check(volumes: &[Volume], tmpfs: &[Tmpfs], has_image: bool) -> Result<(),
                 "--volume {path} could mean that directory of the node, or a new volume at that path\n\
                  hint: write {path}:{path} for the first, or NAME:{path} for the second"
             ),
-            false => "a volume has the same path everywhere, but in a container\nhint: name one directory, or add --image".into(),
+            false => {
+                "a volume has the same path everywhere, but in a container\nhint: name one directory, or add --image"
+                    .into()
+            }
         });
     }
     let of_volumes = volumes.iter().filter_map(|volume| volume.point.as_ref());
@@ -151,7 +157,10 @@ mod tests {
             assert_eq!(volume(word).unwrap().path, path, "{word}");
         }
         let of_points = ["/a:/", "/a:/b/../c", "/a:/b:", "/a:/b:U", "/a:/b:ro,rw"];
-        for bad in of_points.into_iter().chain([":/b", "-a:/b", "a b:/b", "/a:ro", "/a:ro,Z"]) {
+        for bad in of_points
+            .into_iter()
+            .chain([":/b", "-a:/b", "a b:/b", "/a:ro", "/a:ro,Z"])
+        {
             assert!(volume(bad).is_err(), "{bad}");
         }
     }

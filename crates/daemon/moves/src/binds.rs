@@ -91,7 +91,10 @@ pub(crate) fn examine(peers: &Peers, first: &Source, to: Slot) -> Result<Vec<Obs
             (_, Err(why)) => (path.to_owned(), format!("{there} {why}")),
             (Err(why), _) => (path.to_owned(), format!("{here} {why}")),
             (Ok(ours), Ok(theirs)) => match first_difference(&ours, &theirs) {
-                Some((below, why)) => (PathBuf::from_iter(path.iter().chain(path_of(below))), format!("{there} {why}")),
+                Some((below, why)) => (
+                    PathBuf::from_iter(path.iter().chain(path_of(below))),
+                    format!("{there} {why}"),
+                ),
                 None => continue,
             },
         };
@@ -132,12 +135,20 @@ fn list(root: BorrowedFd<'_>, top: &Path) -> Result<Listing, Unlisted> {
     while let Some(below) = unread.pop() {
         let path = PathBuf::from_iter(top.iter().chain(&below));
         let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = match fs::openat2(root, path, how, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS) {
+        let file = match fs::openat2(
+            root,
+            path,
+            how,
+            Mode::empty(),
+            ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+        ) {
             Err(rustix::io::Errno::NOENT) if listing.is_empty() => return Err(Unlisted::Missing),
             Err(rustix::io::Errno::NOENT) => return Err(Unlisted::Unfinished),
             file => file.map_err(io::Error::from)?,
         };
-        let patience = deadline.checked_duration_since(Instant::now()).ok_or(Unlisted::Unfinished)?;
+        let patience = deadline
+            .checked_duration_since(Instant::now())
+            .ok_or(Unlisted::Unfinished)?;
         let entry = describe(&file, patience)?.ok_or(Unlisted::Unfinished)?;
         if let Content::Link(target) = &entry.content {
             room = room.checked_sub(target.len()).ok_or(Unlisted::TooLarge)?;
@@ -145,7 +156,9 @@ fn list(root: BorrowedFd<'_>, top: &Path) -> Result<Listing, Unlisted> {
         if FileType::from_raw_mode(entry.mode) == FileType::Directory {
             for child in std::fs::read_dir(proc_fd(&file))? {
                 let child = below.join(child?.file_name());
-                room = room.checked_sub(ENTRY_BYTES + child.as_os_str().len()).ok_or(Unlisted::TooLarge)?;
+                room = room
+                    .checked_sub(ENTRY_BYTES + child.as_os_str().len())
+                    .ok_or(Unlisted::TooLarge)?;
                 unread.push(child);
             }
         }

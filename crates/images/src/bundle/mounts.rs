@@ -99,7 +99,9 @@ impl Bundle {
                 ..usual(SHM)
             }));
         }
-        let writable = WRITABLE.iter().filter(|point| self.has_read_only_root && !self.covers(point));
+        let writable = WRITABLE
+            .iter()
+            .filter(|point| self.has_read_only_root && !self.covers(point));
         all.extend(writable.map(|point| StartMount::Writable(usual(point))));
         all.extend(bound(&self.binds).map(StartMount::Bind));
         all
@@ -139,7 +141,12 @@ impl Bundle {
         let root = File::open(first.path("root"))?;
         let copy = |mount: &StartMount| {
             let top = inside::open(&root, mount.point(), OFlags::PATH)?;
-            let stat = fs::statx(&top, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+            let stat = fs::statx(
+                &top,
+                "",
+                AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+                StatxFlags::empty(),
+            )?;
             // The container can lead the path to another of its mounts. The copy must then neither uncover what is masked,
             // nor become writable.
             let (is_harmless, depth) = match mount {
@@ -169,12 +176,18 @@ fn new_tmpfs(tmpfs: &Tmpfs) -> io::Result<OwnedFd> {
         mount::fsconfig_set_string(&context, "size", bytes.to_string())?;
     }
     mount::fsconfig_create(&context)?;
-    Ok(mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
+    Ok(mount::fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )?)
 }
 
 /// Fills a new tmpfs with what the container's files have at its path, if it asks for that. Returns that directory's metadata.
 fn copy_up(root: &File, tmpfs: &Tmpfs, top: &OwnedFd) -> io::Result<Option<std::fs::Metadata>> {
-    let original = tmpfs.copies_up.then(|| inside::open(root, &tmpfs.point, OFlags::DIRECTORY));
+    let original = tmpfs
+        .copies_up
+        .then(|| inside::open(root, &tmpfs.point, OFlags::DIRECTORY));
     // An image need not have the directory.
     let Some(Ok(original)) = original else {
         return Ok(None);
@@ -186,6 +199,12 @@ fn copy_up(root: &File, tmpfs: &Tmpfs, top: &OwnedFd) -> io::Result<Option<std::
 }
 
 fn set_attributes(top: &OwnedFd, (uid, gid): (u32, u32), mode: u32) -> io::Result<()> {
-    fs::chownat(top, ".", Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::empty())?;
+    fs::chownat(
+        top,
+        ".",
+        Some(Uid::from_raw(uid)),
+        Some(Gid::from_raw(gid)),
+        AtFlags::empty(),
+    )?;
     Ok(fs::chmodat(top, ".", Mode::from_raw_mode(mode), AtFlags::empty())?)
 }

@@ -42,8 +42,10 @@ fn listed(directory: File) -> io::Result<(File, ReadDir)> {
 }
 
 fn strip(path: &Path) -> io::Result<()> {
-    ATTRIBUTES.iter().try_for_each(|name| match fs::lremovexattr(path, *name) {
-        Ok(()) | Err(Errno::NODATA) => Ok(()),
-        Err(error) => Err(error.into()),
-    })
+    ATTRIBUTES
+        .iter()
+        .try_for_each(|name| match fs::lremovexattr(path, *name) {
+            Ok(()) | Err(Errno::NODATA) => Ok(()),
+            Err(error) => Err(error.into()),
+        })
 }

@@ -49,7 +49,13 @@ pub fn tmpfs_changes<'i>(
     }
     let refused = |why: io::Error| {
         let hint = "remove some, or keep them in a volume";
-        CaptureError::Obstacles(vec![obstacle(pid, "file", "its files in memory", why.to_string(), hint)])
+        CaptureError::Obstacles(vec![obstacle(
+            pid,
+            "file",
+            "its files in memory",
+            why.to_string(),
+            hint,
+        )])
     };
     let changes = sandbox
         .tmpfs_changes(&used)

@@ -242,7 +242,9 @@ impl Preflight {
         if !of_volumes.is_empty() {
             return Ok([all, of_volumes].concat());
         }
-        let container = sources.iter().find(|source| self.volumes.container_of(source.pid).is_some());
+        let container = sources
+            .iter()
+            .find(|source| self.volumes.container_of(source.pid).is_some());
         if let (Some(first), Asker::Drain { leaves_files: false }) = (container, terms.0) {
             let of_binds = crate::binds::examine(&self.tasks.peers, first, to)?;
             if !of_binds.is_empty() {

@@ -32,7 +32,9 @@ impl Containers {
             return Ok(());
         };
         let mut new_named = Vec::new();
-        let asked = std::mem::take(points).into_iter().zip(std::mem::take(&mut spec.volumes));
+        let asked = std::mem::take(points)
+            .into_iter()
+            .zip(std::mem::take(&mut spec.volumes));
         for (point, path) in asked {
             if self.overlaps_volume(&path) {
                 // It is that volume, or its definition fails.

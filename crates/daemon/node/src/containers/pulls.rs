@@ -14,7 +14,10 @@ impl Containers {
     /// Makes the image with this id, which this node has just pulled, the cluster's image of that name.
     pub fn note_pull(&self, name: String, id: &str) -> Result<(), Failure> {
         if name.len() > MAX_NAME_BYTES {
-            return invalid("the name of the image is too long", "give it a shorter one in its registry");
+            return invalid(
+                "the name of the image is too long",
+                "give it a shorter one in its registry",
+            );
         }
         let (_, image) = self.image(id).map_err(super::failed)?;
         let table = self.tasks.peers.members.table();

@@ -60,7 +60,10 @@ impl Containers {
         };
         let trees = match first {
             Some(first) => bundle.mounts_of(&ProcDir::process(self.host_of(*first)?))?,
-            None => bundle.new_mounts(&self.nests_root(), spec.mounts.as_ref().map_or(nests.as_fd(), AsFd::as_fd))?,
+            None => bundle.new_mounts(
+                &self.nests_root(),
+                spec.mounts.as_ref().map_or(nests.as_fd(), AsFd::as_fd),
+            )?,
         };
         let (mounts, (groups, staged)) = in_copy_of_mounts(nests.as_fd(), || {
             if is_native {

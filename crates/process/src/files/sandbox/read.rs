@@ -182,7 +182,11 @@ impl<'a> Reader<'a> {
                 let is_shm = same
                     .map(|it| (&*it.point, &*it.top))
                     .eq([(Path::new("/dev/shm"), base)]);
-                let mut extent = if is_writable && is_shm { Extent::Outline } else { Extent::Small };
+                let mut extent = if is_writable && is_shm {
+                    Extent::Outline
+                } else {
+                    Extent::Small
+                };
                 let files = match tmpfs::read(&alone, extent) {
                     Err(error) if error.kind() == io::ErrorKind::FileTooLarge && matches!(extent, Extent::Small) => {
                         extent = Extent::Hollow;
@@ -321,10 +325,14 @@ impl Reading {
         for (system, (top, planned)) in &self.writable {
             let new = match planned {
                 Extent::Small => tmpfs::read(top, Extent::Small).ok(),
-                Extent::Hollow | Extent::Outline | Extent::Without(..) => match tmpfs::read(top, Extent::Without(used, room)) {
-                    Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(error),
-                    new => new.ok().inspect(|files| room -= files.iter().map(tmpfs::weight).sum::<usize>()),
-                },
+                Extent::Hollow | Extent::Outline | Extent::Without(..) => {
+                    match tmpfs::read(top, Extent::Without(used, room)) {
+                        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(error),
+                        new => new
+                            .ok()
+                            .inspect(|files| room -= files.iter().map(tmpfs::weight).sum::<usize>()),
+                    }
+                }
             };
             match self.table.tmpfs(*system).zip(new) {
                 Some((old, new)) if old == &new[..] => {}
