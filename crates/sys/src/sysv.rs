@@ -140,12 +140,12 @@ fn done(answer: i32) -> io::Result<i32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs::File;
     use std::os::fd::AsFd;
 
     #[test]
     fn a_segment_is_made_with_its_id_and_removed() {
-        let namespace = File::open("/proc/self/ns/ipc").unwrap();
+        // On the machine, another program may have the key or the index of this id.
+        let namespace = crate::namespace::new_ipc().unwrap();
         let segment = Segment {
             id: 32768 * 1000 + 17,
             key: 0x0d17,
