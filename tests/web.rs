@@ -5,7 +5,8 @@ use crate::support::commands::start;
 use crate::support::{Workshop, program};
 use dunlin_lab::harness::binary_under_test;
 use dunlin_lab::{Lab, Options};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 /// Ends the web server when the test ends.
@@ -56,4 +57,47 @@ fn programs_are_moved_in_a_browser() {
     let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(browsed.status.success(), "{}", said(&browsed.stderr));
     assert_eq!(said(&browsed.stdout), "done\n");
+}
+
+#[test]
+fn the_token_of_the_metrics_opens_nothing_else() {
+    let lab = Lab::up("web-tokens", &Options::default());
+    let workshop = Workshop::new("web-tokens");
+    let file = workshop.path("token");
+    let mut web = Command::new(binary_under_test());
+    web.args(["--lab", lab.name(), "web", "--metrics-token-file"])
+        .arg(&file);
+    let mut server = Server(web.stdout(Stdio::piped()).spawn().expect("a web server"));
+    let mut address = String::new();
+    let output = server.0.stdout.take().expect("its output");
+    BufReader::new(output).read_line(&mut address).expect("its address");
+    let (host, of_page) = address.trim().trim_start_matches("http://").split_once("/#").unwrap();
+    let of_metrics = std::fs::read_to_string(&file).unwrap();
+    let status = |request: &str, token: &str| {
+        let mut stream = TcpStream::connect(host).unwrap();
+        write!(
+            stream,
+            "{request} HTTP/1.0\r\nAuthorization: Bearer {}\r\n\r\n",
+            token.trim()
+        )
+        .unwrap();
+        let line = BufReader::new(stream).lines().next().unwrap().unwrap();
+        line.split(' ').nth(1).unwrap().to_owned()
+    };
+
+    assert_eq!(
+        [&of_metrics, of_page, ""].map(|token| status("GET /metrics", token)),
+        ["200", "200", "401"]
+    );
+    assert_eq!(status("GET /api/cluster", of_page), "200");
+    for request in [
+        "GET /api/cluster",
+        "GET /api/logs?pid=1",
+        "POST /api/moves",
+        "POST /api/drains",
+    ] {
+        assert_eq!(status(request, &of_metrics), "401", "{request}");
+    }
+    let same = web.arg("--token-file").arg(&file).output().unwrap();
+    assert_eq!(same.status.code(), Some(2), "{same:?}");
 }

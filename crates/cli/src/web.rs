@@ -10,7 +10,7 @@ mod server;
 mod token;
 
 use crate::Target;
-use crate::exit::{self, FAILED, Failed, Outcome};
+use crate::exit::{self, FAILED, Failed, Outcome, USAGE};
 use clap::Args;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -25,10 +25,12 @@ pub struct WebArgs {
     /// The port on 127.0.0.1 [default: any free one]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     port: u16,
-    /// Keep the token in this file, so that the address stays the same and Prometheus can read it; it is made if it is
-    /// missing
+    /// Keep the page's token in this file, so that the address stays the same; it is made if it is missing
     #[arg(long, value_name = "PATH")]
     token_file: Option<PathBuf>,
+    /// Also accept the token in this file, but only for /metrics; it is made if it is missing
+    #[arg(long, value_name = "PATH")]
+    metrics_token_file: Option<PathBuf>,
 }
 
 /// Serves the page until it is interrupted. Prints its address first.
@@ -40,6 +42,12 @@ pub fn web(args: WebArgs, target: &Target) -> Outcome {
         None => Token::random(),
     };
     let token = token.map_err(|why| Failed::new(FAILED, why))?;
+    let of_metrics = args.metrics_token_file.as_deref().map(Token::of_file).transpose();
+    let of_metrics = of_metrics.map_err(|why| Failed::new(FAILED, why))?;
+    if of_metrics.as_ref().is_some_and(|other| other.text() == token.text()) {
+        let message = "the page and the metrics have one token, which could then move programs\nhint: name two files";
+        return Err(Failed::new(USAGE, message));
+    }
     let failed = |error: std::io::Error| Failed::new(FAILED, format!("the web server: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -58,7 +66,7 @@ pub fn web(args: WebArgs, target: &Target) -> Outcome {
         let port = listener.local_addr().map_err(failed)?.port();
         // Browsers do not send what follows the #, so the token appears in no log.
         exit::print(&format!("http://127.0.0.1:{port}/#{}\n", token.text()))?;
-        server::serve(listener, api::routes(target.clone(), token)).await;
+        server::serve(listener, api::routes(target.clone(), token, of_metrics)).await;
         Ok(0)
     })
 }

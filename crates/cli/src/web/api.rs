@@ -83,13 +83,17 @@ fn shown(mut answer: Value) -> Json<Value> {
     Json(answer)
 }
 
-/// All routes. Those for data need the token.
-pub fn routes(target: Target, token: Token) -> Router {
+/// All routes. Those for data need the page's token. The metrics also take their own.
+pub fn routes(target: Target, token: Token, of_metrics: Option<Token>) -> Router {
     let shared = Arc::new(Shared {
         target,
         latest: Mutex::default(),
         events: Default::default(),
     });
+    let readers = Arc::from_iter(of_metrics.into_iter().chain([token.clone()]));
+    let metrics = Router::new()
+        .route("/metrics", get(scrape))
+        .route_layer(from_fn_with_state(readers, authorize));
     let data = Router::new()
         .route("/api/cluster", get(cluster))
         .route("/api/events", get(last_events))
@@ -97,8 +101,8 @@ pub fn routes(target: Target, token: Token) -> Router {
         .route("/api/verdicts", get(verdicts))
         .route("/api/moves", post(start_move))
         .route("/api/drains", post(drain))
-        .route("/metrics", get(scrape))
-        .route_layer(from_fn_with_state(token, authorize))
+        .route_layer(from_fn_with_state(Arc::from([token]), authorize))
+        .merge(metrics)
         .with_state(shared);
     Router::new()
         .route(
@@ -125,9 +129,9 @@ async fn text(kind: &'static str, text: &'static str) -> impl IntoResponse {
     ([(CONTENT_TYPE, kind)], text)
 }
 
-async fn authorize(State(token): State<Token>, request: HttpRequest, next: Next) -> Response {
+async fn authorize(State(tokens): State<Arc<[Token]>>, request: HttpRequest, next: Next) -> Response {
     let header = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
-    if !token.allows(header) {
+    if !tokens.iter().any(|token| token.allows(header)) {
         let error = "the token is missing or wrong; open the address that `dunlin web` has printed";
         return (StatusCode::UNAUTHORIZED, Json(json!({ "error": error }))).into_response();
     }
