@@ -1,7 +1,7 @@
 //! `dunlin balance` and `dunlin why`.
 
 use crate::Target;
-use crate::exit::{self, Outcome};
+use crate::exit::{self, Failed, Outcome, USAGE};
 use crate::lent;
 use crate::processes::warn_of_silent;
 use crate::text::plain;
@@ -59,18 +59,35 @@ pub fn balance(mode: Option<Mode>, target: &Target) -> Outcome {
     }
 }
 
-/// Tells what was decided about a process or by a node, and why.
-pub fn why(about: &str, json: bool, target: &Target) -> Outcome {
-    let nodes = match target.ask(&Request::Status)? {
-        Reply::Status(status) => status.peers.into_keys().chain([status.name]).collect::<Vec<_>>(),
+/// The question about a word that may name a process or a node.
+fn question(word: &str, target: &Target) -> Result<Request, Failed> {
+    if let Some(node) = word.strip_prefix("node/") {
+        return Ok(Request::WhyNode { node: node.into() });
+    }
+    let is_node = match target.ask(&Request::Status)? {
+        Reply::Status(status) => status.name == word || status.peers.contains_key(word),
         other => return Err(exit::unexpected(other)),
     };
-    let request = match nodes.iter().any(|node| node == about) {
-        true => Request::WhyNode { node: about.into() },
-        false => Request::WhyProcess {
-            pid: target.pid(about)?,
-        },
-    };
+    if !is_node {
+        return target.pid(word).map(|pid| Request::WhyProcess { pid });
+    }
+    let processes = target.processes()?;
+    match processes.iter().find(|row| row.name.as_deref() == Some(word)) {
+        None => Ok(Request::WhyNode { node: word.into() }),
+        Some(ProcessRow { pid, .. }) => Err(Failed::new(
+            USAGE,
+            format!(
+                "{word} is the name of a node, and also that of process {pid}\n\
+                 hint: give `dunlin why node/{word}` or `dunlin why {pid}`"
+            ),
+        )),
+    }
+}
+
+/// Tells what was decided about a process or by a node, and why.
+pub fn why(about: &str, json: bool, target: &Target) -> Outcome {
+    let request = question(about, target)?;
+    let about = about.trim_start_matches("node/");
     let verdicts = match target.ask(&request)? {
         Reply::Verdicts(verdicts) => verdicts,
         other => return Err(exit::unexpected(other)),

@@ -119,10 +119,16 @@ impl Target {
         let socket = Path::new(MACHINE_SOCKET);
         let Some(node) = &self.node else { return open(socket) };
         let lab = self.layout()?.control_socket(node);
-        if is_node_name(node) && lab.exists() {
-            return open(&lab);
-        }
+        let is_of_lab = is_node_name(node) && lab.exists();
         match control::status(socket, Duration::from_secs(5)) {
+            Ok(status) if status.name == *node && is_of_lab => Err(Failed::new(
+                USAGE,
+                format!(
+                    "{node} is the daemon of this machine, and also a node of its lab\n\
+                     hint: add `--lab lab` for the lab, or leave --node out for this machine"
+                ),
+            )),
+            Ok(_) | Err(_) if is_of_lab => open(&lab),
             Ok(status) if status.name == *node => open(socket),
             Ok(status) => Err(Failed::new(
                 NOT_THERE,

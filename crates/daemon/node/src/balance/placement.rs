@@ -5,7 +5,7 @@
 
 use super::Balance;
 use super::loads::decisive;
-use dunlin_peers::failure::{failure, named_node, nest_failure};
+use dunlin_peers::failure::{failure, invalid, named_node, nest_failure};
 use dunlin_proto::control::{Failure, FailureKind, Placement, RunSpec};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::load::Balancing;
@@ -24,6 +24,14 @@ impl Balance {
             // Its results would be on a node that its user has not chosen.
             Placement::Automatic if !spec.takes_files && !self.roots.shares_all() => return Ok(here),
             Placement::Automatic => &[],
+            Placement::Best(nodes)
+                if nodes.is_empty() && spec.labels.apart.is_none() && self.tasks.peers.slot_of("best").is_some() =>
+            {
+                return invalid(
+                    "`best` is the name of a node, and also means the least loaded of all nodes",
+                    "--on best,best means that node; for the least loaded, list the nodes",
+                );
+            }
             Placement::Best(nodes) => nodes,
         };
         for name in named {
