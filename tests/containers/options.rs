@@ -76,7 +76,7 @@ fn a_replacement_keeps_the_volumes_and_a_failed_one_the_service() {
         said(&run("--user nobody -- sleep 1000"), 125),
         "the image has no user nobody",
     );
-    has(said(&run("--on n2 -- nothing"), 127), "box starts again as it was");
+    has(said(&run("--on n2 -- nothing"), 127), "box runs on as it was");
     until("it runs as it was", || look() == b"1 own named 7 /other\n");
     said(&run("--on n3 -e V=2 -- sleep 1000"), 0);
     assert_eq!(look(), b"2 own named 7\n");

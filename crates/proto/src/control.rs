@@ -31,6 +31,7 @@ pub use moves::{
 pub use network::{OutsideRequest, PathRow};
 pub use programs::{ContainerRow, Health, HealthState, Inspection, ProgramRequest, ProgramRow, VolumeUse};
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
+pub use runs::{MAX_STOP_SECONDS, STOP_SECONDS, STOP_SECONDS_WITH_DATA};
 pub use segments::{SegmentRow, SegmentTraffic};
 pub use spec::{Labels, Placement, RootUse, RunOptions, RunSpec, Starter, Tmpfs, WindowSize};
 
@@ -138,16 +139,11 @@ pub enum Request {
     Type(Typing),
     /// Lists the runs that are over: all for root, else those of the caller. The answer is `Ended`.
     Ended,
-    /// Has a service not be started again. The answer is `Stopping`, also if no service has the name.
-    Stop {
-        /// The name of the service.
-        name: String,
-    },
     /// Lists or changes volumes.
     Volumes(VolumeRequest),
     /// Asks about images and containers.
     Containers(crate::containers::ContainerRequest),
-    /// Inspects, restarts or removes a program.
+    /// Inspects, stops, restarts or removes a program.
     Programs(ProgramRequest),
     /// Asks whether all is well. The answer is `Health`.
     Health,
@@ -169,6 +165,8 @@ pub enum Request {
     RemoveNodes {
         /// The names of the nodes.
         nodes: Vec<String>,
+        /// Whether the services that can start only with their files may be deleted.
+        deletes_services: bool,
     },
     /// Has this node leave the cluster. Only root may do that. The answer is `Done`.
     Leave,
@@ -285,10 +283,6 @@ pub enum Reply {
         /// The names of the nodes that did not answer.
         silent: Vec<String>,
     },
-    /// Whether there was such a service, and its process that still runs.
-    Stopping(bool, Option<Pid>),
-    /// The signal that ends a program, unless that is SIGTERM.
-    StopSignal(Option<i32>),
     /// What is known of a program.
     Inspected(Box<Inspection>),
     /// A program runs again, with this first process.
@@ -395,8 +389,6 @@ impl Reply {
             | Reply::Processes { .. }
             | Reply::Nodes { .. }
             | Reply::Ended { .. }
-            | Reply::Stopping(..)
-            | Reply::StopSignal(_)
             | Reply::Inspected(_)
             | Reply::Restarted(_)
             | Reply::Programs(_)

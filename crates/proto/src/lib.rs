@@ -21,6 +21,7 @@ pub mod register;
 pub mod relocation;
 pub mod signals;
 pub mod stream;
+pub mod tags;
 pub mod volumes;
 
 /// The version of the protocol between daemons, sent in every [`peer::Hello`]. Raise it when a message changes;

@@ -29,6 +29,9 @@ pub struct OptionArgs {
     /// End it by this signal in `dunlin stop`, `dunlin restart` and a shutdown [default: the image's, or TERM]
     #[arg(long, value_name = "SIGNAL", value_parser = stop_signal)]
     stop_signal: Option<i32>,
+    /// Kill it if it has not ended so many seconds after that signal, at most 900 [default: 10; 90 with a volume]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::stop::kept_seconds, allow_negative_numbers = true)]
+    stop_timeout: Option<u32>,
     /// Do not run the image's health check
     #[arg(long, requires = "image")]
     no_healthcheck: bool,
@@ -109,6 +112,7 @@ impl OptionArgs {
         let options = RunOptions {
             published: is_private.then(|| self.publish.concat()),
             stop_signal: self.stop_signal,
+            stop_seconds: self.stop_timeout,
             starter,
             replaces: self.replace,
             user,

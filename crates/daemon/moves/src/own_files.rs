@@ -173,7 +173,7 @@ impl OwnFiles {
     }
 
     /// Stores which files the runs have left here, and waits until the disks of their new nodes have the copies.
-    pub(crate) fn settle(self: &Arc<Self>) -> Result<(), Failure> {
+    pub fn settle(self: &Arc<Self>) -> Result<(), Failure> {
         let unsynced = lock(&self.unsynced).clone();
         if unsynced.is_empty() {
             return Ok(());

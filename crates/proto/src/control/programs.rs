@@ -11,16 +11,21 @@ use std::collections::BTreeSet;
 /// A program is named by its name, or by the PID of its first process. It may have ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProgramRequest {
-    /// The answer is `StopSignal`.
-    StopSignal(Pid),
+    /// Ends all processes of a program, and a service for good. The answers are `Warning`…, and then `Done`.
+    Stop {
+        /// The program.
+        program: String,
+        /// How long it may take to end before it is killed, in place of the time that is kept with it.
+        grace_seconds: Option<u32>,
+    },
     /// The answer is `Inspected`.
     Inspect(String),
     /// Ends a service or a container, and starts it again. The answers are `Warning`…, and then `Restarted`.
     Restart {
         /// The program.
         program: String,
-        /// How long it may take to end before it is killed.
-        grace_seconds: u32,
+        /// As for `Stop`.
+        grace_seconds: Option<u32>,
         /// Whether a service gets a new container from its image.
         #[serde(default)]
         is_fresh: bool,
@@ -75,6 +80,8 @@ pub struct Inspection {
     pub node: Option<String>,
     /// When a service starts again, and how often it has.
     pub service: Option<(Restart, u64)>,
+    /// How long its last start may take to stop, in seconds.
+    pub stop_seconds: Option<u64>,
     /// Its arguments. Like the environment and the directory, they are kept only for a service or a container.
     pub argv: Option<Vec<String>>,
     /// Its environment.

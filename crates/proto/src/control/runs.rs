@@ -7,6 +7,13 @@ use crate::volumes::VolumeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// How long a program may take to stop before it is killed, unless its user says otherwise.
+pub const STOP_SECONDS: u32 = 10;
+/// The same for a program with a volume, which may have to save a database.
+pub const STOP_SECONDS_WITH_DATA: u32 = 90;
+/// The longest stop timeout that a run can keep. A shutdown must allow it, and systemd cuts the power after 30 minutes.
+pub const MAX_STOP_SECONDS: u32 = 900;
+
 /// A program that `dunlin run` has started. Each node on which it has been keeps this.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRow {
@@ -46,6 +53,9 @@ pub struct RunRow {
     /// What ends it, unless that is SIGTERM.
     #[serde(default)]
     pub stop_signal: Option<i32>,
+    /// Its stop timeout, unless that follows from its volumes.
+    #[serde(default)]
+    pub stop_seconds: Option<u32>,
     /// `None` while it runs, or if it was lost with all who knew of it.
     pub end: Option<RunEnd>,
 }

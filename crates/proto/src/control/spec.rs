@@ -90,6 +90,9 @@ pub struct WindowSize {
 pub struct RunOptions {
     /// What ends it, in place of the image's signal or SIGTERM.
     pub stop_signal: Option<i32>,
+    /// How long it may take to stop before it is killed, in place of the default.
+    #[serde(default)]
+    pub stop_seconds: Option<u32>,
     /// Whose run it is, in place of the caller's. Only root may name another user.
     pub starter: Option<Starter>,
     /// Whether it takes the place and the volumes of the program that has its name.
