@@ -40,6 +40,9 @@ pub enum ClusterCommand {
         /// The nodes; all that are off, if they are half of the cluster or more
         #[arg(value_name = "NODE", required = true)]
         names: Vec<String>,
+        /// Also delete the services that can start only with the files of these nodes
+        #[arg(long)]
+        force: bool,
     },
     /// Give this node a new key now, which happens every month by itself
     Renew,
@@ -123,7 +126,13 @@ pub fn cluster(command: ClusterCommand, target: &Target) -> Outcome {
             Reply::Token { address, token } => exit::print(&format!("dunlin join {address} {token}\n")),
             other => Err(exit::unexpected(other)),
         },
-        ClusterCommand::Remove { names } => done(target.follow(&Request::RemoveNodes { nodes: names }, show_warning)?),
+        ClusterCommand::Remove { names, force } => {
+            let request = Request::RemoveNodes {
+                nodes: names,
+                deletes_services: force,
+            };
+            done(target.follow(&request, show_warning)?)
+        }
         ClusterCommand::Renew => done(target.ask(&Request::RenewKey)?),
     }
 }

@@ -19,7 +19,10 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
             })
         }
         Request::RenewKey => node.tasks.consensus.renew().map(|()| Reply::Done),
-        Request::RemoveNodes { nodes } => {
+        Request::RemoveNodes {
+            nodes,
+            deletes_services,
+        } => {
             let table = node.tasks.peers.members.table();
             let named = |name: &String| match table.witnesses.iter().find(|witness| witness.name == *name) {
                 Some(witness) => Ok(witness.slot),
@@ -27,8 +30,14 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
             };
             let slots = nodes.iter().map(named).collect::<Result<Vec<_>, _>>()?;
             let lost = node.policy.supervisor.lost_with(&slots);
+            if !lost.is_empty() && !deletes_services {
+                return Err(would_delete(
+                    nodes,
+                    &Vec::from_iter(lost.into_iter().map(|(name, _)| name)),
+                ));
+            }
             node.tasks.consensus.remove(&slots)?;
-            for warning in lost {
+            for (_, warning) in lost {
                 tracing::warn!("{}", warning.what);
                 // The caller may be gone.
                 let _ = tell(Reply::Warning(warning));
@@ -47,4 +56,16 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
         }
         _ => Err(failure(FailureKind::Invalid, "not about the members", None)),
     }
+}
+
+/// The refusal to remove nodes without whose files these services cannot start.
+fn would_delete(nodes: &[String], services: &[String]) -> Failure {
+    let message = format!(
+        "nothing is removed, because these services have the files of {} and would be deleted with their environment: {}",
+        nodes.join(" or "),
+        services.join(", ")
+    );
+    let hint = "to keep them, start the node and drain it; or save what `dunlin inspect NAME` shows, and run them anew \
+                elsewhere; --force deletes them";
+    failure(FailureKind::Other, message, Some(hint))
 }
