@@ -1,5 +1,9 @@
 //! Programs that are started again: `dunlin run -d --restart`, and `dunlin stop`.
 
+mod refusals;
+mod servers;
+mod whole;
+
 use crate::support::commands::{events, must, rows, start};
 use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};

@@ -54,7 +54,6 @@ use dunlin_proto::ids::Pid;
 use mode::Mode;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 /// Move running, unmodified programs between Linux machines.
 ///
@@ -164,13 +163,16 @@ enum Command {
         processes: Vec<String>,
     },
     /// End a program by SIGTERM or its own stop signal, and a service for good
+    ///
+    /// It ends all processes of the program on all nodes, and returns when they are gone. The PID of a process that `dunlin run`
+    /// has not started itself means only that process.
     Stop {
         /// The process or service
         #[arg(value_name = "PID|NAME", value_parser = process)]
         process: String,
-        /// Send SIGKILL if it has not ended after so many seconds
-        #[arg(short, long, value_name = "SECONDS", default_value_t = stop::GRACE_SECONDS)]
-        timeout: u32,
+        /// Send SIGKILL if it has not ended after so many seconds [default: its --stop-timeout]
+        #[arg(short, long, value_name = "SECONDS")]
+        timeout: Option<u32>,
     },
     /// End a service or a container, and start it again
     ///
@@ -180,8 +182,8 @@ enum Command {
     Rm(programs::RmArgs),
     /// Show the state, options, volumes and health of a program, as JSON
     ///
-    /// The object has {name, state, pid, node, user, command, started_ms, exit, restart, restarts, stop_signal, limits, argv,
-    /// env, cwd, volumes [{path, at, read_only}], container {directory, image, image_names, uid, gid, tmpfs, own_volumes, ports,
+    /// The object has {name, state, pid, node, user, command, started_ms, exit, restart, restarts, stop_signal, stop_timeout,
+    /// limits, argv, env, cwd, volumes [{path, at, read_only}], container {directory, image, image_names, uid, gid, tmpfs, own_volumes, ports,
     /// health {state, failures, fault}}}.
     Inspect(programs::InspectArgs),
     /// Wait for a process to end, and exit with its status
@@ -229,8 +231,8 @@ enum Command {
     },
     /// Tell why a program was moved or was not, or what a node has decided
     Why {
-        /// A process or a node
-        #[arg(value_name = "PID|NODE")]
+        /// A process or a node; node/NAME is always a node
+        #[arg(value_name = "PID|NAME|NODE")]
         about: String,
         /// As JSON: an array of {at_ms, times, node, pid, verdict}, oldest first
         #[arg(long)]
@@ -449,7 +451,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Images(args) => images::images(args, target),
         Command::Exec(args) => run::exec(args, target),
         Command::Volumes(args) => volumes::volumes(args, target),
-        Command::Stop { process, timeout } => stop::stop(&process, Duration::from_secs(timeout.into()), target),
+        Command::Stop { process, timeout } => stop::stop(&process, timeout, target),
         Command::Restart(args) => programs::restart(args, target),
         Command::Rm(args) => programs::rm(args, target),
         Command::Inspect(args) => programs::inspect(args, target),

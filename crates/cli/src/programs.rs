@@ -9,7 +9,6 @@ use clap::Args;
 use dunlin_proto::control::{ContainerRow, Inspection, ProgramRequest, Reply, Request};
 use dunlin_proto::register::Restart;
 use serde_json::{Value, json};
-use std::time::Duration;
 
 /// `dunlin inspect`.
 #[derive(Debug, Args)]
@@ -25,9 +24,9 @@ pub struct RestartArgs {
     /// The service or container
     #[arg(value_name = "PID|NAME", value_parser = crate::process)]
     program: String,
-    /// Send SIGKILL if it has not ended after so many seconds
-    #[arg(short, long, value_name = "SECONDS", default_value_t = stop::GRACE_SECONDS)]
-    timeout: u32,
+    /// Send SIGKILL if it has not ended after so many seconds [default: its --stop-timeout]
+    #[arg(short, long, value_name = "SECONDS")]
+    timeout: Option<u32>,
     /// Give a service a new container from its image, on the node that is asked; the old one's files stay where they are
     #[arg(long)]
     fresh: bool,
@@ -90,7 +89,7 @@ pub fn restart(
 pub fn rm(args: RmArgs, target: &Target) -> Outcome {
     let remove = |program: &String| {
         if args.force {
-            let stopped = stop::halt(program, Duration::from_secs(stop::GRACE_SECONDS.into()), target);
+            let stopped = stop::halt(program, None, target);
             stopped.or_else(|failed| (failed.code == exit::NOT_THERE).then_some(()).ok_or(failed))?;
         }
         let (program, with_data) = (program.clone(), args.volumes);
@@ -133,6 +132,7 @@ fn json_program(it: &Inspection) -> Value {
         }),
         "restarts": it.service.map(|it| it.1),
         "stop_signal": run.map(|it| signals::name(it.stop_signal.unwrap_or(signals::TERM))),
+        "stop_timeout": it.stop_seconds,
         "limits": {"cpus": limits.cpu_percent.map(|it| f64::from(it) / 100.0), "memory_bytes": limits.memory_bytes},
         "argv": it.argv,
         "env": it.env,

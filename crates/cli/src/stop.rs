@@ -1,52 +1,48 @@
 //! `dunlin stop` ends a program, and a service for good.
 
 use crate::exit::{self, FAILED, Failed, NOT_THERE, Outcome};
-use crate::{Target, signals};
-use dunlin_proto::control::{ProgramRequest, Reply, Request};
+use crate::{Target, programs, signals};
+use dunlin_proto::control::{MAX_STOP_SECONDS, ProgramRequest, Reply, Request, STOP_SECONDS};
 use dunlin_proto::ids::Pid;
 use std::sync::mpsc;
 use std::time::Duration;
 
 /// How long a process may take to end after SIGKILL.
 const KILLED_WITHIN: Duration = Duration::from_secs(30);
-/// How long it may take after its stop signal, unless the user says so.
-pub const GRACE_SECONDS: u32 = 10;
 
-pub fn stop(process: &str, grace: Duration, target: &Target) -> Outcome {
-    halt(process, grace, target).and_then(|()| exit::print(&format!("{process} has stopped\n")))
+/// Parses `--stop-timeout`.
+pub fn kept_seconds(text: &str) -> Result<u32, String> {
+    let seconds = text.parse().ok().filter(|seconds| *seconds <= MAX_STOP_SECONDS);
+    seconds.ok_or_else(|| format!("give whole seconds from 0 to {MAX_STOP_SECONDS}; a shutdown cannot wait longer"))
 }
 
-/// Sends the stop signal, and SIGKILL after `grace`. Returns when the process has ended.
-pub fn halt(process: &str, grace: Duration, target: &Target) -> Result<(), Failed> {
-    let name = match crate::pid(process) {
-        Ok(pid) => {
-            let row = target.processes()?.into_iter().find(|row| row.pid == pid);
-            row.and_then(|row| row.name)
+pub fn stop(process: &str, grace_seconds: Option<u32>, target: &Target) -> Outcome {
+    halt(process, grace_seconds, target).and_then(|()| exit::print(&format!("{process} has stopped\n")))
+}
+
+/// Returns when all processes of a program have ended. A PID that is no program's stands for one process.
+pub fn halt(process: &str, grace_seconds: Option<u32>, target: &Target) -> Result<(), Failed> {
+    let program = process.into();
+    let failed = match programs::ask(ProgramRequest::Stop { program, grace_seconds }, target)? {
+        Reply::Done => return Ok(()),
+        other => exit::unexpected(other),
+    };
+    match crate::pid(process) {
+        Ok(pid) if failed.code == NOT_THERE => {
+            let grace = Duration::from_secs(grace_seconds.unwrap_or(STOP_SECONDS).into());
+            end_process(pid, grace, target)
         }
-        Err(_) => Some(process.to_owned()),
-    };
-    let service = name.map(|name| target.ask(&Request::Stop { name })).transpose()?;
-    let pid = match service {
-        Some(Reply::Stopping(true, pid)) => pid,
-        Some(Reply::Stopping(false, _)) | None => Some(target.pid(process)?),
-        Some(other) => return Err(exit::unexpected(other)),
-    };
-    match pid.map_or(Ok(()), |pid| end(pid, grace, target)) {
-        // It may have ended by itself just now.
-        Err(failed) if failed.code != NOT_THERE || crate::pid(process).is_ok() => Err(failed),
-        _ => Ok(()),
+        Ok(_) | Err(_) => Err(failed),
     }
 }
 
-fn end(pid: Pid, grace: Duration, target: &Target) -> Result<(), Failed> {
+/// Sends SIGTERM, and SIGKILL after `grace`.
+fn end_process(pid: Pid, grace: Duration, target: &Target) -> Result<(), Failed> {
     let send = |signal| match target.ask(&Request::Kill { pid, signal })? {
         Reply::Done => Ok(()),
         other => Err(exit::about(pid, other)),
     };
-    send(match target.ask(&Request::Programs(ProgramRequest::StopSignal(pid)))? {
-        Reply::StopSignal(Some(signal)) => signal,
-        _ => signals::TERM,
-    })?;
+    send(signals::TERM)?;
     // A stopped process handles a signal only after SIGCONT. Another one may have ended already.
     let _ = send(signals::CONT);
     let ((tell, ended), asked) = (mpsc::channel(), target.clone());

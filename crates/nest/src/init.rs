@@ -35,6 +35,7 @@ mod sessions;
 mod steer;
 mod store;
 mod surrogates;
+mod tags;
 mod users;
 mod written;
 
@@ -271,6 +272,7 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         guarded_at: gate.guarded_at.clone(),
         reapers: gate.reapers.clone(),
         forks: gate.forks.clone(),
+        tags: gate.tags.clone(),
         founders: gate.founders.clone(),
         recorder,
         store: store::Store::new(gate.is_open.clone(), gate.has_stand_ins.clone(), gate.views.clone()),

@@ -20,6 +20,7 @@ mod sessions;
 mod start;
 mod steer;
 mod store;
+mod tags;
 mod written;
 
 use crate::cgroup;
@@ -43,6 +44,7 @@ pub use dunlin_sys::seccomp::Answer as Response;
 pub use failure::{NestFailure, errno};
 pub use groups::Grouping;
 pub use steer::SteerGuard;
+pub use tags::RunMembers;
 
 /// A handle to the node's nest.
 #[derive(Debug, Clone)]

@@ -111,6 +111,14 @@ pub fn has_ended(host: i32) -> bool {
     ProcDir::process(host).is_ending()
 }
 
+/// Whether at most a zombie is left of a process, so that its files are closed. The first thread is a zombie as soon as it
+/// alone has ended.
+pub fn is_zombie(host: i32) -> bool {
+    let process = ProcDir::process(host);
+    let has_exited = process.status().map_or(true, |status| status.state == 'Z');
+    has_exited && process.threads().unwrap_or_default().len() <= 1
+}
+
 /// Whether a process is in the foreground group of its controlling terminal.
 pub fn is_in_foreground(host: i32) -> bool {
     ProcDir::process(host).stat().is_ok_and(|it| it.tpgid == it.pgrp)

@@ -11,6 +11,7 @@ pub use dunlin_proto::control::Limits;
 use dunlin_proto::form;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::members::Secret;
+use dunlin_proto::tags::RunTag;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::io;
 use std::net::SocketAddr;
@@ -24,6 +25,28 @@ pub const OLDEST_VERSION: u32 = 11;
 
 /// The number of a request that needs no answer.
 pub const UNANSWERED: u64 = 0;
+
+/// A page of the processes of some runs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tagged {
+    /// One for each tag of the request.
+    pub states: Vec<TagState>,
+    /// Each process, with the place of its tag in the request.
+    pub processes: Vec<(Pid, u16)>,
+    /// Where the next page begins.
+    pub next: Option<Pid>,
+}
+
+/// What tells whether a list of a run's processes lacks any.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TagState {
+    /// A number that changes with each fork and arrival in the run, from before the list was made.
+    pub birth_before: u64,
+    /// That number afterwards.
+    pub birth_after: u64,
+    /// Whether the run was started here, and cannot have a process elsewhere.
+    pub is_local: bool,
+}
 
 /// How long an escort stays with its thread after [`Event::Exposed`].
 pub const ESCORT_LASTS: Duration = Duration::from_secs(1);
@@ -208,6 +231,16 @@ pub enum Request {
         /// The first process of the run.
         founder: Pid,
     },
+    /// Tells the tag of the run that has just been started with this process. The answer is `Done`.
+    TagRun(Pid, RunTag),
+    /// Asks for the tag of a session of which a process may move. The answer is `Tag`.
+    ExportTag(Pid),
+    /// Tells that for a session of which a process arrives. The answer is `Done`.
+    ImportTag(Pid, RunTag),
+    /// Lets the forks of these runs fail for a few seconds. The answer is `Done`.
+    BarForks(Vec<RunTag>),
+    /// Asks for the processes of these runs, from this PID on. The answer is `Tagged`.
+    Tagged(Vec<RunTag>, Pid),
     /// Asks which tasks adopt orphans. The answer is `Reapers`.
     Reapers,
     /// Tells whether a task does, which the daemon has set. The answer is `Done`.
@@ -375,6 +408,10 @@ pub enum Answer {
     },
     /// The first process of a run.
     Founder(Pid),
+    /// The run of a session, if that is known.
+    Tag(Option<RunTag>),
+    /// Processes of runs.
+    Tagged(Tagged),
     /// The tasks that adopt orphans.
     Reapers(Vec<Pid>),
     /// The processes that Landlock may confine.

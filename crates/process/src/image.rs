@@ -92,6 +92,9 @@ pub struct Lineage {
     /// The first process of its run, if it has left the session of that.
     #[serde(default)]
     pub founder: Option<Pid>,
+    /// The run to which it belongs.
+    #[serde(default)]
+    pub tag: Option<dunlin_proto::tags::RunTag>,
     /// Those of its `relatives` that adopt orphans.
     #[serde(default)]
     pub reapers: Vec<Pid>,

@@ -54,6 +54,7 @@ fn row(instance: Instance, node: Slot) -> RunRow {
         quota: None,
         is_out_of_memory: false,
         stop_signal: None,
+        stop_seconds: None,
         volumes: Default::default(),
         end: None,
     }

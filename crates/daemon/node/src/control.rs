@@ -16,6 +16,8 @@ mod programs;
 pub(crate) mod remote_run;
 mod renewal;
 mod run;
+mod startable;
+mod stopping;
 mod typing;
 mod visitors;
 mod volumes;
@@ -27,7 +29,7 @@ use crate::launcher::Launch;
 use crate::node::Node;
 use dunlin_peers::failure::{failure, invalid};
 use dunlin_proto::containers::Container;
-use dunlin_proto::control::{Failure, FailureKind, ProgramRequest, Reply, Request, RunSpec};
+use dunlin_proto::control::{Failure, FailureKind, MAX_STOP_SECONDS, ProgramRequest, Reply, Request, RunSpec};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::{Caller, Starter};
@@ -70,8 +72,11 @@ fn of_program(
     stream: &UnixStream,
 ) -> Result<Reply, Failure> {
     let caller = Caller::user(user.uid);
+    let seconds = |count: u32| Duration::from_secs(count.into());
     match request {
-        ProgramRequest::StopSignal(pid) => Ok(Reply::StopSignal(programs::stop_signal(node, caller, pid))),
+        ProgramRequest::Stop { program, grace_seconds } => {
+            stopping::stop(node, caller, &program, grace_seconds.map(seconds), stream).map(|()| Reply::Done)
+        }
         ProgramRequest::Inspect(word) => {
             programs::inspect(node, caller, &word, stream).map(|it| Reply::Inspected(it.into()))
         }
@@ -80,7 +85,7 @@ fn of_program(
             grace_seconds,
             is_fresh,
         } => {
-            let grace = Duration::from_secs(grace_seconds.into());
+            let grace = grace_seconds.map(seconds);
             renewal::restart(node, user, &program, (grace, is_fresh), stream).map(Reply::Restarted)
         }
         ProgramRequest::Remove { program, with_data } => {
@@ -103,6 +108,13 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         .is_some_and(|it| !(1..=dunlin_proto::signals::RTMAX).contains(&it))
     {
         return invalid("the stop signal is out of range", "see `dunlin run --help`");
+    }
+    if spec
+        .options
+        .stop_seconds
+        .is_some_and(|seconds| seconds > MAX_STOP_SECONDS)
+    {
+        return invalid("the stop timeout is out of range", "see `dunlin run --help`");
     }
     let bounds = bounds::of_caller(stream, caller.uid).map_err(|e| bounds::unreadable(&e))?;
     let predecessor = match spec.options.replaces {
@@ -135,7 +147,7 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         Some(old) => run::tell(
             stream,
             &Reply::Started {
-                pid: old.replace(node, launch, (place, renewal::GRACE), stream)?,
+                pid: old.replace(node, launch, (place, None), stream)?,
             },
         ),
         None => start(node, launch, place, stream),

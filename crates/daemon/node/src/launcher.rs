@@ -5,13 +5,14 @@ use dunlin_images::bundle::Bundle;
 use dunlin_moves::machine::hidden_features;
 use dunlin_nest::{Bounds, Grouping, SpawnError, SpawnSpec};
 use dunlin_peers::events::unix_ms;
-use dunlin_peers::failure::failure;
+use dunlin_peers::failure::{failure, log};
 use dunlin_peers::timers::wait_until;
-use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec};
+use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec, STOP_SECONDS_WITH_DATA};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::problem::Problem;
 use dunlin_proto::register::Instance;
+use dunlin_proto::tags::RunTag;
 use dunlin_runs::catalog::Catalog;
 use dunlin_runs::outbox::Drain;
 use dunlin_runs::{Owner, Run, Runs, Wiring};
@@ -173,14 +174,20 @@ impl Launcher {
         });
         let run = run.map_err(|error| not_started(&error, &spec.cwd, container.is_some()))?;
         if let Some(pid) = run.pid() {
+            let tag = instance.map_or(RunTag::Run(id), RunTag::Service);
+            log("tagging the processes of a run", self.tasks.nest.tag_run(pid, tag));
             let row = self.catalog.new_row(&run, pid, &spec.argv, spec.labels);
             let bundle = container.as_ref().filter(|it| it.1.is_none()).map(|it| &it.0);
+            // The `VOLUME`s of an image are among the container's files, so no later look at the volumes shows them.
+            let has_data = bundle.is_some_and(|bundle| !bundle.own_volumes().is_empty());
+            let stop_seconds = spec.options.stop_seconds.or(has_data.then_some(STOP_SECONDS_WITH_DATA));
             self.catalog.add(
                 &RunRow {
                     started_ms,
                     instance,
                     quota,
                     volumes,
+                    stop_seconds,
                     stop_signal: spec.options.stop_signal.or(bundle.and_then(Bundle::stop_signal)),
                     ..row
                 },

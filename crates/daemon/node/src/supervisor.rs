@@ -4,13 +4,15 @@
 
 mod failover;
 mod inquiry;
+mod leftovers;
 mod lost_files;
 mod watch;
+
+pub use leftovers::without_row;
 
 use crate::containers::Containers;
 use crate::launcher::{Launch, Launcher, Setting, start_failure};
 use dunlin_cluster::register::Amendment;
-use dunlin_cluster::services::Fate;
 use dunlin_moves::SharedFiles;
 use dunlin_nest::Record;
 use dunlin_peers::LOOK_WITHIN;
@@ -26,6 +28,7 @@ use dunlin_proto::problem::Problem;
 use dunlin_proto::register::{Instance, Restart, Service};
 use dunlin_runs::RunsSubsystem;
 use dunlin_runs::catalog::Catalog;
+use dunlin_runs::ending::Endings;
 use dunlin_runs::locator::Locator;
 use dunlin_runs::signals::Signals;
 use dunlin_storage::roots::FileRoots;
@@ -50,6 +53,7 @@ pub struct Supervisor {
     catalog: Arc<Catalog>,
     locator: Arc<Locator>,
     signals: Arc<Signals>,
+    endings: Arc<Endings>,
     launcher: Arc<Launcher>,
     containers: Arc<Containers>,
     roots: Arc<FileRoots>,
@@ -83,6 +87,7 @@ impl Supervisor {
             catalog: runs.catalog.clone(),
             locator: runs.locator.clone(),
             signals: runs.signals.clone(),
+            endings: runs.endings.clone(),
             launcher,
             containers,
             roots,
@@ -132,8 +137,19 @@ impl Supervisor {
         })
     }
 
-    /// Ends a service for good. Returns the process of its last instance, if that still runs.
-    pub fn remove(&self, name: &str, caller: Caller) -> Result<Option<Pid>, Failure> {
+    /// Fails if the register cannot keep this program as a service.
+    pub fn check_size(launch: &Launch) -> Result<(), Failure> {
+        encode(launch).map(drop)
+    }
+
+    /// Fails unless all living nodes answer about a service, as its next start needs.
+    pub fn check_answers(&self, service: &Service) -> Result<(), Failure> {
+        let table = self.tasks.peers.members.table();
+        self.inquire(&[service.instance], &table).map(drop)
+    }
+
+    /// Has a service start no more, and returns it if there was one. Its processes run on.
+    pub fn remove(&self, name: &str, caller: Caller) -> Result<Option<Service>, Failure> {
         let table = self.tasks.peers.members.table();
         let Some(service) = table.register.services.get(name) else {
             return Ok(None);
@@ -155,8 +171,7 @@ impl Supervisor {
         };
         let is_early = |fate: &Result<_, Failure>| !matches!(fate, Ok(Some(_)));
         match dunlin_peers::timers::retry(LOOK_WITHIN, LOOK_WITHIN / 20, ask, is_early)? {
-            Some(Fate::Runs(run)) => Ok(Some(run.pid)),
-            Some(Fate::Unstarted | Fate::Unstartable | Fate::Over(_)) => Ok(None),
+            Some(_) => Ok(Some(service.clone())),
             None => Err(failure(
                 FailureKind::Unreachable,
                 format!("{name} starts no more, but its last start may still run"),
@@ -165,11 +180,9 @@ impl Supervisor {
         }
     }
 
-    /// Enters a service again that was just removed. Its warden starts it.
+    /// Enters a service again that was just removed. It keeps its instance, so its warden first ends what is left of that.
     pub fn reinstate(&self, name: &str, service: &Service) -> Result<(), Failure> {
-        let mut again = service.clone();
-        (again.instance.service, again.instance.number, again.failures) = (dunlin_sys::random() >> 1, 0, 0);
-        self.tasks.consensus.amend(Amendment::Add(name.into(), again))
+        self.tasks.consensus.amend(Amendment::Add(name.into(), service.clone()))
     }
 
     /// The paths of the volumes that services start with.
@@ -194,18 +207,19 @@ impl Supervisor {
         Some((path, volume.owner))
     }
 
-    /// A warning for each service that the register forgets along with these nodes.
-    pub fn lost_with(&self, nodes: &[Slot]) -> Vec<Problem> {
+    /// The name of each service that the register forgets along with these nodes, and a warning.
+    pub fn lost_with(&self, nodes: &[Slot]) -> Vec<(String, Problem)> {
         let table = self.tasks.peers.members.table();
         let all = table.register.services.iter();
         let lost = all.filter(|(_, it)| !it.is_portable && nodes.contains(&it.files));
         let each = lost.map(|(name, service)| {
             let (node, user) = (self.tasks.peers.name(service.files), user_name(service.uid));
             let command = command_of(name, service).unwrap_or_else(|_| "its `dunlin run`".into());
-            Problem::new(
+            let warning = Problem::new(
                 format!("the service {name} is removed too, because it had the files of {node}"),
                 format!("start it again as {user}, and add its environment and other options: {command}"),
-            )
+            );
+            (name.clone(), warning)
         });
         each.collect()
     }
@@ -215,7 +229,7 @@ impl Supervisor {
         Starting(self, instance)
     }
 
-    /// Starts an instance behind the fence, after ending what earlier ones have left here.
+    /// Starts an instance behind the fence. A node that was called dead may still have processes of earlier ones.
     fn start(&self, service: &Service, _: &Starting<'_>) -> Result<Pid, Failure> {
         let table = self.tasks.peers.members.table();
         let is_it = |other: &Service| other.instance == service.instance;

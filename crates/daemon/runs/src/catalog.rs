@@ -107,6 +107,7 @@ impl Catalog {
             quota: None,
             is_out_of_memory: false,
             stop_signal: None,
+            stop_seconds: None,
             volumes: Default::default(),
             end: None,
         }

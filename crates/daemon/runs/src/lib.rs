@@ -1,5 +1,5 @@
 //! Finds, signals and logs programs, wherever they have moved. [`locator`] finds a process, [`signals`] reaches it, and
-//! [`catalog`] and [`names`] know the programs that `dunlin run` has started, the *runs*.
+//! [`catalog`] and [`names`] know the programs that `dunlin run` has started, the *runs*. [`ending`] ends one as a whole.
 //!
 //! [`Runs`] has those that were started on this node, which makes it their *origin*.
 //!
@@ -11,6 +11,7 @@
 
 pub mod catalog;
 pub mod consoles;
+pub mod ending;
 mod forgetting;
 mod lifecycle;
 pub mod locator;

@@ -2,6 +2,7 @@
 
 use crate::catalog::Catalog;
 use crate::consoles::Consoles;
+use crate::ending::Endings;
 use crate::forgetting::Remains;
 use crate::locator::Locator;
 use crate::logs::Logs;
@@ -32,6 +33,8 @@ pub struct RunsSubsystem {
     pub locator: Arc<Locator>,
     /// Sends signals to processes on any node.
     pub signals: Arc<Signals>,
+    /// Ends all processes of a run.
+    pub endings: Arc<Endings>,
     /// Gives each name to one run.
     pub names: Arc<RunNames>,
     /// Removes the rows and the logs of runs.
@@ -52,8 +55,10 @@ impl RunsSubsystem {
         );
         let runs = Runs::new(tasks.peers.own(), mark, store, consoles.clone(), logs.clone());
         let locator = Locator::new(tasks, runs.clone(), catalog.clone());
+        let signals = Signals::new(tasks, locator.clone(), runs.clone());
         Ok(Arc::new(RunsSubsystem {
-            signals: Signals::new(tasks, locator.clone(), runs.clone()),
+            endings: Endings::new(tasks, signals.clone()),
+            signals,
             names: RunNames::new(
                 tasks.peers.clone(),
                 tasks.consensus.clone(),
@@ -89,6 +94,7 @@ impl Subsystem for RunsSubsystem {
         self.catalog.serve_peers(handlers);
         self.locator.serve(handlers);
         self.signals.serve(handlers);
+        self.endings.serve_peers(handlers);
         self.names.serve_peers(handlers);
         self.remains.serve_peers(handlers);
     }

@@ -11,6 +11,7 @@ use super::outbox::Outbox;
 use super::reapers::Reapers;
 use super::sessions::Founders;
 use super::store::Views;
+use super::tags::Tags;
 use super::users::{Kind, Users};
 use crate::mqueue::may_be_stand_in;
 use crate::shm;
@@ -54,6 +55,7 @@ pub struct Gate {
     pub founders: Arc<Founders>,
     pub reapers: Arc<Reapers>,
     pub forks: Arc<Forks>,
+    pub tags: Arc<Tags>,
     pub death_signals: Arc<DeathSignals>,
     /// When a program has last made guard pages.
     pub guarded_at: Arc<Mutex<Option<Instant>>>,
@@ -84,6 +86,7 @@ impl Gate {
             movers: Arc::default(),
             founders: Arc::default(),
             forks: Arc::default(),
+            tags: Arc::default(),
             groups: Arc::new(groups),
             is_open: Arc::default(),
             has_stand_ins: Arc::default(),
@@ -146,6 +149,7 @@ impl Gate {
             Route::NoteRules if self.queue(call) => return true,
             Route::NoteRules => self.note(tid, Kind::UnreadRules),
             Route::NoteSession => {
+                self.tags.note_session(tid);
                 self.founders.note(tid, |pid| self.groups.is_own(pid));
                 self.groups.is_unmoved(tid, 0, &self.movers)
             }

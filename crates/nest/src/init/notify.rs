@@ -22,6 +22,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::inspect;
 use dunlin_sys::seccomp::{Answer, Listener, Notification, Route};
 use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::io::Errno;
 use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
 use std::time::Instant;
@@ -87,6 +88,10 @@ pub fn run(
             }
             Ok(Some(call)) if gate.take(&call, listener) => {}
             Ok(Some(call)) if call.route() != Route::Steer => outbox.push_call(&call),
+            Ok(Some(call)) if !gate.tags.admit_fork(call.tid as i32) => {
+                steering.has_called_again(call.tid as i32);
+                let _ = listener.answer(call.id, Answer::Errno(Errno::AGAIN.raw_os_error()));
+            }
             Ok(Some(call)) if needs_escort => {
                 steering.has_called_again(call.tid as i32);
                 waiting.extend(first_forks.hold(Pid(call.tid as i32), call, Instant::now()));

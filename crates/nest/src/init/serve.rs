@@ -76,6 +76,7 @@ pub struct Server {
     pub guarded_at: Arc<std::sync::Mutex<Option<std::time::Instant>>>,
     pub reapers: Arc<super::reapers::Reapers>,
     pub forks: Arc<super::forks::Forks>,
+    pub tags: Arc<super::tags::Tags>,
     /// The leases of this node.
     pub beats: Beats,
     /// The connected daemon, if there is one.

@@ -312,6 +312,7 @@ impl Preflight {
             own_terminal: None,
             inner: Default::default(),
             founder: self.tasks.nest.founder_of(sid)?,
+            tag: self.tasks.nest.export_tag(sid)?,
         })
     }
 

@@ -89,13 +89,6 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             let (rows, silent) = node.runs.catalog.gather_ended(caller);
             Ok(Reply::Ended { rows, silent })
         }
-        Request::Stop { name } => {
-            let is_service = node.tasks.peers.members.table().register.services.contains_key(name);
-            node.policy
-                .supervisor
-                .remove(name, caller)
-                .map(|pid| Reply::Stopping(is_service, pid))
-        }
         Request::Health => Ok(Reply::Health(health::check(node, caller))),
         Request::Move(_) | Request::CanMove { .. } | Request::TryMove { .. } => {
             move_anywhere(node, caller, request, tell)
@@ -129,7 +122,6 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         Request::Balance { .. }
         | Request::Ended
         | Request::Type(_)
-        | Request::Stop { .. }
         | Request::Health
         | Request::Volumes(_)
         | Request::Containers(_)
@@ -273,6 +265,7 @@ pub fn serve_peers(node: &Arc<Node>, handlers: &mut RequestHandlers) {
     handlers.add(node, |node, _, Wait { pid, by }| wait_here(node, pid, by));
     typing::serve_peers(node, handlers);
     super::listing::serve_peers(node, handlers);
+    super::startable::serve_peers(node, handlers);
 }
 
 fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Result<ExitStatus, Failure> {

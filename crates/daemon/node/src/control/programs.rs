@@ -11,8 +11,10 @@ use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::{Caller, Starter};
 use dunlin_proto::problem::Problem;
 use dunlin_proto::register::Service;
+use dunlin_proto::tags::RunTag;
+use dunlin_runs::ending::Ending;
 use dunlin_runs::locator::Place;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 
 /// All that has one name, or the run with one PID.
@@ -24,6 +26,8 @@ pub struct Program {
     /// Whether the last of them runs.
     pub is_running: bool,
     pub service: Option<(String, Service)>,
+    /// The first process of another running program with its name. That happens only while no vote is possible.
+    namesake: Option<Pid>,
     /// The nodes that did not answer.
     silent: Vec<String>,
 }
@@ -48,7 +52,10 @@ impl Program {
             service.is_none_or(|(_, service)| row.instance.is_some_and(|it| it.service == service.instance.service))
         };
         all.retain(|it| is_of_service(&it.0));
+        let mut others = all.iter().rev().skip(1);
+        let namesake = others.find(|(row, runs)| *runs && row.instance.is_none());
         Program {
+            namesake: namesake.map(|(row, _)| row.pid),
             word: word.into(),
             is_running: all.last().is_some_and(|it| it.1),
             runs: all.into_iter().map(|it| it.0).collect(),
@@ -72,8 +79,12 @@ impl Program {
         Ok(found)
     }
 
-    /// Fails if it may run unnoticed.
+    /// Fails if it may run unnoticed, or if its name is that of two programs.
     pub fn check_complete(&self) -> Result<(), Failure> {
+        if let Some((other, row)) = self.namesake.zip(self.running()) {
+            let message = format!("processes {other} and {} are both called {}", row.pid, self.word);
+            return invalid(message, "give a PID");
+        }
         let has_ended = self.runs.last().is_some_and(|it| it.end.is_some());
         match self.silent.first().filter(|_| !self.is_running && !has_ended) {
             None => Ok(()),
@@ -88,6 +99,23 @@ impl Program {
     /// Its run that has not ended.
     pub fn running(&self) -> Option<&RunRow> {
         self.runs.last().filter(|_| self.is_running)
+    }
+
+    /// How its runs are ended. Its name may have been that of another user's program before, which does not count.
+    pub fn endings(&self, node: &Node) -> Vec<Ending> {
+        let user = self.runs.last().map(|row| row.uid);
+        let own = self.runs.iter().filter(|row| Some(row.uid) == user);
+        // A power cut can give one start of a service two rows. The later one counts.
+        let by_tag = BTreeMap::from_iter(own.map(|row| (RunTag::of(row), node.runs.endings.of(row))));
+        by_tag.into_values().collect()
+    }
+
+    /// Its processes on the nodes that answer. They may outlive the first one.
+    pub fn processes(&self, node: &Node) -> Result<BTreeSet<Pid>, Failure> {
+        let tags = Vec::from_iter(self.endings(node).iter().map(|run| run.tag));
+        let census = node.runs.endings.census(&tags).map_err(nest_failure)?;
+        let living = tags.iter().flat_map(|tag| census.living(*tag));
+        Ok(living.map(|(pid, _)| pid).collect())
     }
 
     /// Its volumes that still exist, with that of its container.
@@ -131,10 +159,6 @@ pub fn warn(stream: &UnixStream, problem: Problem) {
     let _ = frame::write(&mut &*stream, &Reply::Warning(problem));
 }
 
-pub fn stop_signal(node: &Node, caller: Caller, pid: Pid) -> Option<i32> {
-    Program::search(node, caller, &pid.to_string()).running()?.stop_signal
-}
-
 pub fn inspect(node: &Node, caller: Caller, word: &str, stream: &UnixStream) -> Result<Inspection, Failure> {
     let program = Program::find(node, caller, word)?;
     program.check_complete()?;
@@ -142,6 +166,7 @@ pub fn inspect(node: &Node, caller: Caller, word: &str, stream: &UnixStream) -> 
     let mut found = Inspection {
         name: run.and_then(|it| it.labels.name.clone()),
         run: run.cloned(),
+        stop_seconds: run.map(|row| node.runs.endings.of(row).timeout.as_secs()),
         node: match pid.map(|pid| node.runs.locator.locate_despite_home(pid)).transpose()? {
             Some(Place::Here(_)) => Some(node.tasks.config.name.clone()),
             Some(Place::At(slot)) => Some(node.tasks.peers.name(slot)),
@@ -184,8 +209,9 @@ pub fn inspect(node: &Node, caller: Caller, word: &str, stream: &UnixStream) -> 
 pub fn remove(node: &Node, user: &Starter, word: &str, with_data: bool, stream: &UnixStream) -> Result<(), Failure> {
     let program = Program::find(node, Caller::user(user.uid), word)?;
     program.check_complete()?;
-    if program.is_running || program.service.is_some() {
-        let state = if program.is_running { "runs" } else { "is a service" };
+    let is_running = program.is_running || !program.processes(node)?.is_empty();
+    if is_running || program.service.is_some() {
+        let state = if is_running { "runs" } else { "is a service" };
         return invalid(
             format!("{word} {state}"),
             &format!("give `dunlin stop {word}` first, or add --force"),

@@ -1,9 +1,10 @@
 //! `dunlin restart` and `dunlin run --replace`: both end a program, and start its successor.
 //!
-//! The daemon does both steps, so that an interrupted command leaves no service stopped.
+//! The daemon does both steps, so that an interrupted command leaves no service stopped. It first checks that the
+//! second step can succeed.
 
 use super::programs::{Program, in_place, warn};
-use super::{bounds, start};
+use super::{bounds, start, startable, stopping};
 use crate::containers::permit;
 use crate::launcher::{Launch, start_failure};
 use crate::node::Node;
@@ -13,23 +14,17 @@ use dunlin_images::bundle::bound;
 use dunlin_peers::failure::{failure, invalid};
 use dunlin_peers::timers;
 use dunlin_proto::containers::{Container, ContainerId};
-use dunlin_proto::control::{Failure, FailureKind, Limits, Reply, RootUse, RunRow, RunSpec, VolumeUse};
+use dunlin_proto::control::{Failure, FailureKind, Labels, Limits, Reply, RootUse, RunRow, RunSpec, VolumeUse};
 use dunlin_proto::frame;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Starter};
 use dunlin_proto::problem::Problem;
 use dunlin_proto::register::{Restart, Service};
-use dunlin_runs::locator::Place;
-use dunlin_runs::signals::{self, Sent};
-use rustix::process::Signal;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How long a program that is replaced may take to end, as with `dunlin stop`.
-pub const GRACE: Duration = Duration::from_secs(10);
-const KILLED_WITHIN: Duration = Duration::from_secs(30);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Longer than the longest back-off.
 const RESTARTED_WITHIN: Duration = Duration::from_secs(90);
 
@@ -38,7 +33,7 @@ pub fn restart(
     node: &Arc<Node>,
     user: &Starter,
     word: &str,
-    (grace, is_fresh): (Duration, bool),
+    (grace, is_fresh): (Option<Duration>, bool),
     stream: &UnixStream,
 ) -> Result<Pid, Failure> {
     let caller = Caller::user(user.uid);
@@ -48,14 +43,48 @@ pub fn restart(
         return start_afresh(node, user, program, (launch, grace), stream);
     }
     if let Some((name, service)) = &program.service {
+        startable::check_service(node, &program, (name, service)).map_err(untouched(&program))?;
         // Its warden then takes even the exit code 0 for a failure, and makes no pause.
         node.runs.catalog.interrupt(program.running().cloned());
-        end(node, caller, program.running(), grace, stream)?;
+        // The warden itself ends what is left of a start whose first process has ended.
+        if program.is_running {
+            stopping::end(node, caller, &program, grace, stream)?;
+        }
         return await_successor(node, name, service, program.running());
     }
     let (launch, place) = next_launch(node, user, &program, stream)?;
-    end(node, caller, program.running(), grace, stream)?;
+    check_successor(node, &program, &launch, place).map_err(untouched(&program))?;
+    stopping::end(node, caller, &program, grace, stream)?;
     start_detached(node, launch, place)
+}
+
+/// Fails unless a program can be ended, and this launch can start on the node `place` afterwards.
+fn check_successor(node: &Node, program: &Program, launch: &Launch, place: Slot) -> Result<(), Failure> {
+    stopping::check_reachable(node, program)?;
+    let apart = Labels {
+        name: None,
+        ..launch.spec.labels.clone()
+    };
+    node.runs.locator.accept(&apart)?;
+    if let Some((_, service)) = &program.service {
+        node.policy.supervisor.check_answers(service)?;
+    }
+    if launch.spec.restart.is_some() {
+        Supervisor::check_size(launch)?;
+    }
+    let takes_files = launch.spec.takes_files && !node.storage.roots.shares_all();
+    let files = if takes_files { node.slot() } else { place };
+    startable::check(node, launch, (place, files))
+}
+
+/// Adds to the failure of a check that the program has not been stopped.
+fn untouched(program: &Program) -> impl FnOnce(Failure) -> Failure {
+    |mut failure| {
+        if program.is_running {
+            failure.message += &format!("; {} runs on as it was", program.word);
+        }
+        failure
+    }
 }
 
 /// The launch of a service without its container's files. `None` if each of its starts is such a one.
@@ -92,7 +121,7 @@ fn start_afresh(
     node: &Arc<Node>,
     user: &Starter,
     program: Program,
-    (mut launch, grace): (Launch, Duration),
+    (mut launch, grace): (Launch, Option<Duration>),
     stream: &UnixStream,
 ) -> Result<Pid, Failure> {
     let (containers, new) = (&node.policy.containers, ContainerId(dunlin_sys::random()));
@@ -100,7 +129,7 @@ fn start_afresh(
         return Err(start_failure(&std::io::ErrorKind::InvalidData.into()));
     };
     let old = std::mem::replace(id, new).directory();
-    check_place(node, node.slot())?;
+    node.policy.launcher.check_open()?;
     containers.obtain(image)?;
     containers.make(&mut launch.spec, user)?;
     let (container, user) = (None, user.clone());
@@ -137,7 +166,7 @@ fn await_successor(node: &Node, name: &str, service: &Service, last: Option<&Run
             Some(Fate::Runs(_) | Fate::Over(_) | Fate::Unstarted | Fate::Unstartable) | None => None,
         })
     };
-    let found = timers::retry(RESTARTED_WITHIN, 2 * LOOK_EVERY, look, |it| matches!(it, Ok(None)))?;
+    let found = timers::retry(RESTARTED_WITHIN, LOOK_EVERY, look, |it| matches!(it, Ok(None)))?;
     let (message, hint) = (
         format!("{name} has not started yet"),
         "`dunlin status` tells what it waits for",
@@ -172,6 +201,7 @@ fn next_launch(node: &Node, user: &Starter, program: &Program, stream: &UnixStre
     let mut spec = node.policy.containers.read(id)?.next_run();
     node.policy.containers.check_binds(&spec)?;
     spec.labels = row.labels.clone();
+    spec.options.stop_seconds = row.stop_seconds;
     let (limits, tasks) = (row.quota.map(|it| it.limits).unwrap_or_default(), None);
     spec.limits = Limits { tasks, ..limits };
     // The description of an old container lacks when its service starts again.
@@ -179,52 +209,11 @@ fn next_launch(node: &Node, user: &Starter, program: &Program, stream: &UnixStre
     let table = node.tasks.peers.members.table();
     let owner = table.register.volumes.get(&id.directory()).map(|it| it.owner);
     let place = owner.filter(|it| is_open(&table, *it)).unwrap_or(node.slot());
-    check_place(node, place)?;
     let (starter, bounds) = (
         user.clone(),
         bounds::of_caller(stream, user.uid).map_err(|e| bounds::unreadable(&e))?,
     );
     Ok((Launch { starter, bounds, spec }, place))
-}
-
-fn check_place(node: &Node, place: Slot) -> Result<(), Failure> {
-    // No drained node is chosen among the others.
-    match place == node.slot() {
-        true => node.policy.launcher.check_open(),
-        false => Ok(()),
-    }
-}
-
-/// Sends the stop signal, and SIGKILL after `grace`. Returns when the name of the run is free.
-fn end(node: &Node, caller: Caller, run: Option<&RunRow>, grace: Duration, stream: &UnixStream) -> Result<(), Failure> {
-    let Some(&RunRow { pid, stop_signal, .. }) = run else {
-        return Ok(());
-    };
-    let send = |signal| match signals::send(&node.runs.signals, pid, Sent::bare(signal, caller)) {
-        Err(failure) if failure.kind == FailureKind::NoProcess => Ok(()),
-        sent => sent,
-    };
-    let has_ended = || matches!(node.runs.locator.find(pid), Ok(Place::Ended { .. } | Place::Nowhere));
-    send(stop_signal.unwrap_or(Signal::TERM.as_raw()))?;
-    send(Signal::CONT.as_raw())?;
-    if !timers::wait_until(grace, LOOK_EVERY, has_ended) {
-        let seconds = grace.as_secs();
-        warn(
-            stream,
-            format!("process {pid} has not ended within {seconds} s, and is killed").into(),
-        );
-        send(Signal::KILL.as_raw())?;
-        if !timers::wait_until(KILLED_WITHIN, LOOK_EVERY, has_ended) {
-            let message = format!("process {pid} has got SIGKILL, and has not ended");
-            return Err(failure(
-                FailureKind::Other,
-                message,
-                Some("it may wait for a disk or a node"),
-            ));
-        }
-    }
-    timers::wait_until(GRACE, LOOK_EVERY, || !node.runs.locator.labels().contains_key(&pid));
-    Ok(())
 }
 
 /// A start on another node tells its result only to the connection. So this one gets a connection of its own.
@@ -313,23 +302,31 @@ impl Predecessor {
         self,
         node: &Arc<Node>,
         launch: Launch,
-        (place, grace): (Slot, Duration),
+        (place, grace): (Slot, Option<Duration>),
         stream: &UnixStream,
     ) -> Result<Pid, Failure> {
         let (caller, containers) = (Caller::user(self.user.uid), &node.policy.containers);
-        check_place(node, place)?;
+        check_successor(node, &self.program, &launch, place).map_err(untouched(&self.program))?;
         let successor = match launch.spec.container {
             Some(Container::New { id, .. }) if launch.spec.options.root == RootUse::Kept => Some(id),
             Some(Container::New { .. } | Container::Of(_)) | None => None,
         };
         let attempt = || {
-            let mut running = self.program.running().cloned();
-            if let Some((name, _)) = &self.program.service {
-                // It may have started again since it was found.
-                let pid = node.policy.supervisor.remove(name, caller)?;
-                running = pid.and_then(|pid| Program::search(node, caller, &pid.to_string()).running().cloned());
+            let removed = match &self.program.service {
+                Some((name, _)) => node
+                    .policy
+                    .supervisor
+                    .remove(name, caller)?
+                    .map(|service| (name, service)),
+                None => None,
+            };
+            if let Some((name, service)) = removed {
+                // If the service is entered again, its warden must not take the exit code 0 for its own.
+                node.runs.catalog.interrupt(self.program.running().cloned());
+                stopping::end_service(node, caller, (name, &service), grace, stream)?;
+            } else {
+                stopping::end(node, caller, &self.program, grace, stream)?;
             }
-            end(node, caller, running.as_ref(), grace, stream)?;
             let left = self
                 .container
                 .map(|old| containers.pass_data(old, successor))
@@ -365,6 +362,8 @@ impl Predecessor {
             Some((name, _)) if table.register.services.contains_key(name) => return failure,
             Some((name, service)) => node.policy.supervisor.reinstate(name, service),
             None if !self.program.is_running || now.is_running => return failure,
+            // No start may meet a process of the last one.
+            None if !now.processes(node).is_ok_and(|left| left.is_empty()) => return failure,
             None => next_launch(node, &self.user, &self.program, stream)
                 .and_then(|(launch, place)| start_detached(node, launch, place))
                 .map(drop),

@@ -122,8 +122,17 @@ impl Supervisor {
         let each = missed.into_iter().zip(fates);
         let known = Vec::from_iter(each.filter_map(|(mut it, fate)| Some((self.settle(&mut it, fate?, &table)?, it))));
         let decided = verdicts(&table, known.iter().map(|(fate, it)| (it.service, fate)));
+        // A start waits until the last one has no process left. A service that is done may leave a daemon.
+        let is_followed = |verdict: &Verdict| matches!(verdict, Verdict::Start(_) | Verdict::Replace(Some(_)));
+        let followed = known.iter().zip(&decided).filter(|(_, verdict)| is_followed(verdict));
+        let cleared = self.cleared(&Vec::from_iter(
+            followed.map(|((fate, missed), _)| (missed.service, fate)),
+        ))?;
         let (mut successors, mut due, holders) = (Vec::new(), Vec::new(), OnceCell::new());
         for ((_, it), verdict) in known.into_iter().zip(decided) {
+            if is_followed(&verdict) && !cleared.contains(&it.service.instance) {
+                continue;
+            }
             match verdict {
                 Verdict::Wait => {}
                 Verdict::Replace(mut next) => {

@@ -7,6 +7,7 @@ use dunlin_peers::failure::failure;
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::{Failure, FailureKind, Labels};
 use dunlin_proto::ids::Pid;
+use dunlin_proto::tags::RunTag;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -32,6 +33,7 @@ impl Locator {
             .iter()
             .filter_map(|pid| Some((*pid, self.runs.of(*pid)?)));
         for (pid, run) in runs.filter(|(_, run)| self.catalog.get(run.id()).is_none()) {
+            self.tasks.nest.tag_run(pid, RunTag::Run(run.id()))?;
             let name = self.tasks.proc.program(pid)?.map(|program| program.name.into_bytes());
             self.catalog.add(
                 &self.catalog.new_row(&run, pid, name.as_slice(), Labels::default()),

@@ -156,6 +156,9 @@ impl Surrogates {
         lineage
             .founder
             .map_or(Ok(()), |founder| self.nest.set_founder(lineage.sid, founder))?;
+        if let Some(tag) = lineage.tag {
+            self.nest.import_tag(lineage.sid, tag)?;
+        }
         if lineage.has_terminal() && ProcDir::process(host).stat()?.tty_nr == 0 {
             return Err(io::Error::other(format!(
                 "process {} would lose its controlling terminal: its entry was made when its session had none here",

@@ -146,6 +146,23 @@ impl Server {
                 self.founders.set(session, founder);
                 Answer::Done.into()
             }
+            Request::TagRun(first, tag) => {
+                self.tags.name(first, tag);
+                Answer::Done.into()
+            }
+            Request::ExportTag(session) => Answer::Tag(self.tags.export(session)).into(),
+            Request::ImportTag(session, tag) => {
+                self.tags.import(session, tag);
+                Answer::Done.into()
+            }
+            Request::BarForks(tags) => {
+                self.tags.bar_forks(&tags);
+                Answer::Done.into()
+            }
+            Request::Tagged(tags, from) => match self.tags.list(&tags, from) {
+                Ok(page) => Answer::Tagged(page).into(),
+                Err(e) => failed("listing the processes of runs", &e).into(),
+            },
             Request::Leaving(pids) => {
                 pids.into_iter().for_each(|pid| self.surrogates.movers.add(pid));
                 Answer::Done.into()
