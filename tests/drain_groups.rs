@@ -1,7 +1,9 @@
 //! A drain moves a run in one piece or leaves it untouched, tells its plan beforehand, and keeps to its time.
 
+mod shutdown;
+
 use crate::support::agent::{Agent, STICK};
-use crate::support::commands::{events, must, shut_down, start};
+use crate::support::commands::{events, must, start};
 use crate::support::{Workshop, until, until_it_says};
 use dunlin_lab::{Lab, Options};
 use serde_json::Value;
@@ -47,15 +49,6 @@ fn a_run_stays_untouched_while_one_of_its_processes_cannot_leave() {
     let nodes = BTreeSet::from_iter(rows.iter().filter(|it| it.pid != other).map(|it| &it.node));
     assert!(rows.len() == 4 && nodes.len() == 1, "{rows:?}");
     assert!(moves.len() == 2 && moves[1].contains("with 2 more"), "{moves:?}");
-}
-
-#[test]
-fn a_shutdown_saves_the_processes_of_a_run_that_can_leave() {
-    let (lab, workshop) = (Lab::up("part-saved", &Options::default()), Workshop::new("part-saved"));
-    run_of_three(&lab, &workshop).ask(STICK);
-    shut_down(&lab, "n1");
-    let listed = must(&lab, &["--node", "n2", "ps"]);
-    assert!(listed.contains("sleep 601") && listed.contains("sleep 602"), "{listed}");
 }
 
 #[test]

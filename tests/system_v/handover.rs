@@ -124,6 +124,7 @@ fn no_call_is_lost_or_made_twice_and_no_key_is_missed() {
 fn a_node_fetches_its_objects_after_a_shutdown_and_opens_without_those_of_a_dead_custodian() {
     let (lab, _workshop, mut agent) = maker("ipc-shutdown");
     let state = agent.ask(STATE);
+    lab.move_process(agent.pid, "n3");
     shut_down(&lab, "n1");
     is(&mut agent, STATE, &state);
     must(&lab, &["lab", "on", "n1"]);

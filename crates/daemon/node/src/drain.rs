@@ -3,6 +3,7 @@
 //! It moves the [`programs`], with a [`recall`] of those that share objects with them. All else leaves by the
 //! [`evacuation`] of the subsystems, which it knows only as [`Subsystem`]s. Then it reports what is [`remaining`], and
 //! the [`dependencies`] of other nodes' processes. The [`mark`] keeps the node closed. A dry run only tells the [`plan`].
+//! A [`shutdown`] drains too.
 
 mod dependencies;
 mod destinations;
@@ -13,6 +14,7 @@ mod programs;
 mod recall;
 mod remaining;
 mod services;
+mod shutdown;
 
 use crate::balance::{Balance, MoveTerms};
 use dunlin_moves::MovesSubsystem;
@@ -33,10 +35,6 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-/// The default of `drain_seconds`.
-const SHUTDOWN_WITHIN: Duration = Duration::from_secs(60);
-/// The time limit for handing over memory after a shutdown has ended the last program.
-const MEMORY_WITHIN: Duration = Duration::from_secs(10);
 /// The phases for a node without programs.
 const WITHOUT_PROGRAMS: [Phase; 3] = [Phase::Objects, Phase::Memory, Phase::Roles];
 
@@ -128,26 +126,6 @@ impl Drain {
         ended.unwrap_or_else(|| self.out_of_time(&stuck))
     }
 
-    /// The same for a closed node that shuts down. It leaves no mark. Returns no obstacles if the time is over; a move
-    /// that is under way then goes on.
-    pub fn on_shutdown(self: &Arc<Self>) -> Vec<Obstacle> {
-        self.moves.preflight.volumes.hurry();
-        let seconds = self.tasks.config.drain_seconds;
-        let within = seconds.map_or(SHUTDOWN_WITHIN, |seconds| Duration::from_secs(seconds.into()));
-        let scope = Scope {
-            terms: MoveTerms::default(),
-            leaves_files: true,
-            deadline: Some(Instant::now() + within),
-            is_shutdown: true,
-        };
-        match self.run_until_deadline(scope, &Arc::default(), &mut log_progress) {
-            Some(Ok(obstacles)) => return obstacles,
-            Some(Err(why)) => tracing::warn!(why = why.message, "this node is not drained"),
-            None => tracing::warn!("this node is not drained within {within:?}"),
-        }
-        Vec::new()
-    }
-
     /// `None` if the deadline comes first. The drain then ends after its present step.
     fn run_until_deadline(
         self: &Arc<Self>,
@@ -185,12 +163,6 @@ impl Drain {
         );
         let late = obstacle(Pid(0), "drain", format!("of {name}"), why, "drain the node again");
         Ok([self.staying(stuck, true)?, vec![late]].concat())
-    }
-
-    /// Hands over what is left after a shutdown has ended the programs that stayed.
-    pub fn finish_shutdown(&self) -> Result<(), Failure> {
-        let deadline = Some(Instant::now() + MEMORY_WITHIN);
-        self.evacuate(&WITHOUT_PROGRAMS, deadline, &mut log_progress).map(drop)
     }
 
     fn run(&self, scope: Scope, stuck: &Stuck, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {

@@ -47,7 +47,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -92,7 +91,6 @@ pub struct Volumes {
     watched: Mutex<BTreeMap<VolumeId, Instant>>,
     /// Held while the changes of volumes are taken and sent, which keeps their order.
     sending: Mutex<()>,
-    is_hurried: AtomicBool,
 }
 
 fn failed(error: io::Error) -> Failure {
@@ -115,7 +113,6 @@ impl Volumes {
             returns: Default::default(),
             watched: Mutex::default(),
             sending: Mutex::default(),
-            is_hurried: AtomicBool::new(false),
         })
     }
 

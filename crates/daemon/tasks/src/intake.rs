@@ -1,8 +1,9 @@
 //! [`Intake`] tells whether programs may start on this node, or move to it.
 
 use dunlin_sys::mutex::IgnorePoison;
-use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{OnceLock, RwLock};
+use std::time::Instant;
 
 type Condition = Box<dyn Fn() -> bool + Send + Sync>;
 
@@ -13,6 +14,7 @@ pub struct Intake {
     /// How many calls of [`Intake::admit_during`] are under way.
     admissions: AtomicUsize,
     conditions: RwLock<Vec<Condition>>,
+    shutdown_deadline: OnceLock<Instant>,
 }
 
 impl Intake {
@@ -29,6 +31,21 @@ impl Intake {
     /// Whether a drain or a shutdown keeps the node closed.
     pub fn is_drained(&self) -> bool {
         self.is_drained.load(Ordering::Relaxed)
+    }
+
+    /// The node shuts down, and ends the programs that have not left by this time.
+    pub fn begin_shutdown(&self, deadline: Instant) {
+        self.shutdown_deadline.get_or_init(|| deadline);
+    }
+
+    /// Whether the node shuts down.
+    pub fn shuts_down(&self) -> bool {
+        self.shutdown_deadline.get().is_some()
+    }
+
+    /// Whether it does, and the time for moves is over.
+    pub fn ends_programs(&self) -> bool {
+        self.shutdown_deadline.get().is_some_and(|at| *at <= Instant::now())
     }
 
     /// Whether the node is closed for any reason.

@@ -11,6 +11,7 @@ use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::events::{Program, What};
 use dunlin_peers::failure::failure;
 use dunlin_process::error::CaptureError;
+use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{
     Failure, FailureKind, MoveMode, MovePhase, MoveProgress, MoveReport, Quantiles, Step, Waits,
 };
@@ -149,8 +150,10 @@ impl<'a> Progress<'a> {
             let volumes = &context.mover.preflight.volumes;
             volumes.await_copies(&mut self.history.copies, request.pid, tell);
         }
+        self.check_shutdown(context, prepared)?;
         let extent = are_running.then(|| Extent::of(&processes, request.mode != MoveMode::Demand));
         let left = prepared.send_ahead(context, self.reporter)?;
+        self.check_shutdown(context, prepared)?;
         self.extent = extent.filter(|_| !request.verify && request.mode != MoveMode::Precopy);
         let Some(extent) = extent.filter(|_| request.max_pause_ms.is_some()) else {
             return Ok(());
@@ -158,6 +161,34 @@ impl<'a> Progress<'a> {
         let left = left.filter(|_| !prepared.process_set.examined().any(|source| source.reads_directly()));
         let checked = context.mover.check_pause(request, (&processes, &extent), left, false);
         checked.map_err(CaptureError::Obstacles)
+    }
+
+    /// Fails if a shutdown would move these processes too late, or without a volume.
+    fn check_shutdown(&self, context: &Context, prepared: &PreparedMove) -> Result<(), CaptureError> {
+        let intake = &context.mover.tasks.intake;
+        let set = &prepared.process_set;
+        if !intake.shuts_down() || !matches!(set.asker, Asker::Drain { .. }) {
+            return Ok(());
+        }
+        let refuse = |kind, object: &str, why: &str| {
+            let hint = "give `dunlin drain` before a shutdown";
+            let refusal = obstacle(context.request.pid, kind, object, why, hint);
+            Err(CaptureError::Obstacles(vec![refusal]))
+        };
+        if intake.ends_programs() {
+            return refuse("drain", "of the shutdown", "its time is over");
+        }
+        let members = Vec::from_iter(set.members.iter().map(|(pid, _)| *pid));
+        let open = set.plans().flat_map(|plan| plan.image.volumes()).collect();
+        match context
+            .mover
+            .preflight
+            .volumes
+            .lagging(&self.history.copies, &members, open)
+        {
+            Some(path) => refuse("volume", &path, "it cannot go ahead of the program"),
+            None => Ok(()),
+        }
     }
 
     /// Asks the destination how many pages have come, and reports that. If the destination has been silent for

@@ -7,15 +7,18 @@
 use super::place::{StateDir, listen};
 use super::{Daemon, DaemonError, Network, Node, io_error};
 use dunlin_nest::cgroup;
+use dunlin_nest::tasks::is_zombie;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::What;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_proto::tags::RunTag;
+use dunlin_runs::ending::{Ending, Plan, Step, in_words};
+use dunlin_runs::locator::Place;
 use dunlin_tasks::processes::{program, programs};
 use dunlin_tasks::surrogates::registry::HiddenKind;
 use rustix::process::Signal;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -23,13 +26,15 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long processes may take to end after SIGKILL.
+const KILLED_WITHIN: Duration = Duration::from_secs(10);
 /// How long the last output of the programs may take to reach their logs.
 const READ_WITHIN: Duration = Duration::from_secs(1);
 /// How long other nodes may take to collect the exit statuses of the last programs.
 const REAPED_WITHIN: Duration = Duration::from_secs(2);
 
-/// Sends the programs away. Those that stay get their stop signal, and the nest is killed once they have ended or `grace` is over.
-/// The node is not marked as drained. No other daemon may be running.
+/// Sends the programs away. Those that stay are stopped, with their own stop timeouts but at least `grace`. The nest is then
+/// killed. The node is not marked as drained. No other daemon may be running.
 pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError> {
     let Some(group) = living_nest(&config) else {
         return Ok(());
@@ -47,7 +52,11 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
         Vec::new()
     };
     announce_ends(node, &staying).map_err(io_error("ending the programs"))?;
-    if end_programs(node, grace).map_err(io_error("ending the programs"))? && has_network {
+    let have_ended = end_programs(node, grace).map_err(io_error("ending the programs"))?;
+    if has_network {
+        node.drain.await_followers();
+    }
+    if have_ended && has_network {
         // The others find out by themselves that this node is gone.
         if let Err(why) = node
             .drain
@@ -82,18 +91,6 @@ fn stop_signal(node: &Node, pid: Pid) -> Option<i32> {
     node.runs.catalog.bound(pid)?.stop_signal
 }
 
-/// Whether one of these processes is an ancestor of another. All are PIDs on the machine.
-fn is_below(ancestors: &[i32], host: i32) -> bool {
-    let parent = |host: &i32| {
-        ProcDir::process(*host)
-            .status()
-            .ok()
-            .map(|it| it.ppid)
-            .filter(|it| *it > 0)
-    };
-    !ancestors.is_empty() && std::iter::successors(parent(&host), parent).any(|it| ancestors.contains(&it))
-}
-
 /// The control group of the nest, if it has processes.
 fn living_nest(config: &NodeConfig) -> Option<PathBuf> {
     let mountinfo = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
@@ -102,46 +99,32 @@ fn living_nest(config: &NodeConfig) -> Option<PathBuf> {
     (!processes.is_empty()).then_some(group)
 }
 
-/// Returns whether all have ended.
+/// Returns whether all have ended, and nothing needs their memory.
 fn end_programs(node: &Node, grace: Duration) -> io::Result<bool> {
-    let deadline = Instant::now() + grace;
-    // What a program starts in order to end gets no signal. A blank gets one when it has become a program.
-    let mut untold: BTreeSet<Pid> = node.tasks.proc.pids()?.into_iter().collect();
-    loop {
-        let running = running(node)?;
-        let host = |pid: &Pid| node.tasks.nest.host_pid(*pid).ok().flatten();
-        // A program with a stop signal ends its workers itself. SIGTERM would cut their work short.
-        let leaders = Vec::from_iter(
-            running
-                .iter()
-                .filter(|pid| stop_signal(node, **pid).is_some())
-                .filter_map(host),
-        );
-        for pid in &running {
-            if !untold.contains(pid) || host(pid).is_some_and(|host| is_below(&leaders, host)) {
-                continue;
-            }
-            untold.remove(pid);
-            let signal = stop_signal(node, *pid).unwrap_or(Signal::TERM.as_raw());
-            if let Some(process) = node.tasks.nest.pidfd(*pid)? {
-                // It fails only if the process has ended. A stopped one handles a signal only after SIGCONT.
-                let _ = [signal, Signal::CONT.as_raw()].map(|it| dunlin_sys::pidfd::send(&process, it, None));
-            }
+    let began = Instant::now();
+    let (whole, longest) = runs_to_end(node, grace)?;
+    let end_runs = || {
+        if let Err(why) = node
+            .runs
+            .endings
+            .end(&whole, &mut |warning| tracing::warn!("{warning}"))
+        {
+            tracing::warn!(why = why.message, "a run may not have ended whole");
         }
-        // A keeper has pages without which a program on another node would end.
-        let keepers = node.tasks.hidden.all(HiddenKind::Keeper, Duration::ZERO);
-        if running.is_empty() && keepers.is_empty() {
-            break;
-        }
-        if Instant::now() >= deadline {
-            tracing::warn!(
-                ?running,
-                ?keepers,
-                "these have not ended within {grace:?}, and are killed"
-            );
-            return Ok(false);
-        }
+    };
+    std::thread::scope(|scope| {
+        std::thread::Builder::new().spawn_scoped(scope, end_runs)?;
+        end_guests(node, &whole, longest)
+    })?;
+    // A keeper has pages without which a program on another node would end.
+    let keepers = || node.tasks.hidden.all(HiddenKind::Keeper, Duration::ZERO);
+    while !keepers().is_empty() && began.elapsed() < grace {
         std::thread::sleep(LOOK_EVERY);
+    }
+    let running = running(node)?;
+    if !running.is_empty() || !keepers().is_empty() {
+        tracing::warn!(?running, keepers = ?keepers(), "these have not ended, and are killed with the nest");
+        return Ok(false);
     }
     let deadline = Instant::now() + REAPED_WITHIN;
     while !programs(&node.tasks.proc, &node.tasks.hidden)?.is_empty() && Instant::now() < deadline {
@@ -151,22 +134,68 @@ fn end_programs(node: &Node, grace: Duration) -> io::Result<bool> {
     Ok(true)
 }
 
+/// The runs that have processes here, unless their first process lives on another node. Also returns the longest stop timeout
+/// of all that have processes here.
+fn runs_to_end(node: &Node, grace: Duration) -> io::Result<(Vec<Ending>, Duration)> {
+    let mut rows = node.runs.catalog.rows();
+    rows.sort_by_key(|row| row.started_ms);
+    let known = BTreeMap::from_iter(rows.iter().map(|row| (RunTag::of(row), node.runs.endings.of(row))));
+    let census = node.runs.endings.census_here(&Vec::from_iter(known.keys().copied()))?;
+    let mut runs = Vec::from_iter(known.into_values());
+    runs.retain(|run| census.living(run.tag).next().is_some());
+    for run in &mut runs {
+        run.timeout = run.timeout.max(grace);
+    }
+    let longest = runs.iter().map(|run| run.timeout).max().unwrap_or(grace);
+    // A first process that cannot be found may well run.
+    let may_be_elsewhere = |pid| matches!(node.runs.locator.find(pid), Ok(Place::At(_)) | Err(_));
+    runs.retain(|run| !run.first.is_some_and(may_be_elsewhere));
+    Ok((runs, longest))
+}
+
+/// Ends the processes here that belong to none of these runs. Their own runs go on elsewhere.
+fn end_guests(node: &Node, whole: &[Ending], timeout: Duration) -> io::Result<()> {
+    let tags = Vec::from_iter(whole.iter().map(|run| run.tag));
+    let mut plan = Plan::new(None, None, timeout);
+    let began = Instant::now();
+    loop {
+        // In this order: a new process of those runs must not be taken for a guest.
+        let mut guests = BTreeSet::from_iter(running(node)?);
+        let census = node.runs.endings.census_here(&tags)?;
+        for (pid, _) in tags.iter().flat_map(|tag| census.living(*tag)) {
+            guests.remove(&pid);
+        }
+        // A blank is a guest when it has become a program.
+        if guests.is_empty() && node.tasks.hidden.arriving().is_empty() {
+            return Ok(());
+        }
+        if began.elapsed() > timeout + KILLED_WITHIN {
+            tracing::warn!("SIGKILL has not ended {}", in_words(&guests));
+            return Ok(());
+        }
+        let signals = match plan.step(began.elapsed(), &guests) {
+            Step::Ask(signals) => signals,
+            Step::Kill => guests.iter().map(|pid| (*pid, Signal::KILL.as_raw())).collect(),
+        };
+        for (pid, signal) in signals {
+            if let Some(process) = node.tasks.nest.pidfd(pid)? {
+                // It fails only if the process has ended. A stopped one handles a signal only after SIGCONT.
+                let _ = [signal, Signal::CONT.as_raw()].map(|signal| dunlin_sys::pidfd::send(&process, signal, None));
+            }
+        }
+        std::thread::sleep(LOOK_EVERY);
+    }
+}
+
 /// The programs that have not ended, also those that wait for a lease: it may come back.
 fn running(node: &Node) -> io::Result<Vec<Pid>> {
     let mut running = Vec::new();
     for pid in programs(&node.tasks.proc, &node.tasks.hidden)? {
-        if node.tasks.nest.host_pid(pid)?.is_some_and(|host| !has_exited(host)) {
+        if node.tasks.nest.host_pid(pid)?.is_some_and(|host| !is_zombie(host)) {
             running.push(pid);
         }
     }
     Ok(running)
-}
-
-/// Whether only a zombie is left. The first thread of a process is a zombie as soon as it alone has ended.
-fn has_exited(host: i32) -> bool {
-    let process = ProcDir::process(host);
-    let is_zombie = process.status().map_or(true, |status| status.state == 'Z');
-    is_zombie && process.threads().unwrap_or_default().len() <= 1
 }
 
 /// Replaces this process by one that kills the nest. A thread of the daemon that saw a surrogate die would have its

@@ -134,16 +134,16 @@ impl Drain {
     /// Why a group is to stay, although it might be able to move.
     pub(super) fn kept(&self, group: &Group, scope: Scope, recorded: &[u64]) -> Vec<Obstacle> {
         let mut all = group.members.iter();
-        Vec::from_iter(all.find_map(|(pid, _)| self.keeps(*pid, group.heads.contains(pid), scope, recorded)))
+        Vec::from_iter(all.find_map(|(pid, _)| self.keeps(*pid, scope, recorded)))
     }
 
-    /// The same for one process. Only a process that leads its move is known to have its volumes.
-    fn keeps(&self, pid: Pid, leads: bool, scope: Scope, recorded: &[u64]) -> Option<Obstacle> {
+    /// The same for one process.
+    fn keeps(&self, pid: Pid, scope: Scope, recorded: &[u64]) -> Option<Obstacle> {
         let written = &self.moves.written;
-        self.balance.wish_of(pid).or_else(|| match scope.is_shutdown {
-            true => leads.then(|| written.loses_files(pid))?,
-            false => (!scope.leaves_files).then(|| written.files_left(pid, recorded))?,
-        })
+        self.balance
+            .wish_of(pid)
+            .or_else(|| scope.is_shutdown.then(|| self.tied_to_objects(pid))?)
+            .or_else(|| (!scope.leaves_files).then(|| written.files_left(pid, recorded))?)
     }
 
     /// Adds an obstacle for each of these runs that stays only because of another.
@@ -232,9 +232,7 @@ impl Sender<'_> {
             let kept = drain.kept(group, scope, &self.recorded);
             let is_kept = !kept.is_empty();
             let has_left = !self.is_settled(&members, |_| true) && self.attempt(&members, Some(group), kept, tell);
-            // A shutdown would end the whole group, so it saves what it can.
-            if !has_left && members.len() > 1 && (scope.is_shutdown || !is_kept && drain.can_go_in_parts(group, scope))
-            {
+            if !has_left && members.len() > 1 && !is_kept && drain.can_go_in_parts(group, scope) {
                 pieces.extend(members);
             }
         }
@@ -242,7 +240,7 @@ impl Sender<'_> {
         pieces.sort_by_cached_key(|pid| Reverse(drain.balance.depth(*pid)));
         for pid in pieces.into_iter().take_while(|_| !scope.is_late()) {
             if drain.balance.is_here(pid).map_err(nest_failure)? && !self.is_settled(&[pid], |it| it == pid) {
-                let kept = drain.keeps(pid, true, scope, &self.recorded);
+                let kept = drain.keeps(pid, scope, &self.recorded);
                 self.attempt(&[pid], None, Vec::from_iter(kept), tell);
             }
         }

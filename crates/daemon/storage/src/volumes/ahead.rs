@@ -11,7 +11,6 @@ use dunlin_sys::PAGE_BYTES;
 use dunlin_sys::mutex::lock;
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// How long a move waits for its volumes. Its destination waits twice as long for the freeze.
@@ -56,20 +55,31 @@ impl Volumes {
     pub fn large_plain(&self, members: &[Pid]) -> Vec<VolumeId> {
         self.leaving_with(members)
             .filter(|id| self.roots.is_plain(*id))
-            .filter(|id| !self.is_hurried.load(Ordering::Relaxed) && self.measure(*id) > LARGE_BYTES)
+            .filter(|id| self.measure(*id) > LARGE_BYTES)
             .collect()
     }
 
-    /// From now on, no move waits for a volume. A shutdown would end the programs that are still here at its deadline.
-    pub fn hurry(&self) {
-        self.is_hurried.store(true, Ordering::Relaxed);
+    /// The path of a volume of this node that these processes would leave behind, or would wait long for. `open` has the
+    /// volumes of their files.
+    pub fn lagging(&self, copies: &CopiesAhead, members: &[Pid], mut open: BTreeSet<VolumeId>) -> Option<String> {
+        open.extend(members.iter().flat_map(|pid| self.following(*pid)));
+        open.retain(|id| self.owner(*id) == Some(self.tasks.peers.own()));
+        let is_close = |id: VolumeId| match copies.all.iter().any(|(led, _)| *led == id) {
+            // A copy that has failed ends the wait for it, too.
+            true => self.status(id).is_ok_and(|status| status.sending.is_some()),
+            false => self.measure(id) <= LARGE_BYTES,
+        };
+        let lagging = open
+            .into_iter()
+            .find(|id| !self.leaves_with(*id, members) || !is_close(*id))?;
+        self.find(lagging).ok().map(|(path, _)| path)
     }
 
     /// Begins to copy the volumes of this node that will follow these processes.
     pub fn copy_ahead(&self, copies: &mut CopiesAhead, members: &[Pid], to: Slot) {
         for id in self.leaving_with(members) {
             let is_new = copies.all.iter().all(|it| it.0 != id);
-            if is_new && !self.is_hurried.load(Ordering::Relaxed) {
+            if is_new {
                 match self.lead(id, to) {
                     Ok(link) => copies.all.push((id, link)),
                     Err(error) => tracing::info!(%error, "a volume is copied after the move"),
@@ -84,7 +94,7 @@ impl Volumes {
         for (id, link) in &copies.all {
             let (mut most, mut last) = (0, (Instant::now(), 0u64));
             while Instant::now() < deadline
-                && !self.is_hurried.load(Ordering::Relaxed)
+                && !self.tasks.intake.ends_programs()
                 && let Ok((Fulfilled::Number(left), _)) = link.ask(&Order::Volume(*id, VolumeOrder::AwaitLead), None)
             {
                 let (then, before) = std::mem::replace(&mut last, (Instant::now(), left));

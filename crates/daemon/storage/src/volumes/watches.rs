@@ -68,6 +68,11 @@ impl Volumes {
             if users.len() < 2 {
                 continue;
             }
+            // In a shutdown, no program leaves before its volume. So those of one volume leave together, or stay.
+            if self.tasks.intake.shuts_down() {
+                pairs.extend(users.iter().map(|user| [users[0], *user]));
+                continue;
+            }
             // A watch of the plain directory shows only its disk.
             let disk = self.roots.volume(id).map_or(view, |it| it.below.0);
             for (&(_, host), &run) in runs.iter().filter(|it| users.contains(it.1)) {
