@@ -10,7 +10,7 @@
 int main(int argc, char **argv) {
     static char events[1 << 16];
     int group = fanotify_init(FAN_UNLIMITED_QUEUE | FAN_CLOEXEC | FAN_NONBLOCK | FAN_REPORT_DFID_NAME, 0), status;
-    int changes = FAN_CREATE | FAN_MOVED_TO | FAN_CLOSE_WRITE | FAN_ONDIR;
+    int changes = FAN_CREATE | FAN_DELETE | FAN_MOVE | FAN_ATTRIB | FAN_CLOSE_WRITE | FAN_ONDIR;
     if (argc < 3 || fanotify_mark(group, FAN_MARK_ADD | FAN_MARK_FILESYSTEM, changes, AT_FDCWD, argv[1]))
         return perror("fanotify"), 1;
     pid_t child = fork();

@@ -5,6 +5,7 @@ mod caches;
 mod datagrams;
 mod deaths;
 mod devices;
+mod directories;
 mod fifos;
 mod holders;
 mod identities;

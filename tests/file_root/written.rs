@@ -9,12 +9,12 @@ use dunlin_lab::harness::binary_under_test;
 use dunlin_proto::ids::Pid;
 use std::process::Command;
 
-fn sh(lab: &Lab, node: &str, script: &str) -> String {
+pub(super) fn sh(lab: &Lab, node: &str, script: &str) -> String {
     lab.node(node).run(&["sh", "-c", script]).wait().stdout
 }
 
 /// A lab in which a drain of n1 or n2 has one destination.
-fn lab(name: &str) -> Apart {
+pub(super) fn lab(name: &str) -> Apart {
     let it = Apart::new(name);
     must(&it.lab, &["drain", "n3"]);
     it
@@ -22,7 +22,7 @@ fn lab(name: &str) -> Apart {
 
 /// What a drain says that must be refused.
 #[track_caller]
-fn refusal(lab: &Lab, node: &str) -> String {
+pub(super) fn refusal(lab: &Lab, node: &str) -> String {
     let drained = lab.dunlin(&["drain", node]);
     assert_eq!(drained.status.code(), Some(4), "{drained:?}");
     String::from_utf8_lossy(&drained.stderr).into_owned()

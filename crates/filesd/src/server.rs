@@ -27,6 +27,7 @@ mod positions;
 mod rhythm;
 mod sizes;
 mod table;
+mod traces;
 mod tracking;
 mod turns;
 mod turnstile;
@@ -51,6 +52,7 @@ use dunlin_files::wire::{
 };
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
+use dunlin_proto::traces::RemoteTraces;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::sigwait::SignalFd;
@@ -68,6 +70,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use table::Table;
+use traces::Traces;
 use watches::Watches;
 
 /// How long a client may pause within a frame.
@@ -86,6 +89,8 @@ pub(crate) struct Server {
     /// `None` if no client may cache.
     coherence: Option<Arc<Coherence>>,
     oplocks: Arc<Oplocks>,
+    /// `None` for a volume.
+    traces: Option<Traces>,
     sessions: Mutex<BTreeMap<Slot, Arc<Session>>>,
 }
 
@@ -137,6 +142,7 @@ impl Server {
             offsets: Offsets::new(flag),
             guards: Guards::default(),
             coherence: coherence.ok(),
+            traces: Some(Traces::new(daemon.clone())),
             oplocks: Oplocks::new(daemon),
             sessions: Mutex::default(),
         })
@@ -165,6 +171,11 @@ impl Server {
     /// See [`Order::HasLockouts`](dunlin_files::control::Order::HasLockouts).
     pub fn has_lockouts(&self) -> bool {
         self.oplocks.lockouts.has_any()
+    }
+
+    /// See [`Order::TakeTraces`](dunlin_files::control::Order::TakeTraces).
+    pub fn take_traces(&self) -> Vec<RemoteTraces> {
+        self.traces.as_ref().map(Traces::take).unwrap_or_default()
     }
 
     /// See [`Order::AwaitedFile`](dunlin_files::control::Order::AwaitedFile).
@@ -241,7 +252,9 @@ impl Server {
             }
             if request.number > last.0 {
                 let context = self.context(&session, request.rights.as_ref());
-                let reply: FileReply = context.answer(request.call, request.known).map_err(Errno::raw_os_error);
+                let answer = |call| context.answer(call, request.known);
+                let answer = context.answer_traced(self.traces.as_ref(), request.call, answer);
+                let reply: FileReply = answer.map_err(Errno::raw_os_error);
                 *last = (request.number, frame::encode(&reply)?);
             }
             drop(pass);

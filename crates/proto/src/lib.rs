@@ -22,6 +22,7 @@ pub mod relocation;
 pub mod signals;
 pub mod stream;
 pub mod tags;
+pub mod traces;
 pub mod volumes;
 
 /// The version of the protocol between daemons, sent in every [`peer::Hello`]. Raise it when a message changes;

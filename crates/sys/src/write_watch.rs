@@ -6,7 +6,7 @@ pub use names::{NameChange, NameWatch};
 
 use crate::check;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// A fanotify group that makes nobody wait.
 #[derive(Debug)]
@@ -25,15 +25,30 @@ impl WriteWatch {
 
     /// Watches the files of a directory. A write through a mapping is reported when that ends.
     pub fn add(&self, directory: impl AsFd) -> io::Result<()> {
-        let (group, directory) = (self.0.as_raw_fd(), directory.as_fd().as_raw_fd());
-        let mask = libc::FAN_MODIFY | libc::FAN_CLOSE_WRITE | libc::FAN_EVENT_ON_CHILD;
+        self.mark(directory.as_fd(), libc::FAN_MARK_INODE, libc::FAN_EVENT_ON_CHILD)
+    }
+
+    /// Watches all files of the mount that has this directory. Its file system needs no handles.
+    pub fn add_mount(&self, directory: impl AsFd) -> io::Result<()> {
+        self.mark(directory.as_fd(), libc::FAN_MARK_MOUNT, 0)
+    }
+
+    fn mark(&self, directory: BorrowedFd<'_>, kind: u32, more: u64) -> io::Result<()> {
+        let (group, directory) = (self.0.as_raw_fd(), directory.as_raw_fd());
+        let how = libc::FAN_MARK_ADD | kind;
+        let mask = libc::FAN_MODIFY | libc::FAN_CLOSE_WRITE | more;
         // SAFETY: without a path, the call takes only integers.
-        check(unsafe { libc::fanotify_mark(group, libc::FAN_MARK_ADD, mask, directory, std::ptr::null()) }.into())?;
+        check(unsafe { libc::fanotify_mark(group, how, mask, directory, std::ptr::null()) }.into())?;
         Ok(())
     }
 
     /// Passes on the files that were written before this call. Returns `false` if the kernel has left some out.
     pub fn drain(&self, mut written: impl FnMut(OwnedFd)) -> bool {
+        self.drain_with_writers(|file, _| written(file))
+    }
+
+    /// The same, with the PID of each writer. That is 0 outside the reader's PID namespace.
+    pub fn drain_with_writers(&self, mut written: impl FnMut(OwnedFd, i32)) -> bool {
         let mut event = [0u8; size_of::<libc::fanotify_event_metadata>()];
         let Ok(queued) = rustix::io::ioctl_fionread(&self.0) else {
             return false;
@@ -49,9 +64,15 @@ impl WriteWatch {
             // SAFETY: the kernel has opened this descriptor for the event.
             let file = unsafe { OwnedFd::from_raw_fd(fd) };
             if pid as u32 != std::process::id() {
-                written(file);
+                written(file, pid);
             }
         }
         is_complete
+    }
+}
+
+impl AsFd for WriteWatch {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }

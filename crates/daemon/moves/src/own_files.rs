@@ -1,32 +1,41 @@
 //! The small files of a run, which follow it in a drain. See docs/design/own-files.md.
 //!
-//! Init records what each run writes. The source makes a [`parcel`] of those files that are in the right [`places`], and
-//! its [`sender`] keeps the copies up to date until the freeze. The destination looks for [`conflicts`], and its
-//! [`receiver`] makes the copies. The source remembers which originals it has [`left`], so that the run may replace them.
-//! The [`start_files`] of a service are only compared.
+//! Init records what each run changes, as far as it is told of the [`afar`]. The source makes a [`parcel`] of the runs, and sorts
+//! their [`claims`] by their [`places`] into [`findings`]. A [`comparison`] of their directories, which the destination answers by
+//! [`likeness`], adds the older files. Runs that are [`sharing`] a directory leave together.
+//!
+//! The [`sender`] keeps the copies up to date until the freeze. The destination looks for [`conflicts`], and its [`receiver`] makes
+//! the copies. The source remembers which originals it has [`left`], so that the run may replace them. The [`start_files`] of a
+//! service are only compared.
 
+mod afar;
+mod claims;
+mod comparison;
 mod conflicts;
 mod disk;
+mod findings;
 mod left;
+mod likeness;
 mod messages;
 mod parcel;
 mod places;
 mod receiver;
 mod sender;
+mod sharing;
 mod start_files;
 
 pub(crate) use parcel::Parcel;
-pub(crate) use places::volume_for;
 pub(crate) use receiver::Receiver;
 pub(crate) use sender::Sender;
 
 use crate::{Asker, SharedFiles};
+use comparison::CompareError;
 use dunlin_checkpoint::capture::Source;
-use dunlin_nest::tasks::task;
 use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::{failure, log, unreachable};
 use dunlin_peers::timers::wait_until;
 use dunlin_process::files::KERNEL_TREES;
+use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_runs::catalog::Catalog;
@@ -36,10 +45,12 @@ use dunlin_sys::rights::Rights;
 use dunlin_sys::stall::{Subject, Task};
 use dunlin_tasks::Tasks;
 use left::LeftFiles;
-use messages::{CheckFiles, PlaceFiles, SyncFiles, path_of};
-use places::{Place, Places};
+use messages::{CheckFiles, CompareFiles, PlaceFiles, SyncFiles, path_of};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{DirBuilder, File};
 use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -48,6 +59,8 @@ use std::time::Duration;
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 /// How long the end of an earlier move of a run is waited for.
 const UNDONE_WITHIN: Duration = Duration::from_secs(5);
+/// In `disk_dir`, this has init's journals of what services have written.
+const JOURNALS: &str = "written-files";
 /// A user's file system may lie on the path.
 const TOUCH: Task = Task::within("own files", ANSWER_WITHIN);
 
@@ -100,41 +113,36 @@ impl OwnFiles {
         })
     }
 
-    /// Has init record what runs write, unless it does. Returns the device numbers of the mounts on which it can.
-    pub(crate) fn record(&self) -> Vec<u64> {
+    /// Has init record what runs write, unless it does. Without a record, a drain refuses them all.
+    pub(crate) fn record(&self) {
         if self.roots.shares_all() {
-            return Vec::new();
+            return;
         }
         let config = &self.tasks.config;
-        let except = [
-            &config.shared[..],
-            &[
-                config.state_dir.clone(),
-                config.disk_dir.clone(),
-                dunlin_proto::containers::CONTAINERS.into(),
-            ],
-        ]
-        .concat();
-        let recorded = self.tasks.nest.record_writes(&except);
-        let tell = |error: &io::Error| tracing::warn!(%error, "a drain will have to guess the files of programs");
-        recorded.inspect_err(tell).unwrap_or_default()
+        let own = [
+            config.state_dir.clone(),
+            config.disk_dir.clone(),
+            dunlin_proto::containers::CONTAINERS.into(),
+        ];
+        let except = [&config.shared[..], &own].concat();
+        let path = config.disk_dir.join(JOURNALS);
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        let journals = made.and_then(|()| File::open(&path));
+        let recorded = self
+            .tasks
+            .nest
+            .record_writes(&except, journals.as_ref().ok().map(AsFd::as_fd));
+        log("recording what programs write", recorded);
+        log("opening the journals of what services write", journals.map(drop));
+        self.follow_services();
     }
 
-    /// All processes of the run of this one, by its PID on the machine, if the run has files that would follow.
-    pub(crate) fn tied_to(&self, host: i32) -> Vec<Pid> {
-        let run = task(host).map(|it| it.session).filter(|_| !self.roots.shares_all());
-        let written = run.and_then(|session| {
-            let run = self.tasks.nest.founder_of(session).ok()?.unwrap_or(session);
-            self.tasks.nest.written(run).ok()
-        });
-        let Some(mut written) = written.filter(|it| !it.paths.is_empty()) else {
-            return Vec::new();
-        };
-        let places = Places::new(self.elsewhere(), &[host], None);
-        let follows = |(path, _): &(Vec<u8>, _)| places.of(path_of(path)) == Place::Follows;
-        let is_tied = written.paths.iter().any(follows);
-        written.members.retain(|pid| is_tied && self.is_user_here(*pid));
-        written.members
+    /// Has init store what the services have written up to their ends.
+    pub(crate) fn store_records(&self) {
+        if !self.roots.shares_all() {
+            let stored = self.roots.pass_traces().and_then(|()| self.tasks.nest.store_records());
+            log("storing what the services have written", stored);
+        }
     }
 
     /// Examines the files of some processes, and with `to` their places on that node. It changes nothing on either node.
@@ -147,7 +155,7 @@ impl OwnFiles {
         let Some(parcel) = Parcel::of(self, sources, asker, is_tree) else {
             return Ok(Verdict::default());
         };
-        let mut found = parcel.examine(sources).map_err(not_examined)?;
+        let mut found = parcel.examine(sources, to, None).map_err(not_compared)?;
         if let Some(to) = to.filter(|_| !found.entries.is_empty()) {
             let request = CheckFiles {
                 rights: parcel.rights(),
@@ -206,6 +214,16 @@ impl OwnFiles {
             let check = move || conflicts::check_all(&this, &request);
             let checked = TOUCH.run(Subject::OfUser(user, dunlin_sys::random()), check);
             checked.map_err(|error| not_examined(error.into()))
+        });
+        handlers.add(self, |this, from, request: CompareFiles| {
+            this.await_runs(&request.rights, request.by.filter(|by| by.source == from))?;
+            let (this, user) = (
+                this.clone(),
+                request.rights.values().next().map_or(0, |rights| rights.user),
+            );
+            let compare = move || likeness::compare_all(&this, &request);
+            let compared = TOUCH.run(Subject::OfUser(user, dunlin_sys::random()), compare);
+            compared.map_err(|error| not_examined(error.into()))
         });
         handlers.add(self, |this, from, request: PlaceFiles| {
             let receiver = lock(&this.receivers).get(&request.by).cloned();
@@ -270,10 +288,27 @@ impl OwnFiles {
         named.chain(KERNEL_TREES.map(PathBuf::from)).chain(own).collect()
     }
 
+    /// Whether a run is a container, whose files are all in its volumes.
+    fn is_container(&self, run: Pid) -> bool {
+        let (table, row) = (self.tasks.peers.members.table(), self.catalog.bound(run));
+        let mut volumes = table.register.volumes.iter();
+        row.is_some_and(|row| {
+            volumes.any(|(path, volume)| row.volumes.contains(&volume.id) && ContainerId::at(path).is_some())
+        })
+    }
+
     /// Whether a process runs here, with the files of this node.
     fn is_user_here(&self, pid: Pid) -> bool {
         let lives = || self.tasks.proc.mount_namespace(pid).is_some();
         self.tasks.hidden.kind(pid).is_none() && lives() && self.roots.node_of(pid).is_none()
+    }
+}
+
+fn not_compared(error: CompareError) -> Failure {
+    match error {
+        CompareError::Peer(error) => unreachable(&error),
+        CompareError::Files(error) => not_examined(error),
+        CompareError::TooLarge => not_examined(io::ErrorKind::FileTooLarge.into()),
     }
 }
 

@@ -12,6 +12,7 @@ mod sandboxes;
 mod service;
 mod sleepers;
 mod sockets;
+mod traces;
 mod volumes;
 
 pub(crate) use volumes::VolumeMount;

@@ -52,6 +52,7 @@ impl Server {
             coherence: None,
             guards: Default::default(),
             oplocks: self.oplocks.clone(),
+            traces: None,
             sessions: Default::default(),
             covers: Default::default(),
             movable: Some(movable),

@@ -1,266 +1,330 @@
-//! Records the names at which each run has made or written something. See docs/design/own-files.md.
+//! Records what each run does to the files of this node. See docs/design/own-files.md.
 //!
-//! Init does this because it outlives the daemon, and knows the run of a process that has ended. A name is kept with the
-//! handle of its directory, so it stays right when a directory above it is renamed. Deletions are not watched, which spares
-//! the programs an event. The names that no longer exist are dropped when a record has doubled.
+//! Init does this because it outlives the daemon, and knows the run of a process that has ended. It watches the [`mounts`], and
+//! keeps a [`record`] for each of the [`owners`]. Those of services are also written to a [`journal`]. During their [`starts`],
+//! it notes what they open.
 
+mod journal;
 mod mounts;
+mod owners;
+mod record;
 mod starts;
 
 use super::build::Layers;
 use super::sessions::Founders;
-use crate::wire::{StartFiles, Written};
+use crate::wire::record::{Question, RecordAnswer, RecordRequest, StartFiles, Writer, Written};
 use dunlin_proto::ids::Pid;
+use dunlin_proto::traces::{Marks, Trace};
 use dunlin_sys::mutex::lock;
-use dunlin_sys::write_watch::NameWatch;
-use mounts::{Mounts, Name};
+use dunlin_sys::write_watch::NameChange;
+use journal::Journals;
+use mounts::{Mounts, Name, Watches};
+use owners::{Owner, Owners};
 use rustix::event::{PollFd, PollFlags, poll};
 use starts::Starts;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 /// Changes gather in the kernel for so long, so that no writer has to wake this thread.
 const PAUSE: Duration = Duration::from_millis(50);
-/// A smaller record is not looked through for names that no longer exist.
-const PRUNE_FROM: usize = 1024;
-/// The limits of names, for one run and for all.
-const MAX_OF_RUN: usize = 16 << 10;
-const MAX_OF_ALL: usize = 128 << 10;
+/// The pause between two syncs of the journals doubles up to this while changes keep coming. It is the interval at which ext4
+/// commits anyway.
+const LONGEST_SYNC_PAUSE: Duration = Duration::from_secs(5);
 /// The limits of an answer: the bytes of its paths, and the other writers of one path.
 const MAX_BYTES: usize = 4 << 20;
-const MAX_OTHERS: usize = 16;
+const MAX_RIVALS: usize = 16;
 
 #[derive(Debug)]
 pub struct Recorder {
     founders: Arc<Founders>,
-    /// The group, and the nest's `mountinfo`, which announces new mounts.
-    sources: OnceLock<(NameWatch, File)>,
+    watches: OnceLock<Watches>,
+    /// It is locked before the state.
+    journals: Mutex<Option<Journals>>,
     state: Mutex<State>,
+    /// Is notified when a record may have news for its journal.
+    news: Condvar,
 }
 
 #[derive(Debug)]
 struct State {
     mounts: Mounts,
-    /// By the first process.
-    runs: BTreeMap<Pid, Record>,
+    owners: Owners,
     starts: Starts,
 }
 
-#[derive(Debug, Clone, Default)]
-struct Record {
-    names: HashSet<Name>,
-    /// How many names were left by the last pruning.
-    pruned_to: usize,
-    has_overflowed: bool,
-}
-
 impl Recorder {
-    /// Also returns the work of its thread, which waits for [`Recorder::begin`].
-    pub fn new(founders: Arc<Founders>, layers: Layers) -> (Arc<Recorder>, impl FnOnce() + Send) {
-        let (mounts, runs) = (Mounts::new(layers), BTreeMap::new());
+    /// Also returns the work of its two threads, which waits for [`RecordRequest::Begin`]. The journals have their own, because
+    /// the kernel's queue would grow during a sync.
+    pub fn new(founders: Arc<Founders>, layers: Layers) -> (Arc<Recorder>, impl FnOnce() + Send, impl FnOnce() + Send) {
         let this = Arc::new(Recorder {
             founders,
-            sources: OnceLock::new(),
+            watches: OnceLock::new(),
+            journals: Mutex::default(),
             state: Mutex::new(State {
-                mounts,
-                runs,
+                mounts: Mounts::new(layers),
+                owners: Owners::default(),
                 starts: Starts::default(),
             }),
+            news: Condvar::new(),
         });
-        (this.clone(), move || this.run())
+        let recorder = this.clone();
+        let keeper = this.clone();
+        (this, move || recorder.run(), move || keeper.keep_journals())
     }
 
-    /// Watches the mounts that are not at or below these paths, and returns their device numbers.
-    pub fn begin(&self, except: Vec<Vec<u8>>) -> io::Result<Vec<u64>> {
-        let (watch, _) = match self.sources.get() {
-            Some(sources) => sources,
+    /// Carries out a request of the daemon.
+    pub fn answer(&self, request: RecordRequest, fds: Vec<OwnedFd>) -> io::Result<RecordAnswer> {
+        let current = || {
+            let mut state = lock(&self.state);
+            self.catch_up(&mut state);
+            state
+        };
+        match request {
+            RecordRequest::Begin(except) => self.begin(&except, fds.into_iter().next())?,
+            RecordRequest::Written(question) => {
+                return Ok(RecordAnswer::Written(self.written(&mut current(), &question)));
+            }
+            RecordRequest::Writers => return Ok(RecordAnswer::Writers(self.writers(&mut current()))),
+            RecordRequest::Add(author, traces) => {
+                let state = &mut *current();
+                let owner = state.owners.of(author);
+                state.owners.record(owner).add(traces, &state.mounts);
+            }
+            RecordRequest::AddRemote(all) => {
+                let state = &mut *current();
+                for remote in all {
+                    let record = state.owners.record(Owner::Remote(remote.user));
+                    record.add(remote.traces, &state.mounts);
+                }
+                self.keep_limits(state);
+            }
+            RecordRequest::Away(run, since_ms) => {
+                let owners = &mut current().owners;
+                owners.record(owners.of_run(run)).note_away(since_ms);
+            }
+            RecordRequest::Services(services) => current().owners.follow_services(services),
+            RecordRequest::Store => drop(self.store()?),
+            RecordRequest::AnnounceStart(service, living) => {
+                let state = &mut *lock(&self.state);
+                state.starts.announce(service, &living.into_iter().collect());
+                self.follow_starts(state);
+            }
+            RecordRequest::AddStartFiles(service, StartFiles { run, paths }) => {
+                let state = &mut *current();
+                state.starts.add(service, run, paths);
+                run.into_iter().for_each(|run| state.owners.bind(run, service));
+            }
+            RecordRequest::StartFiles(service) => {
+                let state = &mut *current();
+                let files = self.watches.get().and_then(|_| state.starts.of(service, &state.mounts));
+                return Ok(RecordAnswer::StartFiles(files));
+            }
+        }
+        self.announce_news(&lock(&self.state));
+        Ok(RecordAnswer::Done)
+    }
+
+    /// Watches the mounts that are not at or below these paths, and reads the journals of the last boot.
+    fn begin(&self, except: &[Vec<u8>], directory: Option<OwnedFd>) -> io::Result<()> {
+        let watches = match self.watches.get() {
+            Some(watches) => watches,
             None => {
-                let sources = (NameWatch::lossless()?, File::open(mounts::LIST)?);
-                self.sources.get_or_init(|| sources)
+                let watches = Watches::new()?;
+                self.watches.get_or_init(|| watches)
             }
         };
-        let mounts = &mut lock(&self.state).mounts;
-        mounts.except = except.iter().map(|it| OsStr::from_bytes(it).into()).collect();
-        mounts.watch(watch);
-        Ok(mounts.devices())
+        let mut journals = lock(&self.journals);
+        let state = &mut *lock(&self.state);
+        state.mounts.except = except.iter().map(|path| OsStr::from_bytes(path).into()).collect();
+        state.mounts.watch(watches);
+        if let Some(directory) = directory.filter(|_| journals.is_none()) {
+            journals.insert(Journals::new(directory)).read(&mut state.owners)?;
+        }
+        Ok(())
     }
 
-    /// The record of a run, with all changes from before this call.
-    pub fn of(&self, run: Pid) -> Written {
-        let state = &mut *lock(&self.state);
-        self.catch_up(state);
-        let Some(record) = state.runs.get_mut(&run) else {
-            return Written::default();
-        };
-        let mut written = Written {
-            has_overflowed: record.has_overflowed,
-            ..Written::default()
-        };
-        let found = record.prune(&state.mounts);
-        if found.is_empty() {
-            return written;
+    fn written(&self, State { mounts, owners, .. }: &mut State, question: &Question) -> Written {
+        let owner = owners.of(question.author);
+        let mut written = Written::default();
+        if self.watches.get().is_none() || mounts.lacks_root {
+            written.traces.push(Trace::new("/", Marks::UNRECORDED));
         }
-        let (mut members, mut room) = (self.members(), MAX_BYTES);
-        written.members = members.remove(&run).unwrap_or_default();
-        let living = Vec::from_iter(
-            members
-                .iter()
-                .filter_map(|(run, all)| Some((state.runs.get(run)?, all))),
-        );
-        for (name, path) in found {
-            let Some(left) = room.checked_sub(path.len()) else {
-                written.has_overflowed = true;
+        let Some(record) = owners.get_mut(owner) else {
+            return written;
+        };
+        let mut found = record.prune(mounts);
+        written.forgettings = record.forgettings;
+        if let Some(since_ms) = record.away_since_ms {
+            for user in &question.users {
+                if let Some(remote) = owners.get_mut(Owner::Remote(*user)) {
+                    found.extend(remote.prune(mounts).into_iter().filter(|found| found.at_ms >= since_ms));
+                }
+            }
+        }
+        let is_present = |marks: Marks| marks.has(Marks::WRITTEN | Marks::ENTERED);
+        let has_members = found.iter().any(|found| !question.is_urgent || is_present(found.marks));
+        let mut others = Vec::new();
+        for (run, members) in has_members.then(|| self.members()).unwrap_or_default() {
+            match owners.of_run(run) {
+                its if its == owner => written.members = members,
+                its => others.extend(owners.get(its).map(|record| (record, members))),
+            }
+        }
+        let mut room = MAX_BYTES;
+        for found in found {
+            let trace = Trace::new(found.path, found.marks);
+            let Some(left) = room.checked_sub(trace.path.len()) else {
+                written.traces.push(Trace::new("/", Marks::CROWDED));
                 break;
             };
             room = left;
-            let others = living.iter().filter(|(record, _)| record.names.contains(&name));
-            let others = others.flat_map(|(_, all)| all.iter().copied()).take(MAX_OTHERS);
-            written.paths.push((path, others.collect()));
+            if let Some(name) = found.name.filter(|_| is_present(found.marks)) {
+                let rivals = others.iter().filter(|(record, _)| is_present(record.marks_of(&name)));
+                let rivals = Vec::from_iter(rivals.flat_map(|(_, members)| members).copied().take(MAX_RIVALS));
+                written
+                    .rivals
+                    .extend((!rivals.is_empty()).then(|| (trace.path.clone(), rivals)));
+            }
+            written.traces.push(trace);
         }
         written
     }
 
-    /// Adds the paths that are on watched mounts.
-    pub fn add(&self, run: Pid, paths: &[Vec<u8>]) {
-        let state = &mut *lock(&self.state);
-        self.catch_up(state);
-        let name = |path: &Vec<u8>| state.mounts.name_of(Path::new(OsStr::from_bytes(path)));
-        state
-            .runs
-            .entry(run)
-            .or_default()
-            .names
-            .extend(paths.iter().filter_map(name));
-    }
-
-    /// A service is about to start.
-    pub fn announce_start(&self, service: u64, living: &BTreeSet<u64>) {
-        let state = &mut *lock(&self.state);
-        state.starts.announce(service, living);
-        self.follow_starts(state);
-    }
-
-    /// A new start of a service takes over what the last one has written, so that a drain does not leave that behind.
-    pub fn add_start(&self, service: u64, StartFiles { run, paths }: StartFiles) {
-        let state = &mut *lock(&self.state);
-        self.catch_up(state);
-        let earlier = state.starts.add(service, run, paths);
-        if let Some((run, old)) = run.zip(earlier.and_then(|it| state.runs.remove(&it))) {
-            let record = state.runs.entry(run).or_default();
-            record.names.extend(old.names);
-            record.has_overflowed |= old.has_overflowed;
-        }
-    }
-
-    /// `None` if the service has not been on this node, or nothing is recorded.
-    pub fn start_files(&self, service: u64) -> Option<StartFiles> {
-        let state = &mut *lock(&self.state);
-        self.catch_up(state);
-        self.sources.get().and_then(|_| state.starts.of(service, &state.mounts))
+    fn writers(&self, State { mounts, owners, .. }: &mut State) -> Vec<Writer> {
+        let writer = |(run, members): (Pid, Vec<Pid>)| {
+            let directories = owners.get_mut(owners.of_run(run))?.directories(mounts).into_iter();
+            let directories = directories.map(|path| path.into_os_string().into_vec()).collect();
+            Some(Writer {
+                run,
+                members,
+                directories,
+            })
+        };
+        self.members().into_iter().filter_map(writer).collect()
     }
 
     /// The first open(2) after the last start ends the watch of opens.
     fn follow_starts(&self, State { mounts, starts, .. }: &mut State) {
         starts.tidy(mounts);
-        if let Some((watch, _)) = self
-            .sources
-            .get()
-            .filter(|_| mounts.has_opens != starts.are_under_way())
-        {
+        let is_outdated = mounts.has_opens != starts.are_under_way();
+        if let Some(watches) = self.watches.get().filter(|_| is_outdated) {
             mounts.has_opens = !mounts.has_opens;
-            mounts.watch(watch);
+            mounts.watch(watches);
         }
     }
 
     fn run(&self) {
-        let (watch, mounts) = self.sources.wait();
+        let watches = self.watches.wait();
         loop {
-            let mut polled = [PollFd::new(watch, PollFlags::IN), PollFd::new(mounts, PollFlags::PRI)];
+            let mut polled = [
+                PollFd::new(&watches.list, PollFlags::PRI),
+                PollFd::new(&watches.names, PollFlags::IN),
+                PollFd::new(&watches.writes, PollFlags::IN),
+            ];
             let _ = poll(&mut polled, None);
             let mut state = lock(&self.state);
-            if !polled[1].revents().is_empty() {
-                state.mounts.watch(watch);
+            if !polled[0].revents().is_empty() {
+                state.mounts.watch(watches);
             }
             self.catch_up(&mut state);
             self.keep_limits(&mut state);
             self.follow_starts(&mut state);
+            self.announce_news(&state);
             drop(state);
             std::thread::sleep(PAUSE);
         }
     }
 
-    fn catch_up(&self, State { runs, starts, .. }: &mut State) {
-        let Some((watch, _)) = self.sources.get() else { return };
+    fn announce_news(&self, state: &State) {
+        if state.owners.have_news() {
+            self.news.notify_one();
+        }
+    }
+
+    /// Syncs a change at once after a quiet time. A journal that cannot be written keeps its news, and is tried again.
+    fn keep_journals(&self) {
+        let mut pause = Duration::ZERO;
+        loop {
+            let began = Instant::now();
+            let waited = self
+                .news
+                .wait_while(lock(&self.state), |state| !state.owners.have_news());
+            drop(waited.unwrap_or_else(PoisonError::into_inner));
+            if began.elapsed() > pause {
+                pause = Duration::ZERO;
+            }
+            let has_worked = match self.store() {
+                Ok(files) => files.iter().inspect(|file| drop(file.sync_all())).count() > 0,
+                Err(_) => true,
+            };
+            if has_worked {
+                pause = (2 * pause).clamp(PAUSE, LONGEST_SYNC_PAUSE);
+                std::thread::sleep(pause);
+            }
+        }
+    }
+
+    /// Writes the news to the journals, and returns what is to be synced.
+    fn store(&self) -> io::Result<Vec<std::fs::File>> {
+        let mut journals = lock(&self.journals);
+        let journals = journals.as_mut().ok_or(io::ErrorKind::NotFound)?;
+        let updates = {
+            let state = &mut *lock(&self.state);
+            self.catch_up(state);
+            journals.updates(&mut state.owners, &state.mounts)
+        };
+        let written = journals.write(updates);
+        written.inspect_err(|_| lock(&self.state).owners.renew_journals())
+    }
+
+    fn catch_up(&self, State { owners, starts, .. }: &mut State) {
+        let Some(watches) = self.watches.get() else { return };
+        let run_of = |pid: i32| (pid > 0).then(|| self.founders.of_task(pid)).flatten();
         let mut last = (0, None);
-        self.forget_old_runs(runs, starts);
-        let is_complete = watch.drain(|change| {
+        self.forget_old_runs(owners, starts);
+        let has_all_names = watches.names.drain(|change| {
             if change.pid != last.0 {
-                self.forget_old_runs(runs, starts);
-                last = (
-                    change.pid,
-                    (change.pid > 0).then(|| self.founders.of_task(change.pid)).flatten(),
-                );
+                self.forget_old_runs(owners, starts);
+                last = (change.pid, run_of(change.pid));
             }
             let Some(run) = last.1 else { return };
-            let (is_change, is_of_file) = (!change.is_mere_open, !change.is_of_directory);
-            let name = Name::of(change);
-            if !is_change && is_of_file {
-                starts.note_open(run, &name);
-            }
-            if let Some(record) = is_change
-                .then(|| runs.entry(run).or_default())
-                .filter(|it| !it.has_overflowed)
-            {
-                record.names.insert(name);
+            let marks = marks_of(&change);
+            if !change.is_mere_open {
+                owners.record(owners.of_run(run)).note(Name::of(change), marks);
+            } else if !change.is_of_directory {
+                starts.note_open(run, &Name::of(change));
             }
         });
-        if !is_complete {
+        let has_all_writes = watches.writes.drain_with_writers(|file, pid| {
+            if let Some((run, directory)) = run_of(pid).zip(mounts::directory_of(&file)) {
+                owners
+                    .record(owners.of_run(run))
+                    .note_path(directory, Marks::UNRECORDED);
+            }
+        });
+        if !has_all_names || !has_all_writes {
             for run in self.members().into_keys() {
-                runs.entry(run).or_default().has_overflowed = true;
+                owners.record(owners.of_run(run)).overflow();
             }
         }
     }
 
     /// Takes the records away from the numbers that new runs have got.
-    fn forget_old_runs(&self, runs: &mut BTreeMap<Pid, Record>, starts: &mut Starts) {
+    fn forget_old_runs(&self, owners: &mut Owners, starts: &mut Starts) {
         for (run, mut heirs) in self.founders.take_new_runs() {
             starts.forget_run(run);
-            if let Some(old) = runs.remove(&run) {
-                heirs.retain(|session| self.founders.of_task(session.0) == Some(*session));
-                runs.extend(heirs.into_iter().map(|session| (session, old.clone())));
-            }
+            heirs.retain(|session| self.founders.of_task(session.0) == Some(*session));
+            owners.forget_run(run, &heirs);
         }
     }
 
-    fn keep_limits(&self, State { mounts, runs, .. }: &mut State) {
-        for record in runs
-            .values_mut()
-            .filter(|it| it.names.len() > PRUNE_FROM.max(2 * it.pruned_to))
-        {
-            record.prune(mounts);
-            record.has_overflowed |= record.names.len() > MAX_OF_RUN;
-        }
-        let is_full =
-            |runs: &BTreeMap<Pid, Record>| runs.values().map(|it| 1 + it.names.len()).sum::<usize>() > MAX_OF_ALL;
-        // The record of a run without processes is kept until then, because the run may return.
-        if is_full(runs) {
-            let living = self.members();
-            runs.retain(|run, _| living.contains_key(run));
-        }
-        while is_full(runs)
-            && let Some(largest) = runs
-                .values_mut()
-                .filter(|it| !it.names.is_empty())
-                .max_by_key(|it| it.names.len())
-        {
-            (largest.names, largest.has_overflowed) = (HashSet::new(), true);
-        }
+    fn keep_limits(&self, State { mounts, owners, .. }: &mut State) {
+        owners.keep_limits(mounts, || self.members().into_keys().collect());
     }
 
     /// The processes of each run.
@@ -275,16 +339,15 @@ impl Recorder {
     }
 }
 
-impl Record {
-    /// Drops the names that no longer exist, and returns the others with their paths.
-    fn prune(&mut self, mounts: &Mounts) -> Vec<(Name, Vec<u8>)> {
-        let found = mounts.paths_of(std::mem::take(&mut self.names));
-        self.names = found.iter().map(|(name, _)| name.clone()).collect();
-        self.pruned_to = self.names.len();
-        Vec::from_iter(
-            found
-                .into_iter()
-                .map(|(name, path)| (name, path.into_os_string().into_vec())),
-        )
-    }
+/// The kernel merges the changes of one name and process, so their order is not known.
+fn marks_of(change: &NameChange<'_>) -> Marks {
+    let kinds = [
+        (change.is_written, Marks::WRITTEN),
+        (change.is_altered, Marks::ALTERED),
+        (change.is_created || change.is_renamed_to, Marks::ENTERED | Marks::NEW),
+        (change.is_renamed_to && change.is_of_directory, Marks::RENAMED),
+        (change.is_removed, Marks::REMOVED),
+    ];
+    let given = kinds.into_iter().filter(|(is_given, _)| *is_given);
+    given.fold(Marks::default(), |all, (_, marks)| all | marks)
 }

@@ -2,6 +2,7 @@
 
 use crate::check;
 use crate::handle::{self, Handle};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
@@ -22,6 +23,16 @@ pub struct NameChange<'a> {
     pub name: &'a [u8],
     /// Whether the name was made, removed or renamed. Otherwise only its file has changed.
     pub is_of_entry: bool,
+    /// Whether the name was made.
+    pub is_created: bool,
+    /// Whether a file was renamed to it.
+    pub is_renamed_to: bool,
+    /// Whether it was removed, or renamed to another.
+    pub is_removed: bool,
+    /// Whether its file was written, or was open for writing.
+    pub is_written: bool,
+    /// Whether it has got other attributes.
+    pub is_altered: bool,
     /// Whether the file was only opened.
     pub is_mere_open: bool,
     /// Whether the file is a directory.
@@ -63,12 +74,21 @@ impl NameWatch {
         Ok(handle::of(directory.as_fd())?)
     }
 
-    /// Watches the whole file system of a directory for new names, and for files that were open for writing and are closed.
-    /// With `opens`, each open(2) is reported too. Returns its ID. It fails on a subvolume of Btrfs, and on an overlayfs
-    /// without `nfs_export`.
+    /// Watches the whole file system of a directory for changes of names and attributes, and for files that were open for
+    /// writing and are closed. With `opens`, each open(2) is reported too. Returns the ID that its changes have. It fails on a
+    /// file system without handles, such as an overlayfs without `nfs_export`.
     pub fn add_file_system(&self, directory: impl AsFd, opens: bool) -> io::Result<u64> {
-        let (group, fd) = (self.0.as_raw_fd(), directory.as_fd().as_raw_fd());
-        let changes = libc::FAN_CREATE | libc::FAN_MOVED_TO | libc::FAN_CLOSE_WRITE | libc::FAN_ONDIR;
+        match self.mark_file_system(directory.as_fd(), opens) {
+            Err(error) if error.raw_os_error() == Some(libc::EXDEV) => {
+                self.mark_file_system(top_of_btrfs(directory.as_fd())?.as_fd(), opens)
+            }
+            marked => marked,
+        }
+    }
+
+    fn mark_file_system(&self, directory: BorrowedFd<'_>, opens: bool) -> io::Result<u64> {
+        let (group, fd) = (self.0.as_raw_fd(), directory.as_raw_fd());
+        let changes = OF_ENTRIES | libc::FAN_ATTRIB | libc::FAN_CLOSE_WRITE | libc::FAN_ONDIR;
         let for_opens = if opens {
             libc::FAN_MARK_ADD
         } else {
@@ -112,6 +132,35 @@ impl AsFd for NameWatch {
     }
 }
 
+/// The top directory of the Btrfs that has this subvolume, which need not be mounted. fanotify refuses to mark the file system
+/// through a subvolume, because that has an ID of its own. A mark through the top reports the changes of all subvolumes.
+fn top_of_btrfs(subvolume: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    // These are of the kernel's `struct btrfs_fid` and <linux/exportfs.h>, which are not exported to programs.
+    const FILEID_BTRFS_WITHOUT_PARENT: i32 = 0x4d;
+    const TOP_INODE: u64 = 256;
+    const TOP_SUBVOLUME: u64 = 5;
+    const ANY_GENERATION: u32 = 0;
+    if rustix::fs::fstatfs(subvolume)?.f_type != libc::BTRFS_SUPER_MAGIC {
+        return Err(Errno::XDEV.into());
+    }
+    let fields = [
+        &TOP_INODE.to_ne_bytes()[..],
+        &TOP_SUBVOLUME.to_ne_bytes(),
+        &ANY_GENERATION.to_ne_bytes(),
+    ];
+    let top = Handle {
+        kind: FILEID_BTRFS_WITHOUT_PARENT,
+        bytes: fields.concat(),
+    };
+    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+    Ok(rustix::fs::openat(
+        handle::open(subvolume, &top)?,
+        ".",
+        flags,
+        Mode::empty(),
+    )?)
+}
+
 /// `None` for an event without a name, such as that of an overflow.
 fn take<'a>(events: &mut &'a [u8], own: u32) -> Option<NameChange<'a>> {
     let word = |bytes: &[u8], at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
@@ -129,6 +178,11 @@ fn take<'a>(events: &mut &'a [u8], own: u32) -> Option<NameChange<'a>> {
         },
         name: name.split(|byte| *byte == 0).next()?,
         is_of_entry: mask & OF_ENTRIES != 0,
+        is_created: mask & libc::FAN_CREATE != 0,
+        is_renamed_to: mask & libc::FAN_MOVED_TO != 0,
+        is_removed: mask & (libc::FAN_DELETE | libc::FAN_MOVED_FROM) != 0,
+        is_written: mask & (libc::FAN_MODIFY | libc::FAN_CLOSE_WRITE) != 0,
+        is_altered: mask & libc::FAN_ATTRIB != 0,
         is_mere_open: mask & !libc::FAN_ONDIR == libc::FAN_OPEN,
         is_of_directory: mask & libc::FAN_ONDIR != 0,
         is_own: word(event, 20)? == own,

@@ -1,7 +1,7 @@
 //! Decides whether the destination may give a path to a run's file. It changes nothing.
 //!
 //! What is there already must have the same type and owner. A regular file must also be empty, equal, or unchanged since the
-//! run has left it here, and nobody may have it open for writing.
+//! run has left it here, and nobody may have it open for writing. A directory gets another mode only if it is empty or left.
 
 use super::OwnFiles;
 use super::disk::Node;
@@ -13,7 +13,7 @@ use dunlin_sys::rights::Rights;
 use rustix::fs::{self, AtFlags, FileType, OFlags};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
@@ -22,15 +22,10 @@ const CAP_CHOWN: u64 = 1;
 
 /// The reply to a request. What is below a refused directory is not named.
 pub(super) fn check_all(own: &OwnFiles, request: &CheckFiles) -> Vec<PathRefusal> {
-    let left = BTreeMap::from_iter(
-        request
-            .rights
-            .keys()
-            .map(|run| (*run, own.left.of(*run, &request.services))),
-    );
+    let left = &own.left.of_all(request.rights.keys().copied(), &request.services);
     let (root, mut missing, mut refusals) = (own.tasks.nest.root(), BTreeSet::new(), Vec::new());
     for entry in &request.entries {
-        let Some((rights, left)) = request.rights.get(&entry.run).zip(left.get(&entry.run)) else {
+        let Some(rights) = request.rights.get(&entry.run) else {
             continue;
         };
         let checked = match entry.path().parent().is_some_and(|it| missing.contains(it)) {
@@ -86,6 +81,11 @@ pub(super) fn is_left(path: &[u8], node: &Node, left: &LeftList) -> bool {
     })
 }
 
+/// Whether a name may be removed, because it is as the run has left it and nobody writes to it.
+pub(super) fn may_go(path: &[u8], node: &Node, left: &LeftList) -> bool {
+    is_left(path, node, left) && (node.kind() != FileType::RegularFile || !has_writer(node, &[]))
+}
+
 pub(super) fn leads_to(node: &Node, target: &[u8]) -> bool {
     fs::readlinkat(&node.fd, "", Vec::new()).is_ok_and(|it| it.as_bytes() == target)
 }
@@ -123,6 +123,14 @@ fn check_present(root: BorrowedFd<'_>, entry: &FileEntry, node: &Node, left: &Le
     let fits = match &entry.kind {
         EntryKind::Directory { is_own: false } if kind == FileType::Directory && owner == 0 => return Ok(()),
         _ if owner != entry.owner.0 => return refuse(format!("a file of user {owner} has that name there")),
+        EntryKind::Directory { is_own: true }
+            if kind == FileType::Directory
+                && !node.is_dressed_as(entry)
+                && !is_left()
+                && !node.is_empty_directory() =>
+        {
+            return refuse("the directory with that name there has another group, mode or ACL");
+        }
         EntryKind::Directory { .. } => kind == FileType::Directory,
         EntryKind::File { state, hash, .. } if kind == FileType::RegularFile && node.is_local() => {
             let is_equal = || {

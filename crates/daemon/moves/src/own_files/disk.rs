@@ -4,6 +4,7 @@
 //! put another file in its place meanwhile.
 
 use super::messages::{EntryKind, FileEntry, FilePatch, FileState, bytes_of};
+use super::places::is_lock;
 use dunlin_process::files::{FileId, is_local, proc_fd, relative, reopen};
 use dunlin_proto::ids::Pid;
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat, Timespec, Timestamps, XattrFlags};
@@ -53,6 +54,57 @@ impl Node {
         Ok((Node::at(root, parent)?, name))
     }
 
+    /// What has this name in a directory.
+    pub(super) fn child(&self, name: &[u8]) -> io::Result<Option<Node>> {
+        match fs::openat(
+            &self.fd,
+            name,
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        ) {
+            Ok(fd) => Ok(Some(Node {
+                stat: fs::fstat(&fd)?,
+                fd,
+            })),
+            Err(Errno::NOENT) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The names in a directory. One that the user may not enter has none for him.
+    pub(super) fn names(&self) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>> + use<>> {
+        let listed = match fs::accessat(fs::CWD, proc_fd(&self.fd), fs::Access::EXEC_OK, AtFlags::EACCESS) {
+            Err(Errno::ACCESS) => None,
+            _ => Some(fs::Dir::new(reopen(&self.fd, OFlags::DIRECTORY)?)?),
+        };
+        let names = listed
+            .into_iter()
+            .flatten()
+            .map(|entry| Ok(entry?.file_name().to_bytes().to_vec()));
+        // fsck(8) makes the last in each file system.
+        Ok(names.filter(|name| !matches!(name.as_deref(), Ok(b"." | b".." | b"lost+found"))))
+    }
+
+    pub(super) fn is_empty_directory(&self) -> bool {
+        let is_readable = || reopen(&self.fd, OFlags::DIRECTORY).is_ok();
+        is_readable() && self.names().is_ok_and(|mut names| names.next().is_none())
+    }
+
+    /// Whether it has the owner, the mode and the attributes of an entry.
+    pub(super) fn is_dressed_as(&self, entry: &FileEntry) -> bool {
+        (self.stat.st_uid, self.stat.st_gid) == entry.owner
+            && self.stat.st_mode & 0o7777 == entry.mode
+            && self.attributes().is_ok_and(|attributes| attributes == entry.attributes)
+    }
+
+    /// Whether it is a lock, a socket or a device, which a program cannot miss. Only a process that runs gives those a meaning.
+    pub(super) fn is_transient(&self, path: &Path) -> bool {
+        match self.kind() {
+            FileType::RegularFile | FileType::Symlink => is_lock(path, self.state().size),
+            kind => !matches!(kind, FileType::Directory | FileType::Fifo),
+        }
+    }
+
     pub(super) fn kind(&self) -> FileType {
         FileType::from_raw_mode(self.stat.st_mode)
     }
@@ -72,11 +124,13 @@ impl Node {
         fs::fstatfs(&self.fd).is_ok_and(|it| is_local(it.f_type))
     }
 
-    /// `None` unless it is a regular file or a symbolic link.
-    pub(super) fn plain_kind(&self) -> io::Result<Option<EntryKind>> {
+    /// As a closed file of the run. `None` for a socket or a device.
+    pub(super) fn kind_of_entry(&self) -> io::Result<Option<EntryKind>> {
         let (state, inode, hash) = (self.state(), self.stat.st_ino, None);
         Ok(match self.kind() {
             FileType::RegularFile => Some(EntryKind::File { state, inode, hash }),
+            FileType::Directory => Some(EntryKind::Directory { is_own: true }),
+            FileType::Fifo => Some(EntryKind::Fifo { is_open: false }),
             FileType::Symlink => Some(EntryKind::Symlink(
                 fs::readlinkat(&self.fd, "", Vec::new())?.into_bytes(),
             )),
@@ -125,7 +179,11 @@ impl Node {
             Ok((name.to_vec(), value[..length].to_vec()))
         };
         let is_carried = |name: &&[u8]| name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_");
-        names.filter(is_carried).map(read).collect()
+        // Each file system lists them in an order of its own.
+        BTreeSet::from_iter(names.filter(is_carried))
+            .into_iter()
+            .map(read)
+            .collect()
     }
 
     /// Gives a regular file this size and time, after these changes. O_TRUNC would drop the private pages of a mapping.

@@ -8,9 +8,10 @@ use dunlin_proto::form;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -82,10 +83,44 @@ impl LeftFiles {
 
     /// A list that cannot be read counts as empty, so that nothing is replaced.
     pub(super) fn of(&self, run: Pid, services: &Services) -> LeftList {
-        let run = name_of(run, services);
-        let stored = || form::decode(&fs::read(self.directory.join(&run)).ok()?).ok();
-        let list = lock(&self.unstored).get(&run).cloned().or_else(stored);
-        list.filter(|it| it.version == LeftList::VERSION).unwrap_or_default()
+        self.named(&name_of(run, services))
+    }
+
+    fn named(&self, name: &str) -> LeftList {
+        let stored = || form::decode(&fs::read(self.directory.join(name)).ok()?).ok();
+        let list = lock(&self.unstored).get(name).cloned().or_else(stored);
+        list.filter(|list| list.version == LeftList::VERSION)
+            .unwrap_or_default()
+    }
+
+    /// What any of these runs has left. Runs that leave together may have one directory.
+    pub(super) fn of_all(&self, runs: impl IntoIterator<Item = Pid>, services: &Services) -> LeftList {
+        let files = runs.into_iter().flat_map(|run| self.of(run, services).files);
+        LeftList {
+            version: LeftList::VERSION,
+            files: files.collect(),
+        }
+    }
+
+    /// Those of these paths that any other run has left.
+    pub(super) fn left_by_others<'p>(
+        &self,
+        paths: &[&'p Path],
+        (run, services): (Pid, &Services),
+    ) -> BTreeSet<&'p Path> {
+        let stored = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let mut names = BTreeSet::from_iter(stored.filter_map(|file| file.file_name().into_string().ok()));
+        names.extend(lock(&self.unstored).keys().cloned());
+        names.remove(&name_of(run, services));
+        let mut left = BTreeSet::new();
+        for list in names.iter().map(|name| self.named(name)) {
+            left.extend(
+                paths
+                    .iter()
+                    .filter(|path| list.files.contains_key(path.as_os_str().as_bytes())),
+            );
+        }
+        left
     }
 
     /// Writes the new lists to the disk.

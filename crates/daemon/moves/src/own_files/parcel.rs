@@ -1,32 +1,32 @@
 //! Finds the files that follow the processes of one move, and the obstacles among them. It changes nothing.
 
 use super::OwnFiles;
+use super::claims::{Sorter, claims_of};
+use super::comparison::{CompareError, Comparison, Progress};
 use super::conflicts::has_writer;
 use super::disk::Node;
-use super::messages::{EntryKind, FileEntry, MAX_BYTES, MAX_NAMES, PathRefusal, Services, bytes_of, path_of};
-use super::places::{Place, Places, is_transient, volume_for};
+use super::findings::{Finding, Findings};
+use super::messages::{EntryKind, FileEntry, MAX_BYTES, MAX_NAMES, MOST_NAMED, PathRefusal, Services, path_of};
+use super::places::{Places, as_volume, is_temporary, volume_for};
 use crate::Asker;
 use dunlin_checkpoint::capture::Source;
 use dunlin_nest::tasks::descendants_of;
-use dunlin_nest::wire::Written;
+use dunlin_nest::wire::record::{Author, Question, Written};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::file::NamedKind;
-use dunlin_process::files::{FileId, FileRef, content, reopen};
+use dunlin_process::files::{FileRef, content, reopen};
 use dunlin_process::image::ProcessImage;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::space::MappingKind;
-use dunlin_proto::control::Obstacle;
-use dunlin_proto::ids::{Modulus, Pid};
+use dunlin_proto::ids::{Modulus, Pid, Slot};
 use dunlin_sys::rights::Rights;
-use rustix::fs::{FileType, OFlags};
+use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many files of a move get an obstacle each.
-const MOST_NAMED: usize = 5;
 const O_ACCMODE: u32 = 0o3;
 
 /// The runs of a move's processes.
@@ -34,55 +34,28 @@ pub(crate) struct Parcel {
     pub(super) own: Arc<OwnFiles>,
     /// By their first processes.
     pub(super) runs: BTreeMap<Pid, Run>,
-    /// The processes whose paths mean other files, as those of a sandbox do.
+    /// The processes whose paths may mean other files, as those of a sandbox do.
     outside: BTreeSet<Pid>,
     is_tree: bool,
+    /// Whether what cannot follow stays behind, and is no obstacle.
     pub(super) is_lenient: bool,
+    /// Whether it is of a service between two starts, which no file follows.
+    pub(super) is_idle: bool,
 }
 
 pub(super) struct Run {
     /// The process that its obstacles name.
     pid: Pid,
+    author: Author,
     pub(super) rights: Rights,
     service: Option<u64>,
-    places: Places,
+    pub(super) places: Places,
     /// A file that has not changed since this second was only opened for writing.
-    since: i64,
+    pub(super) since: i64,
 }
 
 /// What init has recorded of each run.
 pub(super) type Records = BTreeMap<Pid, Written>;
-
-/// The files at one moment.
-#[derive(Default)]
-pub(super) struct Findings {
-    /// What follows. Each path comes after its directory.
-    pub(super) entries: BTreeMap<PathBuf, Finding>,
-    /// The paths that the obstacles are about.
-    pub(super) refused: BTreeSet<PathBuf>,
-    pub(super) obstacles: Vec<Obstacle>,
-    /// The closed files in caches. They follow if they can, and are no obstacle otherwise.
-    optional: BTreeSet<PathBuf>,
-}
-
-pub(super) struct Finding {
-    pub(super) entry: FileEntry,
-    pub(super) id: FileId,
-    pub(super) changed: (i64, u64),
-    /// A store to a mapping changes no time of the file.
-    pub(super) is_held: bool,
-}
-
-/// How a run is known to use a path.
-#[derive(Default)]
-struct Claim {
-    is_recorded: bool,
-    /// A process has it open, mapped or bound.
-    is_held: bool,
-    is_written: bool,
-    /// A process that stays, and whose run has written there too.
-    rival: Option<Pid>,
-}
 
 impl Parcel {
     /// `None` unless the processes leave the files of this node in a drain.
@@ -93,12 +66,15 @@ impl Parcel {
         (!own.roots.shares_all()).then_some(())?;
         let (inside, outside) = sources
             .iter()
-            .partition::<Vec<&Source>, _>(|it| own.roots.has_own_files(it.pid));
-        (!inside.is_empty()).then_some(())?;
+            .partition::<Vec<&Source>, _>(|source| own.roots.has_own_files(source.pid));
+        // A sandbox writes to the files of this node through its own mounts.
+        let is_in_sandbox =
+            |source: &&Source| own.is_user_here(source.pid) && !own.is_container(run_of(&source.plan.image));
         let mut members = BTreeMap::<Pid, Vec<&Source>>::new();
-        for source in inside {
+        for source in inside.into_iter().chain(outside.iter().copied().filter(is_in_sandbox)) {
             members.entry(run_of(&source.plan.image)).or_default().push(source);
         }
+        (!members.is_empty()).then_some(())?;
         let elsewhere = own.elsewhere();
         let runs = members
             .into_iter()
@@ -106,10 +82,31 @@ impl Parcel {
         Some(Parcel {
             own: own.clone(),
             runs: runs.collect(),
-            outside: outside.iter().map(|it| it.pid).collect(),
+            outside: outside.iter().map(|source| source.pid).collect(),
             is_tree,
             is_lenient: leaves_files,
+            is_idle: false,
         })
+    }
+
+    /// That of a service between two starts.
+    pub(super) fn of_idle(own: &Arc<OwnFiles>, service: u64, rights: Rights) -> Parcel {
+        let run = Run {
+            pid: Pid(0),
+            author: Author::Service(service),
+            places: Places::new(own.elsewhere(), &[], Some(rights.user)),
+            rights,
+            service: Some(service),
+            since: i64::MIN,
+        };
+        Parcel {
+            own: own.clone(),
+            runs: BTreeMap::from([(run.pid, run)]),
+            outside: BTreeSet::new(),
+            is_tree: false,
+            is_lenient: false,
+            is_idle: true,
+        }
     }
 
     pub(super) fn rights(&self) -> BTreeMap<Pid, Rights> {
@@ -123,63 +120,102 @@ impl Parcel {
             .collect()
     }
 
-    pub(super) fn records(&self) -> io::Result<Records> {
-        let record = |run: &Pid| Ok((*run, self.own.tasks.nest.written(*run)?));
-        self.runs.keys().map(record).collect()
+    /// It `is_urgent` in the freeze.
+    pub(super) fn records(&self, is_urgent: bool) -> io::Result<Records> {
+        let record = |(first, run): (&Pid, &Run)| {
+            let question = Question {
+                author: run.author,
+                users: run.places.users.clone(),
+                is_urgent,
+            };
+            Ok((*first, self.own.tasks.nest.written(question)?))
+        };
+        self.runs.iter().map(record).collect()
     }
 
-    /// The files of processes that run. A tree may have new children, which its freeze deals with.
-    pub(super) fn examine(&self, sources: &[&Source]) -> io::Result<Findings> {
-        let mut found = self.find(sources, &self.records()?, !self.is_tree);
-        let mut hosts = Vec::from_iter(sources.iter().map(|it| it.host));
-        let is_regular = |it: &&Finding| matches!(it.entry.kind, EntryKind::File { .. });
-        let regular = Vec::from_iter(found.entries.values().filter(is_regular).map(|it| it.entry.clone()));
-        if self.is_tree && !regular.is_empty() {
-            let roots = sources
-                .iter()
-                .filter(|it| sources.iter().all(|above| above.pid != it.plan.image.lineage.ppid));
-            hosts.extend(roots.flat_map(|it| descendants_of(it.host)).map(|(_, host)| host));
+    /// The files of processes that run, compared with those of the node `to`. A tree may have new children, which its freeze
+    /// deals with.
+    pub(super) fn examine(
+        &self,
+        sources: &[&Source],
+        to: Option<Slot>,
+        progress: Option<&dyn Progress>,
+    ) -> Result<Findings, CompareError> {
+        self.own.roots.pass_traces()?;
+        let mut found = self.find(sources, &self.records(false)?, !self.is_tree)?;
+        self.check_sharers(&mut found)?;
+        if let Some(to) = to {
+            Comparison::make(self, &mut found, to, progress)?;
         }
-        for entry in regular {
-            if self.open(&entry).is_ok_and(|node| has_writer(&node, &hosts)) {
-                let why = "a process that stays has it open for writing, too";
-                self.leave_out(&mut found, entry.run, entry.path(), why);
+        self.keep_limits(&mut found);
+        self.check_writers(&mut found, sources);
+        Ok(found)
+    }
+
+    /// What the records and the processes tell. With `is_all`, a process of their runs that is not among these stays here.
+    pub(super) fn find(&self, sources: &[&Source], records: &Records, is_all: bool) -> io::Result<Findings> {
+        let mut found = Findings::default();
+        let moving = BTreeSet::from_iter(sources.iter().map(|source| source.pid));
+        let stays = |pid: Pid| !moving.contains(&pid) && self.own.is_user_here(pid);
+        for (&run, record) in records {
+            let mut held = Vec::new();
+            for source in sources.iter().filter(|source| run_of(&source.plan.image) == run) {
+                let is_inside = !self.outside.contains(&source.pid);
+                let paths = held_paths(&source.plan.image).into_iter();
+                held.extend(paths.map(|(path, is_writable)| (path, is_writable && is_inside)));
             }
+            let claims = claims_of(record, &held, stays);
+            if claims.is_empty() {
+                continue;
+            }
+            let mate = record.members.iter().copied().find(|pid| is_all && stays(*pid));
+            found.mates.extend(mate.map(|mate| (run, mate)));
+            found.forgettings += record.forgettings;
+            let sort = || Sorter::sort(self, &mut found, run, &claims);
+            self.runs[&run].rights.lend(sort)?;
         }
         Ok(found)
     }
 
-    /// With `is_all`, a process of their runs that is not among these stays here.
-    pub(super) fn find(&self, sources: &[&Source], records: &Records, is_all: bool) -> Findings {
-        let (mut found, moving) = (
-            Findings::default(),
-            BTreeSet::from_iter(sources.iter().map(|it| it.pid)),
-        );
-        let stays = |pid: &&Pid| !moving.contains(pid) && self.own.is_user_here(**pid);
-        for (&run, record) in records {
-            let mut claims = BTreeMap::<&Path, Claim>::new();
-            for (path, others) in &record.paths {
-                let claim = claims.entry(path_of(path)).or_default();
-                (claim.is_recorded, claim.rival) = (true, others.iter().find(stays).copied());
-            }
-            let inside = sources.iter().filter(|it| !self.outside.contains(&it.pid));
-            let images = inside.map(|it| &it.plan.image).filter(|it| run_of(it) == run);
-            let held = Vec::from_iter(images.flat_map(held_paths));
-            for (path, is_written) in &held {
-                if *is_written || claims.contains_key(path.as_path()) {
-                    let claim = claims.entry(path).or_default();
-                    (claim.is_held, claim.is_written) = (true, claim.is_written || *is_written);
+    /// A directory below /tmp that another run uses too is common. Any other is an obstacle, unless that run comes along.
+    fn check_sharers(&self, found: &mut Findings) -> io::Result<()> {
+        for (&first, run) in &self.runs {
+            let trees = found.trees.iter().filter(|(_, tree)| tree.run == first);
+            let trees = BTreeSet::from_iter(trees.map(|(path, _)| path.as_path()));
+            for sharer in self.own.sharers(first, &trees, &run.places)? {
+                let tree = sharer.tree.as_path();
+                let mut members = sharer.members.iter().filter(|_| !self.runs.contains_key(&sharer.run));
+                let staying = members.find(|pid| self.own.is_user_here(**pid));
+                if is_temporary(tree) {
+                    found.pass_over_only(tree);
+                } else if let Some(pid) =
+                    staying.filter(|_| run.places.is_carried(tree) && !found.refused.contains(tree))
+                {
+                    let why = format!("the run of process {pid} has changed something in it too, and stays");
+                    found.pass_over(tree);
+                    self.refuse_in(found, first, (tree, as_volume(tree)), &why);
                 }
             }
-            let mate = record.members.iter().filter(|_| is_all).find(stays);
-            self.add_run(&mut found, run, &claims, mate.copied());
-            if record.has_overflowed {
-                let why = "there were too many of them to be recorded";
-                self.leave_out(&mut found, run, Path::new("changes"), why);
+        }
+        Ok(())
+    }
+
+    fn check_writers(&self, found: &mut Findings, sources: &[&Source]) {
+        let mut hosts = Vec::from_iter(sources.iter().map(|source| source.host));
+        let regular = found.entries.values().filter(|finding| finding.is_file());
+        let regular = Vec::from_iter(regular.take(MAX_NAMES).map(|finding| finding.entry.clone()));
+        if self.is_tree && !regular.is_empty() {
+            let roots = sources
+                .iter()
+                .filter(|source| sources.iter().all(|above| above.pid != source.plan.image.lineage.ppid));
+            hosts.extend(roots.flat_map(|root| descendants_of(root.host)).map(|(_, host)| host));
+        }
+        for entry in regular {
+            if self.open(&entry).is_ok_and(|node| has_writer(&node, &hosts)) {
+                let why = "a process that stays has it open for writing, too";
+                self.leave_out(found, entry.run, entry.path(), why);
             }
         }
-        self.keep_limits(&mut found);
-        found
     }
 
     /// Leaves out what the destination does not take.
@@ -188,6 +224,24 @@ impl Parcel {
             if let Some(run) = found.entries.get(path_of(&path)).map(|it| it.entry.run) {
                 let why = format!("it cannot follow to the destination: {why}");
                 self.leave_out(found, run, path_of(&path), &why);
+            }
+        }
+    }
+
+    /// Names what the runs would find at the destination, and do not find here.
+    pub(super) fn refuse_surplus(&self, found: &mut Findings, surplus: Vec<(Pid, Vec<u8>)>) {
+        for (run, path) in surplus.iter().filter(|(run, _)| self.runs.contains_key(run)) {
+            let path = path_of(path);
+            let tree = path.ancestors().filter(|above| found.trees.contains_key(*above)).last();
+            let why = match tree.filter(|_| !found.removed.contains_key(path)) {
+                Some(top) => format!(
+                    "the run has changed something in {}, and only the destination has this there",
+                    top.display()
+                ),
+                None => "the run has removed it, and the destination has a file of its own with that name".into(),
+            };
+            if !found.refused.contains(path) {
+                self.refuse_in(found, *run, (path, tree.map_or(volume_for(path), as_volume)), &why);
             }
         }
     }
@@ -217,114 +271,27 @@ impl Parcel {
         entry
     }
 
-    /// `mate` is a process of the run that stays.
-    fn add_run(&self, found: &mut Findings, run: Pid, claims: &BTreeMap<&Path, Claim>, mate: Option<Pid>) {
-        let (places, mut first_names) = (&self.runs[&run].places, BTreeMap::new());
-        // The name by which a socket is bound comes before its further names.
-        let (held, closed) = claims.iter().partition::<Vec<_>, _>(|(_, claim)| claim.is_held);
-        let mut tied = None;
-        for (path, claim) in held.into_iter().chain(closed) {
-            let place = places.of(path);
-            if place == Place::Elsewhere {
-                continue;
-            }
-            let added = self.as_user(run, || self.look(run, (path, claim), place, &mut first_names));
-            let is_file = matches!(&added, Ok(Some(it)) if matches!(it.entry.kind, EntryKind::File { .. }));
-            let is_optional = is_file && !claim.is_held && places.is_cache(path);
-            found.optional.extend(is_optional.then(|| path.to_path_buf()));
-            let why = match (added, claim.rival) {
-                (Ok(None), _) => continue,
-                _ if is_optional && mate.is_some() => continue,
-                (Err(error), _) => error.to_string(),
-                (Ok(Some(it)), Some(rival)) if matches!(it.entry.kind, EntryKind::File { .. }) => {
-                    format!("the run of process {rival} has written it, too")
-                }
-                (Ok(Some(_)), _) if mate.is_some() && claim.is_recorded && place == Place::Follows => {
-                    tied.get_or_insert(*path);
-                    found.refused.extend((!self.is_lenient).then(|| path.to_path_buf()));
-                    continue;
-                }
-                (Ok(Some(finding)), _) => match self.add(found, finding) {
-                    Ok(()) => continue,
-                    Err(error) => format!("a directory above it cannot be read: {error}"),
-                },
-            };
-            self.leave_out(found, run, path, &why);
-        }
-        if let Some((path, mate)) = tied.zip(mate).filter(|_| found.obstacles.is_empty()) {
-            let why = format!("it belongs to a run of which process {mate} stays here");
-            self.leave_out(found, run, path, &why);
-        }
-    }
-
-    /// `None` if the path is gone, or does not matter.
-    fn look(
-        &self,
-        run: Pid,
-        (path, claim): (&Path, &Claim),
-        place: Place,
-        first_names: &mut BTreeMap<FileId, Vec<u8>>,
-    ) -> io::Result<Option<Finding>> {
-        let Run { places, since, .. } = &self.runs[&run];
-        let unread = |error| io::Error::other(format!("the run's user cannot read it: {error}"));
-        let Some(node) = Node::find(self.own.tasks.nest.root(), path)
-            .map_err(unread)?
-            .filter(Node::is_local)
-        else {
-            return Ok(None);
-        };
-        let (kind, first_name) = (node.kind(), first_names.get(&node.id()).cloned());
-        let is_regular = kind == FileType::RegularFile;
-        // A further name would depend on a file that may stay.
-        let is_linked_cache = !claim.is_held && places.is_cache(path) && node.stat.st_nlink > 1;
-        if is_regular && !claim.is_written && (node.stat.st_ctime < *since || is_linked_cache) {
-            return Ok(None);
-        }
-        // A socket or a named pipe that is in use has no content, and needs only its directories.
-        let is_endpoint = kind == FileType::Socket || kind == FileType::Fifo && claim.is_written;
-        if place == Place::Stays && !is_endpoint {
-            let why = "it has written there, and only the files in /tmp, /run, /var and its home follow it";
-            // The destination refuses a file that is open for writing.
-            let matters = is_regular
-                && !claim.is_written
-                && node.state().size > 0
-                && !is_transient(path)
-                && !places.is_cache(path);
-            return if matters { Err(io::Error::other(why)) } else { Ok(None) };
-        }
-        let entry_kind = match (kind, first_name) {
-            (FileType::RegularFile, Some(first)) => Some(EntryKind::Link(first)),
-            (FileType::Socket, Some(first)) => Some(EntryKind::SocketLink(first)),
-            // The file of a closed socket is of no use.
-            (FileType::Socket, None) => claim.is_held.then_some(EntryKind::Socket),
-            (FileType::Directory, _) => Some(EntryKind::Directory { is_own: true }),
-            (FileType::Fifo, _) => Some(EntryKind::Fifo {
-                is_open: claim.is_written,
-            }),
-            _ => node.plain_kind()?,
-        };
-        let Some(entry_kind) = entry_kind else { return Ok(None) };
-        first_names.entry(node.id()).or_insert_with(|| bytes_of(path));
-        let entry = node.entry(path, run, entry_kind).map_err(unread)?;
-        Ok(Some(Finding::new(entry, &node, claim.is_held)))
-    }
-
-    /// Also adds the directories above it.
-    fn add(&self, found: &mut Findings, finding: Finding) -> io::Result<()> {
-        let (run, path) = (finding.entry.run, finding.entry.path().to_owned());
-        for above in path.ancestors().skip(1).filter(|it| it.parent().is_some()) {
-            if !found.entries.contains_key(above) {
-                let node = self.as_user(run, || Node::at(self.own.tasks.nest.root(), above))?;
-                let entry = node.entry(above, run, EntryKind::Directory { is_own: false })?;
-                found.entries.insert(above.into(), Finding::new(entry, &node, false));
+    /// Also adds the directories above it. The thread has the rights of its run.
+    pub(super) fn add(&self, found: &mut Findings, finding: Finding) -> io::Result<()> {
+        let above = finding
+            .entry
+            .path()
+            .ancestors()
+            .skip(1)
+            .filter(|path| path.parent().is_some());
+        for path in above {
+            if !found.entries.contains_key(path) {
+                let node = Node::at(self.own.tasks.nest.root(), path)?;
+                let entry = node.entry(path, finding.entry.run, EntryKind::Directory { is_own: false })?;
+                found.insert(Finding::new(entry, &node));
             }
         }
-        found.entries.insert(path, finding);
+        found.insert(finding);
         Ok(())
     }
 
     /// Leaves out the caches, and then the largest files that no process has open, until the others fit.
-    fn keep_limits(&self, found: &mut Findings) {
+    pub(super) fn keep_limits(&self, found: &mut Findings) {
         if !found.fit() {
             found.drop_optional();
         }
@@ -338,85 +305,66 @@ impl Parcel {
             bytes.div_ceil(1 << 20),
             found.entries.len()
         );
-        let order = |it: &Finding| {
+        let order = |finding: &Finding| {
+            let is_dispensable = self.is_lenient && !finding.is_held;
+            let entry = &finding.entry;
             (
-                !it.is_held && self.is_lenient,
-                it.entry.bytes(),
-                it.entry.path().to_owned(),
-                it.entry.run,
+                is_dispensable,
+                is_dispensable && finding.is_lacked,
+                entry.bytes(),
+                entry.path().to_owned(),
+                entry.run,
             )
         };
         let mut all = Vec::from_iter(found.entries.values().map(order));
         all.sort();
         while (bytes > MAX_BYTES || found.entries.len() > MAX_NAMES)
-            && let Some((_, size, path, run)) = all.pop()
+            && let Some((.., size, path, run)) = all.pop()
         {
             bytes = bytes.saturating_sub(size);
-            self.leave_out(found, run, &path, &why);
+            let tree = path.ancestors().filter(|above| found.trees.contains_key(*above)).last();
+            let volume = tree.map_or(volume_for(&path), as_volume);
+            let gone = found.remove(&path);
+            self.refuse_in(found, run, (&path, volume), &why);
+            gone.into_iter().for_each(|path| self.drop_unnamed(found, path));
         }
     }
 
     /// Takes a path away, with all that is below it or is a further name of it.
     pub(super) fn leave_out(&self, found: &mut Findings, run: Pid, path: &Path, why: &str) {
-        let mut gone = found.remove(path);
-        gone.push(path.to_owned());
-        if self.is_lenient || found.optional.contains(path) {
+        let gone = found.remove(path);
+        if !found.optional.contains(path) {
+            self.refuse_in(found, run, (path, volume_for(path)), why);
+            gone.into_iter().for_each(|path| self.drop_unnamed(found, path));
+        }
+    }
+
+    pub(super) fn leave_with_mate(&self, found: &mut Findings, run: Pid, path: &Path, mate: Pid) {
+        let why = format!("it belongs to a run of which process {mate} stays here");
+        self.leave_out(found, run, path, &why);
+    }
+
+    /// Makes an obstacle of a path, whose hint names that directory as a volume.
+    pub(super) fn refuse_in(&self, found: &mut Findings, run: Pid, (path, volume): (&Path, &str), why: &str) {
+        self.drop_unnamed(found, path.to_owned());
+        if self.is_lenient || found.obstacles.len() >= MOST_NAMED {
             return;
         }
-        found.refused.extend(gone);
         let (pid, here) = (self.runs[&run].pid, &self.own.tasks.config.name);
-        let hint = format!(
-            "keep it in a volume, by `dunlin volumes add {pid} {}`; `dunlin drain {here} --leave-files` leaves it here",
-            volume_for(path)
-        );
-        if found.obstacles.len() < MOST_NAMED {
-            found.obstacles.push(obstacle(pid, "file", path.display(), why, hint));
-        }
-    }
-}
-
-impl Findings {
-    fn bytes(&self) -> u64 {
-        let each = self.entries.values().map(|it| it.entry.bytes());
-        each.fold(0, u64::saturating_add)
-    }
-
-    fn fit(&self) -> bool {
-        self.bytes() <= MAX_BYTES && self.entries.len() <= MAX_NAMES
-    }
-
-    fn drop_optional(&mut self) {
-        self.entries.retain(|path, _| !self.optional.contains(path));
-    }
-
-    /// Returns the paths of what is removed.
-    pub(super) fn remove(&mut self, path: &Path) -> Vec<PathBuf> {
-        let is_gone = |entry: &FileEntry| match &entry.kind {
-            EntryKind::Link(first) | EntryKind::SocketLink(first) if path_of(first).starts_with(path) => true,
-            _ => entry.path().starts_with(path),
+        let how = match self.is_idle {
+            true => format!("starting the service with `--volume {volume}`"),
+            false => format!("`dunlin volumes add {pid} {volume}`"),
         };
-        let gone = self.entries.iter().filter(|(_, it)| is_gone(&it.entry));
-        let gone = Vec::from_iter(gone.map(|(path, _)| path.clone()));
-        gone.iter().for_each(|path| drop(self.entries.remove(path)));
-        gone
+        let hint = format!("keep it in a volume, by {how}; `dunlin drain {here} --leave-files` leaves it here");
+        found.obstacles.push(obstacle(pid, "file", path.display(), why, hint));
     }
 
-    /// The entries in an order in which they can be made.
-    pub(super) fn in_order(&self) -> impl Iterator<Item = &Finding> {
-        let is_link = |it: &&Finding| matches!(it.entry.kind, EntryKind::Link(_));
-        let all = || self.entries.values();
-        all().filter(move |it| !is_link(it)).chain(all().filter(is_link))
-    }
-}
-
-impl Finding {
-    fn new(entry: FileEntry, node: &Node, is_held: bool) -> Finding {
-        Finding {
-            entry,
-            id: node.id(),
-            changed: (node.stat.st_ctime, node.stat.st_ctime_nsec),
-            is_held,
-        }
+    /// Notes a path that stays for the reason of another.
+    pub(super) fn drop_unnamed(&self, found: &mut Findings, path: PathBuf) {
+        match self.is_lenient {
+            true => found.abandoned.insert(path),
+            false => found.refused.insert(path),
+        };
     }
 }
 
@@ -450,6 +398,7 @@ impl Run {
         let hosts = Vec::from_iter(members.iter().map(|it| it.host));
         Run {
             pid,
+            author: Author::Run(run),
             places: Places::new(elsewhere, &hosts, Some(rights.user)),
             rights,
             service: row.as_ref().and_then(|it| Some(it.instance?.service)),
@@ -461,7 +410,7 @@ impl Run {
     }
 }
 
-fn run_of(image: &ProcessImage) -> Pid {
+pub(super) fn run_of(image: &ProcessImage) -> Pid {
     image.lineage.founder.unwrap_or(image.lineage.sid)
 }
 

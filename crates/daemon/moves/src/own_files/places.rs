@@ -1,4 +1,4 @@
-//! Which paths follow a run, which do not matter, and which keep it on its node.
+//! Which paths follow a run, which do not matter, which keep it on its node, and which directories are its own.
 
 use super::messages::path_of;
 use dunlin_sys::procfs::ProcDir;
@@ -18,18 +18,18 @@ const OF_MACHINE: [&str; 6] = [
     "/var/lib/wtmpdb",
     "/var/log/wtmp.db",
 ];
-/// A volume at one of these would take the files of the whole machine along.
-const COMMON: [&str; 9] = [
-    "/",
-    "/tmp",
-    "/run",
-    "/run/lock",
-    "/var",
-    "/var/tmp",
-    "/var/log",
-    "/var/lib",
-    "/etc",
-];
+/// The directories that the Filesystem Hierarchy Standard makes for all programs.
+const STANDARD: &str = "/ /etc /home /media /mnt /opt /run /run/lock /srv /tmp /usr /usr/bin /usr/lib /usr/sbin /usr/share \
+    /usr/local /usr/local/bin /usr/local/etc /usr/local/lib /usr/local/sbin /usr/local/share /var /var/backups /var/cache \
+    /var/lib /var/lib/misc /var/local /var/log /var/mail /var/opt /var/spool /var/tmp";
+/// Those that all programs of a user share in his home.
+const STANDARD_IN_HOME: &str = ".cache .config .gnupg .local .local/bin .local/share .local/state .ssh";
+/// The machine itself fills, rotates and empties what is below these.
+const MACHINE_TREES: [&str; 2] = ["/run", "/var/log"];
+/// The standard gives each program one directory here.
+const STATE: &str = "/var/lib";
+/// A lock has room for a PID and the name of a machine. `Cargo.lock` is larger.
+const MAX_LOCK_BYTES: u64 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
@@ -43,6 +43,9 @@ pub(super) enum Place {
 pub(super) struct Places {
     elsewhere: Vec<PathBuf>,
     homes: BTreeSet<PathBuf>,
+    caches: Vec<PathBuf>,
+    /// The user of the run, and those of its processes.
+    pub(super) users: BTreeSet<u32>,
 }
 
 impl Places {
@@ -64,7 +67,13 @@ impl Places {
             }
         }
         homes.retain(|it| it.is_absolute() && it.parent().is_some());
-        Places { elsewhere, homes }
+        let caches = homes.iter().map(|home: &PathBuf| home.join(".cache"));
+        Places {
+            caches: caches.chain(["/var/cache".into()]).collect(),
+            elsewhere,
+            homes,
+            users,
+        }
     }
 
     pub(super) fn of(&self, path: &Path) -> Place {
@@ -84,18 +93,55 @@ impl Places {
 
     /// Whether a program is able to make this file again. It has to follow only while a process has it open.
     pub(super) fn is_cache(&self, path: &Path) -> bool {
-        let mut caches = self
-            .homes
-            .iter()
-            .map(|it| it.join(".cache"))
-            .chain(["/var/cache".into()]);
-        path.extension().is_some_and(|it| it == "pyc") || caches.any(|top| path.starts_with(top))
+        let is_of_python =
+            path.extension().is_some_and(|ending| ending == "pyc") || path.iter().any(|name| name == "__pycache__");
+        is_of_python || self.caches.iter().any(|top| path.starts_with(top))
+    }
+
+    /// Whether the files in a directory follow.
+    pub(super) fn is_carried(&self, directory: &Path) -> bool {
+        self.of(directory) == Place::Follows
+    }
+
+    /// Whether it makes no difference to a program if it finds this closed file, or another, or none.
+    pub(super) fn is_void(&self, path: &Path) -> bool {
+        self.of(path) == Place::Elsewhere || self.is_cache(path)
+    }
+
+    /// The directory that is the run's own, with all below it, because the run has changed something in this one. `None` if this
+    /// one is *common*: other programs use it too, so that only the run's own names count. The caller knows of the sticky bit.
+    pub(super) fn tree_of<'p>(&self, directory: &'p Path) -> Option<&'p Path> {
+        let is_of_machine = MACHINE_TREES.iter().any(|top| directory.starts_with(top));
+        if is_of_machine || is_standard(directory) || self.is_void(directory) {
+            return None;
+        }
+        let mut above = directory.ancestors();
+        let of_program = above.find(|path| path.parent() == Some(Path::new(STATE)) && !is_standard(path));
+        Some(of_program.unwrap_or(directory))
     }
 }
 
-/// Whether a program does not expect to find this file after a reboot.
-pub(super) fn is_transient(path: &Path) -> bool {
-    path.extension().is_some_and(|it| it == "pid" || it == "lock")
+/// Whether programs may share a directory without knowing of each other, as all JVMs of a user do.
+pub(super) fn is_temporary(directory: &Path) -> bool {
+    directory.starts_with("/tmp")
+}
+
+/// Whether a file of this size only tells that a process runs.
+pub(super) fn is_lock(path: &Path, size: u64) -> bool {
+    size <= MAX_LOCK_BYTES
+        && path
+            .extension()
+            .is_some_and(|ending| ending == "pid" || ending == "lock")
+}
+
+fn is_standard(directory: &Path) -> bool {
+    let is_home = |path: &&Path| *path == Path::new("/root") || path.parent() == Some(Path::new("/home"));
+    let home = directory.ancestors().find(is_home);
+    let is_among = |list: &str, path: &Path| list.split_ascii_whitespace().any(|listed| path == Path::new(listed));
+    match home.and_then(|home| directory.strip_prefix(home).ok()) {
+        Some(below) => below.as_os_str().is_empty() || is_among(STANDARD_IN_HOME, below),
+        None => is_among(STANDARD, directory),
+    }
 }
 
 /// Whether the package manager has installed a file. Nodes have different versions of those during an upgrade.
@@ -114,11 +160,17 @@ pub(super) fn is_per_machine(path: &Path) -> bool {
             .any(|it| path.starts_with(it))
 }
 
-/// The directory that a hint names as a volume for a file. Root may paste it into a shell, and a user has chosen the name.
-pub(crate) fn volume_for(path: &Path) -> &str {
-    let is_plain = |path: &&str| path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
-    let directory = path.parent().and_then(Path::to_str).filter(is_plain);
-    directory.filter(|it| !COMMON.contains(it)).unwrap_or("DIR")
+/// How a hint names a directory as a volume. One that is standard would take the files of the whole machine along. Root may paste
+/// the name into a shell, and a user has chosen it.
+pub(super) fn as_volume(directory: &Path) -> &str {
+    let is_plain = |path: &&str| !path.is_empty() && path.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c));
+    let name = directory.to_str().filter(is_plain);
+    name.filter(|_| !is_standard(directory)).unwrap_or("DIR")
+}
+
+/// The same for the directory of a file.
+pub(super) fn volume_for(path: &Path) -> &str {
+    path.parent().map_or("DIR", as_volume)
 }
 
 #[cfg(test)]
@@ -136,6 +188,29 @@ mod tests {
             ("/tmpfiles/x", Place::Stays),
         ] {
             assert_eq!(places.of(Path::new(path)), place, "{path}");
+        }
+    }
+
+    #[test]
+    fn a_directory_is_the_runs_own_unless_all_programs_use_it() {
+        let places = Places::new(vec!["/srv/volume".into()], &[], Some(0));
+        for (directory, tree) in [
+            ("/data", Some("/data")),
+            ("/var/spool/jobs", Some("/var/spool/jobs")),
+            ("/var/lib/store/2027/01", Some("/var/lib/store")),
+            ("/home/ann/.local/share/app", Some("/home/ann/.local/share/app")),
+            ("/tmp/job", Some("/tmp/job")),
+            ("/tmp", None),
+            ("/var/lib", None),
+            ("/var/log/nginx", None),
+            ("/run/postgresql", None),
+            ("/home/ann", None),
+            ("/root/.ssh", None),
+            ("/root/.cache/pip", None),
+            ("/srv/app/__pycache__", None),
+            ("/srv/volume/sub", None),
+        ] {
+            assert_eq!(places.tree_of(Path::new(directory)), tree.map(Path::new), "{directory}");
         }
     }
 

@@ -3,10 +3,12 @@
 //! They have their real names from the start, because the blanks open and map them before the freeze.
 
 use super::OwnFiles;
-use super::conflicts::{self, is_left, leads_to};
+use super::conflicts::{self, leads_to, may_go};
 use super::disk::{self, Node};
 use super::left::LeftList;
+use super::likeness::Judge;
 use super::messages::{EntryKind, FileEntry, FilePatch, MAX_BYTES, MAX_NAMES, PlaceFiles, PlacedFiles, path_of};
+use dunlin_nest::wire::record::Author;
 use dunlin_peers::failure::log;
 use dunlin_process::files::{Copies, FileCopy, FileId};
 use dunlin_proto::ids::Pid;
@@ -19,7 +21,9 @@ use std::sync::Arc;
 
 #[derive(Default)]
 pub(crate) struct Receiver {
-    runs: BTreeMap<Pid, (Rights, LeftList)>,
+    runs: BTreeMap<Pid, Rights>,
+    /// What those have left here.
+    left: LeftList,
     /// By their paths, so each comes after its directory.
     placed: BTreeMap<Vec<u8>, Placed>,
     /// What was here before the move, and goes at the commit because the run has deleted it.
@@ -39,7 +43,7 @@ enum Before {
     Nothing,
     /// The same as now.
     Kept,
-    /// A regular file with this content, or a symbolic link.
+    /// A regular file with this content, a symbolic link, or a directory.
     Replaced(FileEntry, Vec<u8>),
 }
 
@@ -75,11 +79,20 @@ impl Receiver {
             self.runs.entry(run).or_insert_with(|| {
                 let left = own.left.of(run, &request.services);
                 reply.left.extend(left.files.keys().map(|path| (run, path.clone())));
-                (rights, left)
+                self.left.files.extend(left.files);
+                rights
             });
         }
         for (run, path) in request.gone.into_iter().rev() {
             self.take_away(root, run, path)?;
+        }
+        if !request.removed.is_empty() {
+            let mut judge = Judge::new(own, &self.runs, &self.left);
+            request
+                .removed
+                .iter()
+                .for_each(|(run, path)| judge.check_removed(*run, path));
+            reply.surplus = judge.surplus;
         }
         let new = request.entries.iter().map(|(entry, _)| entry);
         let all = BTreeMap::from_iter(
@@ -92,9 +105,9 @@ impl Receiver {
         if all.len() > 2 * MAX_NAMES || all.into_values().fold(0, u64::saturating_add) > 2 * MAX_BYTES {
             return Err(io::Error::other("they are too large"));
         }
-        let (mut brought, mut directories) = (BTreeMap::<Pid, Vec<Vec<u8>>>::new(), Vec::new());
+        let mut directories = Vec::new();
         for (entry, patches) in request.entries {
-            let (run, path, is_new) = (entry.run, entry.path.clone(), !self.placed.contains_key(&entry.path));
+            let path = entry.path.clone();
             if reply
                 .refusals
                 .iter()
@@ -102,25 +115,24 @@ impl Receiver {
             {
                 continue;
             }
-            let is_own = entry.kind != EntryKind::Directory { is_own: false };
             directories.extend(matches!(entry.kind, EntryKind::Directory { .. }).then(|| path.clone()));
-            match self.put(root, entry, &patches) {
-                Ok(()) => brought
-                    .entry(run)
-                    .or_default()
-                    .extend((is_new && is_own).then_some(path)),
-                Err(why) => reply.refusals.push((path, why.to_string())),
+            if let Err(why) = self.put(root, entry, &patches) {
+                reply.refusals.push((path, why.to_string()));
             }
         }
         // The mode of a directory may forbid new entries.
         for placed in directories.iter().rev().filter_map(|path| self.placed.get(path)) {
-            if matches!(placed.before, Before::Nothing) {
+            if !matches!(placed.before, Before::Kept) {
                 self.as_user(placed.entry.run, || placed.node(root)?.dress(&placed.entry))?;
             }
         }
         // This comes before the commit, because another daemon may carry that out.
-        for (run, paths) in brought.into_iter().filter(|(_, paths)| !paths.is_empty()) {
-            own.tasks.nest.add_written(run, paths)?;
+        for (run, traces) in request
+            .traces
+            .into_iter()
+            .filter(|(run, _)| self.runs.contains_key(run))
+        {
+            own.tasks.nest.add_traces(Author::Run(run), traces)?;
         }
         Ok(reply)
     }
@@ -161,7 +173,7 @@ impl Receiver {
     }
 
     fn as_user<T>(&self, run: Pid, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        self.runs.get(&run).ok_or(io::ErrorKind::InvalidInput)?.0.lend(act)?
+        self.runs.get(&run).ok_or(io::ErrorKind::InvalidInput)?.lend(act)?
     }
 
     fn take_away(&mut self, root: BorrowedFd<'_>, run: Pid, path: Vec<u8>) -> io::Result<()> {
@@ -169,10 +181,8 @@ impl Receiver {
             self.as_user(placed.entry.run, || placed.undo(root))?;
         }
         let found = self.as_user(run, || Node::find(root, path_of(&path)));
-        let is_unused = |node: &Node| node.kind() != FileType::RegularFile || !conflicts::has_writer(node, &[]);
-        if let (Ok(Some(node)), Some((_, left))) = (found, self.runs.get(&run))
-            && is_left(&path, &node, left)
-            && is_unused(&node)
+        if let Ok(Some(node)) = found
+            && may_go(&path, &node, &self.left)
         {
             self.doomed.insert(path, (run, node.id()));
         }
@@ -180,11 +190,14 @@ impl Receiver {
     }
 
     fn put(&mut self, root: BorrowedFd<'_>, entry: FileEntry, patches: &[FilePatch]) -> io::Result<()> {
-        let (rights, left) = self.runs.get(&entry.run).ok_or(io::ErrorKind::InvalidInput)?;
+        let rights = self.runs.get(&entry.run).ok_or(io::ErrorKind::InvalidInput)?;
         self.doomed.remove(&entry.path);
         let has_changed_kind = |placed: &Placed| match (&placed.entry.kind, &entry.kind) {
             (EntryKind::File { .. }, EntryKind::File { .. }) => false,
-            (EntryKind::Directory { .. }, EntryKind::Directory { .. }) => false,
+            // One that was only passed through is checked again before it gets another mode.
+            (EntryKind::Directory { .. }, EntryKind::Directory { is_own }) => {
+                *is_own && matches!(placed.before, Before::Kept)
+            }
             (old, new) => old != new,
         };
         if self.placed.get(&entry.path).is_some_and(has_changed_kind)
@@ -195,7 +208,7 @@ impl Receiver {
         let placed = match self.placed.remove(&entry.path) {
             Some(placed) => Placed { entry, ..placed },
             None => {
-                let found = conflicts::check(root, &entry, rights, left)?;
+                let found = conflicts::check(root, &entry, rights, &self.left)?;
                 let is_same = |it: &Placed| found.as_ref().is_some_and(|node| it.id == Some(node.id()));
                 let fits = match &entry.kind {
                     EntryKind::Link(first) => self.placed.contains_key(first),
@@ -236,6 +249,7 @@ impl Placed {
                 disk::remove(root, path, old.id())?;
                 fs::symlinkat(&target[..], &directory.fd, name).map(|()| before)?
             }
+            (EntryKind::Directory { is_own: true }, Some(old)) => Before::Replaced(describe(&entry, old)?, Vec::new()),
             (_, Some(_)) => Before::Kept,
             (kind, None) => {
                 match kind {
@@ -315,9 +329,9 @@ impl Placed {
     }
 }
 
-/// The regular file or the symbolic link that has the path of an entry.
+/// The file that has the path of an entry.
 fn describe(entry: &FileEntry, node: &Node) -> io::Result<FileEntry> {
-    node.entry(entry.path(), entry.run, node.plain_kind()?.ok_or_else(replaced)?)
+    node.entry(entry.path(), entry.run, node.kind_of_entry()?.ok_or_else(replaced)?)
 }
 
 fn replaced() -> io::Error {

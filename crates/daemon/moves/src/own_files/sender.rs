@@ -3,17 +3,21 @@
 //! It keeps the content that it has sent, so that the freeze sends only the blocks that differ.
 
 use super::ANSWER_WITHIN;
+use super::comparison::{CompareError, Comparison, Progress};
 use super::disk::Node;
+use super::findings::{Compared, Finding, Findings, below};
 use super::messages::{EntryKind, FileEntry, FilePatch, PlaceFiles, bytes_of, path_of};
-use super::parcel::{Finding, Findings, Parcel, Records};
+use super::parcel::{Parcel, Records};
 use dunlin_checkpoint::capture::Source;
 use dunlin_peers::events::unix_ms;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
+use dunlin_proto::traces::{Marks, Trace};
 use dunlin_sys::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 const BLOCK_BYTES: usize = 4096;
@@ -27,6 +31,12 @@ pub(crate) struct Sender {
     left_there: BTreeMap<PathBuf, Pid>,
     /// What the destination has not taken: files of caches, and any in a drain that may leave files.
     skipped: BTreeSet<PathBuf>,
+    /// What the destination's record has got.
+    told: BTreeMap<(Pid, PathBuf), Marks>,
+    /// The last comparison, and the [`Findings::forgettings`] of that time.
+    compared: Compared,
+    forgettings: u64,
+    is_frozen: bool,
     /// A thread that asks init when it gets the word, and its answer.
     asking: Option<(mpsc::Sender<()>, mpsc::Receiver<io::Result<Records>>)>,
 }
@@ -50,6 +60,10 @@ impl Sender {
             sent: BTreeMap::new(),
             left_there: BTreeMap::new(),
             skipped: BTreeSet::new(),
+            told: BTreeMap::new(),
+            compared: Compared::default(),
+            forgettings: 0,
+            is_frozen: false,
             asking: None,
         }
     }
@@ -61,15 +75,15 @@ impl Sender {
             self.parcel.own.pass_start_files(*service, Some(*run), self.to)?;
         }
         let may_return = !services.is_empty() || sources.iter().any(|it| it.plan.image.lineage.moves > 0);
-        self.send(self.parcel.examine(sources)?, may_return)
+        self.look_and_send(sources, may_return)
     }
 
     /// Sends what has changed since, and gets ready for the freeze.
     pub(crate) fn refresh(&mut self, sources: &[&Source]) -> Result<(), CaptureError> {
-        self.send(self.parcel.examine(sources)?, false)?;
+        self.look_and_send(sources, false)?;
         let (parcel, (begin, has_begun), (answer, answered)) = (self.parcel.clone(), mpsc::channel(), mpsc::channel());
         dunlin_sys::threads::spawn("own files", move || {
-            has_begun.recv().map(|()| drop(answer.send(parcel.records())))
+            has_begun.recv().map(|()| drop(answer.send(parcel.records(true))))
         })?;
         self.asking = Some((begin, answered));
         Ok(())
@@ -83,20 +97,43 @@ impl Sender {
     /// Sends the last changes of the stopped processes.
     pub(crate) fn finish(&mut self, sources: &[&Source]) -> Result<(), CaptureError> {
         let answer = self.asking.take().and_then(|(_begin, answered)| answered.recv().ok());
-        let records = answer.unwrap_or_else(|| self.parcel.records())?;
-        self.send(self.parcel.find(sources, &records, true), false)
+        // Without a refresh, nothing was looked at since the destination has told what the runs have left there.
+        self.is_frozen = answer.is_some();
+        let records = answer.unwrap_or_else(|| self.parcel.records(true))?;
+        let mut found = self.parcel.find(sources, &records, true)?;
+        if found.forgettings != self.forgettings && self.is_frozen {
+            return Err(CompareError::TooLarge.into());
+        }
+        Comparison::make(&self.parcel, &mut found, self.to, Some(self))?;
+        self.parcel.keep_limits(&mut found);
+        self.send(found, false)
     }
 
     /// The move is committed. The end of the drain stores this, and syncs the files.
     pub(crate) fn commit(&self) {
-        if self.sent.is_empty() {
+        let sent = self.sent.values().map(|sent| &sent.finding.entry);
+        let entries = BTreeMap::from_iter(
+            self.compared
+                .equal
+                .values()
+                .chain(sent)
+                .map(|entry| (&entry.path[..], entry)),
+        );
+        if entries.is_empty() && self.told.is_empty() {
             return;
         }
-        let (own, entries) = (&self.parcel.own, self.sent.values().map(|it| &it.finding.entry));
-        own.left
-            .note(&entries.map(|it| (&it.path[..], it)).collect(), &self.parcel.services());
-        let directories = self.sent.keys().filter_map(|path| path.parent()).map(bytes_of);
+        let own = &self.parcel.own;
+        own.left.note(&entries, &self.parcel.services());
+        let changed = self.sent.keys().chain(self.told.keys().map(|(_, path)| path));
+        let directories = changed.filter_map(|path| path.parent()).map(bytes_of);
         lock(&own.unsynced).entry(self.to).or_default().extend(directories);
+    }
+
+    fn look_and_send(&mut self, sources: &[&Source], asks: bool) -> Result<(), CaptureError> {
+        let mut found = self.parcel.examine(sources, Some(self.to), Some(self))?;
+        self.compared = std::mem::take(&mut found.compared);
+        self.forgettings = found.forgettings;
+        self.send(found, asks)
     }
 
     /// Without `asks`, nothing is sent unless something has changed.
@@ -123,32 +160,46 @@ impl Sender {
             return Err(CaptureError::Obstacles(found.obstacles));
         }
         entries.retain(|(entry, _)| found.entries.contains_key(entry.path()));
-        let gone = self.take_gone(&found)?;
-        if entries.is_empty() && gone.is_empty() && !asks {
+        let gone = self.take_gone(&mut found)?;
+        let traces = self.take_traces(&found);
+        let of_runs = traces
+            .iter()
+            .flat_map(|(run, traces)| traces.iter().map(|trace| (*run, trace)));
+        let removed = of_runs.filter(|(_, trace)| trace.marks == Marks::REMOVED);
+        let mut removed = Vec::from_iter(removed.map(|(run, trace)| (run, trace.path.clone())));
+        removed.extend(
+            gone.iter()
+                .filter(|(_, path)| found.removed.contains_key(path_of(path)))
+                .cloned(),
+        );
+        if entries.is_empty() && gone.is_empty() && traces.is_empty() && !asks {
             return Ok(());
         }
-        let (by, rights) = (self.by, self.parcel.rights());
         let request = PlaceFiles {
-            by,
-            rights,
+            by: self.by,
+            rights: self.parcel.rights(),
             services: self.parcel.services(),
             entries,
             gone,
+            removed,
+            traces,
         };
-        match self.parcel.own.tasks.peers.ask_within(self.to, &request, ANSWER_WITHIN) {
-            Ok(placed) => {
-                self.left_there
-                    .extend(placed.left.into_iter().map(|(run, path)| (path_of(&path).into(), run)));
-                self.left_there.retain(|_, run| self.parcel.runs.contains_key(run));
-                self.parcel.refuse(&mut found, placed.refusals);
-            }
-            Err(error) => return Err(io::Error::other(error).into()),
-        }
+        let placed = self.parcel.own.tasks.peers.ask_within(self.to, &request, ANSWER_WITHIN);
+        let placed = placed.map_err(CompareError::from)?;
+        let left = placed
+            .left
+            .into_iter()
+            .filter(|(run, _)| self.parcel.runs.contains_key(run));
+        self.left_there
+            .extend(left.map(|(run, path)| (path_of(&path).into(), run)));
+        self.parcel.refuse(&mut found, placed.refusals);
+        self.parcel.refuse_surplus(&mut found, placed.surplus);
         if !found.obstacles.is_empty() {
             return Err(CaptureError::Obstacles(found.obstacles));
         }
         for (entry, _) in request.entries {
             let path = entry.path().to_owned();
+            self.compared.equal.remove(&path);
             match (found.entries.remove(&path), contents.remove(&path)) {
                 (Some(finding), Some(content)) => {
                     let (is_settled, finding) = (finding.changed.0 < now - 1, Finding { entry, ..finding });
@@ -171,13 +222,18 @@ impl Sender {
     /// `None` if the destination has the file as it is.
     fn change_of(&self, finding: &Finding) -> io::Result<Option<Change>> {
         let (mut entry, sent) = (finding.entry.clone(), self.sent.get(finding.entry.path()));
+        if finding.is_passage() && sent.is_some_and(|sent| sent.finding.is_lacked && sent.finding.id == finding.id) {
+            return Ok(None);
+        }
         let EntryKind::File { state, inode, .. } = entry.kind else {
             return Ok(sent
                 .is_none_or(|it| it.finding.entry != entry)
                 .then(|| (entry, Vec::new(), Vec::new())));
         };
         let is_same = |it: &Sent| (it.finding.id, it.finding.changed) == (finding.id, finding.changed);
-        if sent.is_some_and(|it| is_same(it) && it.is_settled && !it.finding.is_held && !finding.is_held) {
+        if sent.is_some_and(|it| {
+            is_same(it) && it.is_settled && it.finding.is_file() && !it.finding.is_held && !finding.is_held
+        }) {
             return Ok(None);
         }
         let node = Some(self.parcel.open(&entry)?).filter(|it| it.id() == finding.id);
@@ -195,19 +251,23 @@ impl Sender {
         Ok((!patches.is_empty() || before.finding.entry != entry).then_some((entry, patches, content)))
     }
 
-    /// The paths that the destination has of the runs, and that do not exist here. Each comes after its directory.
-    fn take_gone(&mut self, found: &Findings) -> Result<Vec<(Pid, Vec<u8>)>, CaptureError> {
-        let sent = self.sent.iter().map(|(path, it)| (path, &it.finding.entry.run));
+    /// The paths that the destination has of the runs, and that do not exist here. Each comes after its directory. The files
+    /// among them that were sent count as removed from now on, because the destination may have had its own before.
+    fn take_gone(&mut self, found: &mut Findings) -> Result<Vec<(Pid, Vec<u8>)>, CaptureError> {
         let (root, mut gone) = (self.parcel.own.tasks.nest.root(), Vec::new());
-        for (path, run) in BTreeMap::from_iter(self.left_there.iter().chain(sent)) {
-            if found.entries.contains_key(path) {
-                continue;
-            }
-            let is_file = |it: &Sent| matches!(it.finding.entry.kind, EntryKind::File { .. } | EntryKind::Link(_));
-            match self.parcel.as_user(*run, || Node::find(root, path)) {
-                Ok(None) => gone.push((*run, bytes_of(path))),
+        for (path, run) in self.maybe_gone(found) {
+            let sent = self.sent.get(&path).map(|sent| &sent.finding);
+            let is_file =
+                sent.is_some_and(|sent| matches!(sent.entry.kind, EntryKind::File { .. } | EntryKind::Link(_)));
+            match self.parcel.as_user(run, || Node::find(root, &path)) {
+                Ok(None) => {
+                    if is_file && !self.parcel.runs[&run].places.is_cache(&path) {
+                        found.removed.insert(path.clone(), run);
+                    }
+                    gone.push((run, bytes_of(&path)));
+                }
                 // Its copy would be out of date.
-                _ if self.sent.get(path).is_some_and(is_file) => return Err(CaptureError::Changed(NO_LONGER_FOLLOWS)),
+                _ if is_file => return Err(CaptureError::Changed(NO_LONGER_FOLLOWS)),
                 _ => {}
             }
         }
@@ -216,6 +276,100 @@ impl Sender {
             self.left_there.remove(path_of(path));
         }
         Ok(gone)
+    }
+
+    /// The freeze looks at a file that the runs have not written only if they have removed or replaced it, or a directory above.
+    fn maybe_gone(&self, found: &Findings) -> BTreeMap<PathBuf, Pid> {
+        let of_sent = |(path, sent): (&PathBuf, &Sent)| (path.clone(), sent.finding.entry.run);
+        let of_left = |(path, run): (&PathBuf, &Pid)| (path.clone(), *run);
+        let is_missed = |path: &PathBuf| !found.entries.contains_key(path);
+        let missed = self.sent.iter().filter(|(path, _)| is_missed(path));
+        if !self.is_frozen {
+            let left = self.left_there.iter().filter(|(path, _)| is_missed(path));
+            return left.map(of_left).chain(missed.map(of_sent)).collect();
+        }
+        let written = missed.filter(|(_, sent)| !sent.finding.is_lacked && !sent.finding.is_passage());
+        let mut all = BTreeMap::from_iter(written.map(of_sent));
+        let tops = all
+            .keys()
+            .chain(found.removed.keys())
+            .chain(found.compared.directories.keys());
+        for top in Vec::from_iter(tops.cloned()) {
+            all.extend(below(&self.left_there, &top).map(of_left));
+            all.extend(below(&self.sent, &top).map(of_sent));
+        }
+        all.retain(|path, _| is_missed(path));
+        all
+    }
+
+    /// What the destination's record still lacks.
+    fn take_traces(&mut self, found: &Findings) -> BTreeMap<Pid, Vec<Trace>> {
+        let written = found
+            .entries
+            .iter()
+            .filter(|(_, finding)| !finding.is_lacked && !finding.is_passage());
+        let named = written
+            .chain(&found.uncertain)
+            .map(|(path, finding)| match finding.marks.is_empty() {
+                // It is open for writing.
+                true => (finding.entry.run, path, Marks::WRITTEN),
+                false => (finding.entry.run, path, finding.marks),
+            });
+        let trees = found.trees.iter().map(|(path, tree)| (tree.run, path, Marks::VISITED));
+        let removed = found.removed.iter().filter(|(path, _)| !self.told_as_new(path));
+        let removed = Vec::from_iter(removed.map(|(path, run)| (*run, path, Marks::REMOVED)));
+        let mut news = BTreeMap::<Pid, Vec<Trace>>::new();
+        for (run, path, marks) in named.chain(trees).chain(removed) {
+            let told = self.told.entry((run, path.clone())).or_default();
+            if !marks.without(*told).is_empty() {
+                news.entry(run).or_default().push(Trace::new(path, marks));
+            }
+            // A name that comes again may be removed again.
+            *told = told.without(Marks::REMOVED) | marks;
+        }
+        news
+    }
+
+    /// Whether a name has come and gone during the move, which is of no concern to the next one.
+    fn told_as_new(&self, path: &Path) -> bool {
+        let mut runs = self.parcel.runs.keys();
+        runs.any(|run| {
+            self.told
+                .get(&(*run, path.to_owned()))
+                .is_some_and(|marks| marks.has(Marks::NEW))
+        })
+    }
+}
+
+impl Progress for Sender {
+    fn by(&self) -> MoveId {
+        self.by
+    }
+
+    fn has_placed(&self, path: &Path) -> bool {
+        self.sent.get(path).is_some_and(|sent| !sent.finding.is_passage())
+    }
+
+    fn names_in(&self, directory: &Path) -> Vec<Vec<u8>> {
+        let children = below(&self.sent, directory).filter(|(path, _)| path.parent() == Some(directory));
+        let names = children.filter_map(|(path, _)| path.file_name());
+        names.map(|name| name.as_bytes().to_vec()).collect()
+    }
+
+    fn earlier(&self) -> Option<&Compared> {
+        self.is_frozen.then_some(&self.compared)
+    }
+}
+
+impl From<CompareError> for CaptureError {
+    fn from(error: CompareError) -> CaptureError {
+        match error {
+            CompareError::TooLarge => {
+                CaptureError::Changed("too many of its files have changed just before the freeze")
+            }
+            CompareError::Files(error) => error.into(),
+            CompareError::Peer(error) => io::Error::other(error).into(),
+        }
     }
 }
 

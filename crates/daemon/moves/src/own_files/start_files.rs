@@ -1,9 +1,11 @@
 //! Checks that a node has the files which a service has read at its start, so that it can start there again.
 
 use super::disk::Node;
-use super::messages::{FileState, PathRefusal, path_of};
-use super::places::{Place, Places, is_of_package, is_per_machine, is_transient, volume_for};
-use super::{ANSWER_WITHIN, OwnFiles, TOUCH, not_examined};
+use super::messages::{FileState, MOST_NAMED, PathRefusal, path_of};
+use super::parcel::Parcel;
+use super::places::{Places, is_of_package, is_per_machine, volume_for};
+use super::{ANSWER_WITHIN, OwnFiles, TOUCH, not_compared, not_examined};
+use dunlin_nest::wire::record::{Author, Question};
 use dunlin_peers::failure::{nest_failure, unreachable};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::content::{self, Hash};
@@ -11,6 +13,7 @@ use dunlin_process::files::reopen;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, Obstacle};
 use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::traces::{Marks, Trace};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::stall::Subject;
 use rustix::fs::{FileType, OFlags};
@@ -23,7 +26,6 @@ use std::time::Duration;
 
 /// Of a larger file, only the size is compared.
 const MOST_HASHED: u64 = 1 << 20;
-const MOST_NAMED: usize = 5;
 
 /// Asks which of these files a node lacks. It changes nothing.
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,6 +50,8 @@ struct KeepStartFiles {
     service: u64,
     run: Option<Pid>,
     paths: Vec<Vec<u8>>,
+    /// What it has written, unless it has a run whose move tells that.
+    traces: Vec<Trace>,
 }
 
 request!(KeepStartFiles, "keep-start-files", ());
@@ -61,17 +65,17 @@ pub(super) fn serve(own: &Arc<OwnFiles>, handlers: &mut RequestHandlers) {
             lacking.take(MOST_NAMED).collect()
         })
     });
-    handlers.add(own, |own, _, KeepStartFiles { service, run, paths }| {
-        own.tasks
-            .nest
-            .add_start_files(service, run, paths)
-            .map_err(nest_failure)
+    handlers.add(own, |own, _, kept: KeepStartFiles| {
+        let nest = &own.tasks.nest;
+        let added = nest.add_start_files(kept.service, kept.run, kept.paths);
+        let added = added.and_then(|()| nest.add_traces(Author::Service(kept.service), kept.traces));
+        added.map_err(nest_failure)
     });
 }
 
 impl OwnFiles {
     /// The obstacles for giving the files of another node to a service that does not run. Nothing follows such a service, so
-    /// the files that it has written count too. `None` if this node has no record of it.
+    /// the directories in which it has written must be equal. `None` if this node has no record of it.
     pub fn examine_idle_service(
         self: &Arc<Self>,
         service: u64,
@@ -81,15 +85,15 @@ impl OwnFiles {
         if self.roots.shares_all() {
             return Ok(Some(Vec::new()));
         }
-        let Some(mut record) = self.tasks.nest.start_files(service).map_err(nest_failure)? else {
+        let Some(record) = self.tasks.nest.start_files(service).map_err(nest_failure)? else {
             return Ok(None);
         };
-        if let Some(run) = record.run {
-            let written = self.tasks.nest.written(run).map_err(nest_failure)?;
-            record.paths.extend(written.paths.into_iter().map(|it| it.0));
+        let lacking = self.compare_start_files((service, Pid(0)), rights, record.paths, to)?;
+        if !lacking.is_empty() {
+            return Ok(Some(lacking));
         }
-        self.compare_start_files((service, Pid(0)), rights, record.paths, to)
-            .map(Some)
+        let found = Parcel::of_idle(self, service, rights.clone()).examine(&[], Some(to), None);
+        Ok(Some(found.map_err(not_compared)?.obstacles))
     }
 
     /// The same for a service that runs, apart from the files that `follow` it.
@@ -110,11 +114,38 @@ impl OwnFiles {
 
     /// Sends the record of a service to the node whose files it is about to get.
     pub fn pass_start_files(&self, service: u64, run: Option<Pid>, to: Slot) -> io::Result<()> {
-        let Some(paths) = self.tasks.nest.start_files(service)?.map(|it| it.paths) else {
-            return Ok(());
+        let paths = self.tasks.nest.start_files(service)?.map(|files| files.paths);
+        let traces = match run {
+            Some(_) => Vec::new(),
+            None => self.traces_of_idle(service)?,
         };
-        let request = KeepStartFiles { service, run, paths };
-        self.tasks.peers.ask(to, &request).map_err(io::Error::other)
+        let kept = KeepStartFiles {
+            service,
+            run,
+            paths: paths.unwrap_or_default(),
+            traces,
+        };
+        self.tasks.peers.ask(to, &kept).map_err(io::Error::other)
+    }
+
+    /// What was forgotten or unrecorded here is of no concern to the next node. Its files are equal, or have been given up.
+    fn traces_of_idle(&self, service: u64) -> io::Result<Vec<Trace>> {
+        let table = self.tasks.peers.members.table();
+        let registered = table
+            .register
+            .services
+            .values()
+            .filter(|known| known.instance.service == service);
+        let question = Question {
+            author: Author::Service(service),
+            users: registered.map(|known| known.uid).collect(),
+            is_urgent: false,
+        };
+        let mut traces = self.tasks.nest.written(question)?.traces;
+        for trace in traces.iter_mut().filter(|trace| trace.marks.has(Marks::OF_CONTENT)) {
+            trace.marks = trace.marks.without(Marks::OF_CONTENT) | Marks::VISITED;
+        }
+        Ok(traces)
     }
 
     fn compare_start_files(
@@ -134,10 +165,7 @@ impl OwnFiles {
             return Ok(Vec::new());
         };
         let places = Places::new(self.elsewhere(), &[], Some(rights.user));
-        let is_void = |it: &Path| {
-            places.of(it) == Place::Elsewhere || places.is_cache(it) || is_transient(it) || is_per_machine(it)
-        };
-        paths.retain(|it| !is_void(path_of(it)));
+        paths.retain(|path| !places.is_void(path_of(path)) && !is_per_machine(path_of(path)));
         let describe = |own: &OwnFiles| {
             BTreeSet::from_iter(paths)
                 .into_iter()
@@ -164,7 +192,7 @@ impl OwnFiles {
     fn start_file(&self, path: Vec<u8>) -> Option<StartFile> {
         let node = Node::find(self.tasks.nest.root(), path_of(&path))
             .ok()?
-            .filter(Node::is_local)?;
+            .filter(|node| node.is_local() && !node.is_transient(path_of(&path)))?;
         let state = match node.kind() {
             FileType::RegularFile if !is_of_package(path_of(&path)) => Some(node.state()),
             FileType::RegularFile | FileType::Directory => None,

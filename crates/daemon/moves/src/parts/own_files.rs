@@ -63,7 +63,12 @@ impl Part for OwnFilesPart {
 
 impl SourcePart for AtSource {
     fn accepted(&mut self, sources: &[&Source], asker: Asker, is_tree: bool) -> Result<(), CaptureError> {
+        self.own.note_leaving(sources.iter().map(|source| &source.plan))?;
         let parcel = Parcel::of(&self.own, sources, asker, is_tree);
+        if parcel.is_none() {
+            let plans = sources.iter().map(|source| &source.plan);
+            self.own.introduce_services(plans, self.plan.destination)?;
+        }
         self.sender = parcel.map(|it| Sender::new(it, self.plan.move_id, self.plan.destination));
         self.sender.iter_mut().try_for_each(|it| it.begin(sources))
     }
@@ -94,7 +99,8 @@ impl SourcePart for AtSource {
 }
 
 impl DestinationPart for AtDestination {
-    fn prepare(&mut self, _: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
+    fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
+        self.own.note_arriving(plan)?;
         if common.copies.is_empty() {
             common.copies = lock(&self.receiver).copies();
         }

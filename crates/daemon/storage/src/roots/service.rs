@@ -35,6 +35,8 @@ const TICKET_LASTS: Duration = Duration::from_secs(3);
 const MAX_TICKETS: usize = 4096;
 /// How many threads may work on equal wishes.
 const AT_ONCE: usize = 4;
+/// How long the changes of other nodes gather in the service, so that a busy writer costs few orders.
+const TRACES_GATHER: Duration = Duration::from_millis(50);
 /// The pause before each try to replace a service that has ended, and for how long that is tried.
 const REPLACE_AFTER: Duration = Duration::from_millis(200);
 const REPLACE_WITHIN: Duration = Duration::from_secs(30);
@@ -60,6 +62,8 @@ pub(super) struct Service {
     under_way: Mutex<Vec<Wish>>,
     /// Held while the service is told who lives, so that it does not get an older list last.
     telling: Mutex<()>,
+    /// Held while its traces are on their way to init.
+    pub(super) passing: Mutex<()>,
     volume_news: Trigger,
     /// The volumes with a [`Wish::Echoes`], and what fires for each.
     changed_volumes: (Mutex<BTreeSet<VolumeId>>, Trigger),
@@ -73,6 +77,7 @@ impl Service {
             tickets: Mutex::default(),
             under_way: Mutex::default(),
             telling: Mutex::default(),
+            passing: Mutex::default(),
             volume_news: Trigger::default(),
             changed_volumes: Default::default(),
         }
@@ -125,6 +130,8 @@ impl FileRoots {
         *known = Some(identity);
         drop(known);
         self.follow_members();
+        // The last daemon may have died with this wish.
+        self.clone().begin(Wish::Traces);
         Ok(identity)
     }
 
@@ -177,6 +184,10 @@ impl FileRoots {
             }
         }
         all
+    }
+
+    pub(super) fn has_service(&self) -> bool {
+        lock(&self.service.identity).is_some()
     }
 
     /// A new connection to the service.
@@ -240,6 +251,10 @@ impl FileRoots {
                 Wish::Volumes => {
                     this.announce_volumes();
                     Ok(())
+                }
+                Wish::Traces => {
+                    std::thread::sleep(TRACES_GATHER);
+                    this.pass_traces()
                 }
                 Wish::Opener(thread) => this.open_for(thread),
                 Wish::Prune(set) => this.with_mounted(set, Mounted::prune),

@@ -1,7 +1,7 @@
 //! Records the files that each service opens in the first seconds of a start. Opens are watched only during those seconds.
 
 use super::mounts::{Mounts, Name};
-use crate::wire::StartFiles;
+use crate::wire::record::StartFiles;
 use dunlin_proto::ids::Pid;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::ffi::OsStringExt;
@@ -41,13 +41,14 @@ impl Starts {
         self.announced.insert(service, Instant::now() + START_TAKES);
     }
 
-    /// A service has started here, has failed to, or comes from another node. After a start, returns the run before it.
-    pub fn add(&mut self, number: u64, run: Option<Pid>, paths: Vec<Vec<u8>>) -> Option<Pid> {
-        let (service, until) = (self.services.entry(number).or_default(), self.announced.remove(&number));
-        paths.into_iter().for_each(|it| service.add(it));
-        let earlier = service.run.replace(run?);
-        self.starting.insert(run?, (number, until?));
-        earlier
+    /// A service has started here, has failed to, or comes from another node.
+    pub fn add(&mut self, number: u64, run: Option<Pid>, paths: Vec<Vec<u8>>) {
+        let service = self.services.entry(number).or_default();
+        paths.into_iter().for_each(|path| service.add(path));
+        service.run = run.or(service.run);
+        if let Some((run, until)) = run.zip(self.announced.remove(&number)) {
+            self.starting.insert(run, (number, until));
+        }
     }
 
     pub fn note_open(&mut self, run: Pid, name: &Name) {
