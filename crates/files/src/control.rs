@@ -6,6 +6,7 @@ use crate::wire::{EntryName, RangeLock};
 use dunlin_proto::form;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
+use dunlin_proto::traces::RemoteTraces;
 use dunlin_proto::volumes::{Standing, VolumeId};
 use dunlin_sys::fdpass;
 use dunlin_sys::rights::Rights;
@@ -137,6 +138,8 @@ pub enum Order {
     DenyOpen(i32),
     /// The answer is 1 if another node may map any of our own files for writing, or else 0.
     HasLockouts,
+    /// Answers [`Wish::Traces`] with [`Fulfilled::Traces`], which the service then forgets.
+    TakeTraces,
     /// [`Order::KeepName`] for each name of a path, with the node that its last lookup has found. A new one could fail.
     KeepPath(FileSet, Vec<u8>),
 }
@@ -360,6 +363,8 @@ pub enum Fulfilled {
     Openers(Vec<(i32, u64)>),
     /// The lock that is in the way, with the PID of its holder in the nest. The order fails if the kernel knows the answer.
     Holder(Option<(RangeLock, i32)>),
+    /// What other nodes have changed in the file root.
+    Traces(Vec<RemoteTraces>),
     /// The next changes for each node. Without any, the node is only to be asked whether it has a watch.
     Echoes(Vec<(Slot, Vec<Echo>)>),
 }
@@ -394,6 +399,8 @@ pub enum Wish {
     Devices(Slot, bool),
     /// The thread with this TID on the machine waits in open(2), because another node maps that file of the file root.
     Opener(i32),
+    /// Other nodes have changed files of the file root. This wish is not repeated before [`Order::TakeTraces`].
+    Traces,
     /// Other nodes may have watches in this volume, and are to hear of its changes. This wish is not repeated.
     Echoes(VolumeId),
 }

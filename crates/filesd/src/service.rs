@@ -287,6 +287,7 @@ impl Service {
             Order::Waits(process, within_us) => return waits::of(process, within_us).map(Fulfilled::Number),
             Order::Unguard => visit.guards.clear(),
             Order::TakeHome(node, from) => self.server.take_home(node, from)?,
+            Order::TakeTraces => return Ok(Fulfilled::Traces(self.server.take_traces())),
             Order::HasLockouts => return Ok(Fulfilled::Number(self.server.has_lockouts().into())),
             Order::Recalls(set) => return Ok(Fulfilled::Recalls(self.view(set)?.recalls())),
             Order::NewChanges => *returned = copy(watches.map(|it| &it.inotify))?,

@@ -232,8 +232,9 @@ fn pid_1(blueprint: &Blueprint, socket: OwnedFd) -> Result<serve::Server, StepEr
         move |event| outbox.push(event)
     });
     step("starting a thread", thread("dunlin-beat", beat))?;
-    let (recorder, record) = written::Recorder::new(gate.founders.clone(), layers);
+    let (recorder, record, keep_journals) = written::Recorder::new(gate.founders.clone(), layers);
     step("starting a thread", thread("dunlin-written", record))?;
+    step("starting a thread", thread("dunlin-journal", keep_journals))?;
 
     // listen(2), not bind(2), records which process a client sees as its peer (`SO_PEERCRED`), so PID 1 must call it.
     // It is called before the filter is installed, because the filter notifies it.

@@ -6,6 +6,8 @@
 //! The nest outlives the daemon. So after an upgrade, a daemon works with the init of the previous version. A nest that
 //! is older still must end first.
 
+pub mod record;
+
 use dunlin_cluster::lease::{Plan, Silence};
 pub use dunlin_proto::control::Limits;
 use dunlin_proto::form;
@@ -257,19 +259,8 @@ pub enum Request {
     ClearScope(Pid),
     /// Asks how long ago a program has last called MADV_GUARD_INSTALL. The answer is `GuardPages`.
     GuardPages,
-    /// Has init record what runs write, except at or below these paths. It may be repeated. The answer is
-    /// `Recorded`.
-    RecordWrites(Vec<Vec<u8>>),
-    /// Asks what the run with this first process has made or written. The answer is `Written`.
-    Written(Pid),
-    /// Adds these paths to the record of such a run. The answer is `Done`.
-    AddWritten(Pid, Vec<Vec<u8>>),
-    /// This service is about to start, and those are all services. The answer is `Done`.
-    AnnounceStart(u64, Vec<u64>),
-    /// Adds to the record of a service. That ends its `AnnounceStart`. The answer is `Done`.
-    AddStartFiles(u64, StartFiles),
-    /// Asks for the record of a service. The answer is `StartFiles`.
-    StartFiles(u64),
+    /// Is about the record of what runs write.
+    Record(record::RecordRequest),
     /// Asks which tasks some threads have lately made, also through tasks that have ended. The answer is `Offspring`.
     Offspring {
         /// The threads of one process.
@@ -279,26 +270,6 @@ pub enum Request {
     },
     /// Asks for one [`Event::Forked`]. The answer is `Done`.
     ReportFork,
-}
-
-/// The files that a service has opened at its starts.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct StartFiles {
-    /// The first process of its last run on this node.
-    pub run: Option<Pid>,
-    /// The files may be gone since.
-    pub paths: Vec<Vec<u8>>,
-}
-
-/// What a run has made or written on this node, as far as it still exists.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Written {
-    /// The paths, each with some processes of other runs that have written there too.
-    pub paths: Vec<(Vec<u8>, Vec<Pid>)>,
-    /// Whether paths are missing, because there were too many.
-    pub has_overflowed: bool,
-    /// The processes and surrogates of the run, if it has any path.
-    pub members: Vec<Pid>,
 }
 
 /// A program to start.
@@ -420,12 +391,8 @@ pub enum Answer {
     DeathSignal(Option<(Pid, i32)>),
     /// That time in milliseconds, if any has.
     GuardPages(Option<u64>),
-    /// The device numbers of the mounts on which writes are recorded.
-    Recorded(Vec<u64>),
-    /// The record of a run.
-    Written(Written),
-    /// `None` if the service has no record.
-    StartFiles(Option<StartFiles>),
+    /// What `Record` has asked for.
+    Record(record::RecordAnswer),
     /// Threads and processes, which may have ended.
     Offspring(Vec<Pid>),
 }

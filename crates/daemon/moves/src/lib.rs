@@ -38,7 +38,6 @@ mod shared_paths;
 mod source;
 mod threads;
 mod upkeep;
-mod written;
 
 pub use asker::Asker;
 pub use asker::of_another_user;
@@ -52,7 +51,6 @@ pub use preflight::{Group, Preflight};
 pub use router::Router;
 pub use source::Mover;
 pub(crate) use upkeep::TICK;
-pub use written::WrittenFiles;
 
 use crate::ends::ExitForwarder;
 use crate::memory::Arrivals;

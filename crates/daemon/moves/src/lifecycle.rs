@@ -11,7 +11,7 @@ use crate::parts::Parts;
 use crate::recovery::Recovery;
 use crate::relatives::Relatives;
 use crate::upkeep::Upkeep;
-use crate::{Destination, Mover, Needs, OwnFiles, Preflight, Router, SharedFiles, WrittenFiles};
+use crate::{Destination, Mover, Needs, OwnFiles, Preflight, Router, SharedFiles};
 use dunlin_ipc::IpcSubsystem;
 use dunlin_network::NetworkSubsystem;
 use dunlin_peers::RequestHandlers;
@@ -42,8 +42,6 @@ pub struct MovesSubsystem {
     pub files: Arc<SharedFiles>,
     /// Takes the small files of runs along in a drain.
     pub own_files: Arc<OwnFiles>,
-    /// Guesses the files from which a drain would separate a program, where they are not recorded.
-    pub written: WrittenFiles,
     /// Knows which surrogates are needed.
     pub relatives: Arc<Relatives>,
     /// Passes on the ends of processes that have moved.
@@ -133,7 +131,6 @@ impl MovesSubsystem {
                 router.clone(),
                 commits.clone(),
             ),
-            written: WrittenFiles::new(tasks, needs, files.clone()),
             borrowing: Borrowing::new(tasks, arrivals.clone()),
             loans: Loans::new(tasks),
             tasks: tasks.clone(),
@@ -196,7 +193,11 @@ impl Subsystem for MovesSubsystem {
     fn evacuate(&self, phase: Phase, _: &mut dyn Evacuation) -> Result<(), Failure> {
         match phase {
             Phase::AfterPrograms => self.own_files.settle(),
-            Phase::BeforePrograms | Phase::Objects | Phase::Memory | Phase::Roles => Ok(()),
+            Phase::Objects => {
+                self.own_files.store_records();
+                Ok(())
+            }
+            Phase::BeforePrograms | Phase::Memory | Phase::Roles => Ok(()),
         }
     }
 

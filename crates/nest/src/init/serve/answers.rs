@@ -183,24 +183,10 @@ impl Server {
                 let last = *dunlin_sys::mutex::lock(&self.guarded_at);
                 Answer::GuardPages(last.map(|at| at.elapsed().as_millis() as u64)).into()
             }
-            Request::RecordWrites(except) => match self.recorder.begin(except) {
-                Ok(devices) => Answer::Recorded(devices).into(),
-                Err(e) => failed("recording writes by fanotify", &e).into(),
+            Request::Record(request) => match self.recorder.answer(request, fds) {
+                Ok(answer) => Answer::Record(answer).into(),
+                Err(e) => failed("recording what programs write", &e).into(),
             },
-            Request::Written(run) => Answer::Written(self.recorder.of(run)).into(),
-            Request::AddWritten(run, paths) => {
-                self.recorder.add(run, &paths);
-                Answer::Done.into()
-            }
-            Request::AnnounceStart(service, living) => {
-                self.recorder.announce_start(service, &living.into_iter().collect());
-                Answer::Done.into()
-            }
-            Request::AddStartFiles(service, files) => {
-                self.recorder.add_start(service, files);
-                Answer::Done.into()
-            }
-            Request::StartFiles(service) => Answer::StartFiles(self.recorder.start_files(service)).into(),
             Request::Offspring { makers, known } => Answer::Offspring(self.forks.offspring(&makers, &known)).into(),
             Request::ReportFork => {
                 self.forks.await_next();
