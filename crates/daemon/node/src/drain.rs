@@ -108,19 +108,8 @@ impl Drain {
             return self.plan(scope, tell);
         }
         self.set_mark(true)?;
-        let written = &self.moves.written;
-        let mut warning = (!leaves_files && written.is_guessing(&written.recorded())).then(|| {
-            let name = &self.tasks.config.name;
-            Problem::new(
-                format!("{name} does not record what programs write, so they leave their closed files behind"),
-                "keep their data in a volume (`run --volume`), or on a shared file system",
-            )
-        });
         let stuck = Arc::<Stuck>::default();
         let ended = self.run_until_deadline(scope, &stuck, &mut |progress| {
-            if let Some(warning) = warning.take_if(|_| matches!(progress, Progress::Left(_))) {
-                tell(Progress::Warning(warning));
-            }
             tell(progress);
         });
         ended.unwrap_or_else(|| self.out_of_time(&stuck))

@@ -6,7 +6,6 @@ use dunlin_moves::machine::hidden_features;
 use dunlin_nest::{Bounds, Grouping, SpawnError, SpawnSpec};
 use dunlin_peers::events::unix_ms;
 use dunlin_peers::failure::{failure, log};
-use dunlin_peers::timers::wait_until;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec, STOP_SECONDS_WITH_DATA};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
@@ -20,13 +19,10 @@ use dunlin_storage::volumes::Volumes;
 use dunlin_sys::critical::Section;
 use dunlin_sys::spawn::Step;
 use dunlin_tasks::Tasks;
-use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 /// How many runs a user may have on a node. Each one costs the daemon two threads and some descriptors.
 const MAX_RUNS: usize = 1000;
@@ -150,7 +146,7 @@ impl Launcher {
         hidden_features(&self.tasks.config).add_to(&mut env);
         let lost = move || lost.into_iter().for_each(|lost| lost());
         let id = setting.run.unwrap_or_else(|| self.runs.new_id());
-        let started_ms = mark_start();
+        let started_ms = unix_ms();
         let _section = Section::begin();
         let run = self.runs.start(id, Owner { uid, gid }, wiring, drain, lost, |stdio| {
             let spec = |control_groups| SpawnSpec {
@@ -209,22 +205,6 @@ impl Launcher {
     }
 }
 
-/// Returns a millisecond that parts the times of the files that were written so far from those of all later writes. A drain
-/// tells a program's results from its script by that.
-///
-/// The clock of files lags, so this waits for it: up to 1 ms since Linux 6.13, where a write after a stat(2) advances that
-/// clock for all files, and about one tick before.
-fn mark_start() -> u64 {
-    let mark = unix_ms() + 1;
-    if let Ok(mut probe) = memfd_create("clock", MemfdFlags::CLOEXEC).map(File::from) {
-        wait_until(Duration::from_millis(30), Duration::from_micros(200), || {
-            let written = probe.write_all(&[0]).and_then(|()| probe.metadata()?.modified());
-            written.is_ok_and(|at| at >= UNIX_EPOCH + Duration::from_millis(mark))
-        });
-    }
-    mark
-}
-
 fn not_started(error: &SpawnError, cwd: &[u8], is_of_image: bool) -> Failure {
     match error {
         SpawnError::Exec { program, source } if source.kind() == io::ErrorKind::NotFound => failure(
@@ -253,21 +233,4 @@ fn not_started(error: &SpawnError, cwd: &[u8], is_of_image: bool) -> Failure {
 /// The failure of a start that the program is not to blame for.
 pub fn start_failure(error: &io::Error) -> Failure {
     Problem::of(error).about("the program was not started").into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_start_parts_earlier_files_from_later_ones() {
-        let write = || {
-            let file = File::from(memfd_create("test", MemfdFlags::CLOEXEC).unwrap());
-            file.metadata().unwrap().modified().unwrap()
-        };
-        for _ in 0..20 {
-            let (before, start, after) = (write(), UNIX_EPOCH + Duration::from_millis(mark_start()), write());
-            assert!(before < start && start <= after, "{before:?} {start:?} {after:?}");
-        }
-    }
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 impl Drain {
     /// Tells the plan of each group, until `tell` returns `false`. Returns the obstacles of programs on other nodes.
     pub(super) fn plan(&self, scope: Scope, tell: &mut dyn FnMut(Progress) -> bool) -> Result<Vec<Obstacle>, Failure> {
-        let (mut survey, recorded) = (self.survey(), self.moves.written.recorded());
+        let mut survey = self.survey();
         let loads = self.tasks.meter.measure(&self.tasks.proc, &self.programs_here()?);
         let (loads, connected) = (loads.map_err(nest_failure)?, self.connected_here());
         let server = self.moves.preflight.partners.local_server().map_err(nest_failure)?;
@@ -32,7 +32,7 @@ impl Drain {
                 memory_bytes: group.memory_bytes(),
                 volume_bytes: self.moves.preflight.volumes.bytes_leaving_with(&pids),
                 pause: None,
-                obstacles: self.kept(&group, scope, &recorded),
+                obstacles: self.kept(&group, scope),
             };
             if planned.obstacles.is_empty() {
                 match self.destination(&group, scope, &survey, meeting.as_deref()) {

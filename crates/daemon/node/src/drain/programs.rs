@@ -61,8 +61,6 @@ struct Sender<'a> {
     drain: &'a Drain,
     scope: Scope,
     stuck: &'a Stuck,
-    /// The device numbers of the mounts on which init records what runs write.
-    recorded: Vec<u64>,
     survey: Option<Survey>,
     /// A program that others may call on its own node. All go to the node of the first move then, the `meeting`.
     server: Option<Pid>,
@@ -85,7 +83,6 @@ impl Drain {
             drain: self,
             scope,
             stuck,
-            recorded: self.moves.written.recorded(),
             survey: None,
             server: self.moves.preflight.partners.local_server().map_err(nest_failure)?,
             meeting: None,
@@ -132,18 +129,16 @@ impl Drain {
     }
 
     /// Why a group is to stay, although it might be able to move.
-    pub(super) fn kept(&self, group: &Group, scope: Scope, recorded: &[u64]) -> Vec<Obstacle> {
+    pub(super) fn kept(&self, group: &Group, scope: Scope) -> Vec<Obstacle> {
         let mut all = group.members.iter();
-        Vec::from_iter(all.find_map(|(pid, _)| self.keeps(*pid, scope, recorded)))
+        Vec::from_iter(all.find_map(|(pid, _)| self.keeps(*pid, scope)))
     }
 
     /// The same for one process.
-    fn keeps(&self, pid: Pid, scope: Scope, recorded: &[u64]) -> Option<Obstacle> {
-        let written = &self.moves.written;
+    fn keeps(&self, pid: Pid, scope: Scope) -> Option<Obstacle> {
         self.balance
             .wish_of(pid)
             .or_else(|| scope.is_shutdown.then(|| self.tied_to_objects(pid))?)
-            .or_else(|| (!scope.leaves_files).then(|| written.files_left(pid, recorded))?)
     }
 
     /// Adds an obstacle for each of these runs that stays only because of another.
@@ -229,7 +224,7 @@ impl Sender<'_> {
             if !drain.balance.is_here(group.root()).map_err(nest_failure)? {
                 continue;
             }
-            let kept = drain.kept(group, scope, &self.recorded);
+            let kept = drain.kept(group, scope);
             let is_kept = !kept.is_empty();
             let has_left = !self.is_settled(&members, |_| true) && self.attempt(&members, Some(group), kept, tell);
             if !has_left && members.len() > 1 && !is_kept && drain.can_go_in_parts(group, scope) {
@@ -240,7 +235,7 @@ impl Sender<'_> {
         pieces.sort_by_cached_key(|pid| Reverse(drain.balance.depth(*pid)));
         for pid in pieces.into_iter().take_while(|_| !scope.is_late()) {
             if drain.balance.is_here(pid).map_err(nest_failure)? && !self.is_settled(&[pid], |it| it == pid) {
-                let kept = drain.keeps(pid, scope, &self.recorded);
+                let kept = drain.keeps(pid, scope);
                 self.attempt(&[pid], None, Vec::from_iter(kept), tell);
             }
         }
