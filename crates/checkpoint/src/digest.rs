@@ -4,10 +4,9 @@ use dunlin_process::image::ThreadImage;
 use dunlin_process::space::{Mapping, MappingKind};
 use dunlin_process::tracee::sleep;
 use dunlin_sys::pagemap::{self, Query};
-use dunlin_sys::{PAGE, PAGE_BYTES};
+use dunlin_sys::{PAGE, PAGE_BYTES, vmcopy};
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 
 /// The address and hash of each private page that is not zero. A hash is the first eight bytes of BLAKE3.
 pub type Digest = Vec<(u64, u64)>;
@@ -22,7 +21,7 @@ pub fn kernel_areas(threads: &[ThreadImage]) -> Vec<(u64, u64)> {
     rseq.chain(remainders).collect()
 }
 
-/// Hashes all private pages of a process that does not run. The areas in `without` (address, length) count as zeros.
+/// Hashes all private pages of a stopped tracee of this thread. The areas in `without` (address, length) count as zeros.
 pub fn digest(memory: &File, pagemap: &File, mappings: &[Mapping], without: &[(u64, u64)]) -> io::Result<Digest> {
     let mut digest = Digest::new();
     let mut page = [0u8; PAGE_BYTES];
@@ -33,7 +32,7 @@ pub fn digest(memory: &File, pagemap: &File, mappings: &[Mapping], without: &[(u
         for range in pagemap::scan(pagemap, mapping.start, mapping.end, Query::CONTENT) {
             let range = range.map_err(io::Error::from)?;
             for address in (range.start..range.end).step_by(PAGE_BYTES) {
-                memory.read_exact_at(&mut page, address)?;
+                vmcopy::read(memory, address, &mut page)?;
                 for (area, length) in without {
                     let from = area.clamp(&address, &(address + PAGE)) - address;
                     let to = area.saturating_add(*length).clamp(address, address + PAGE) - address;

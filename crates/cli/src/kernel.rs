@@ -1,7 +1,10 @@
-//! Tells whether this machine's kernel is new enough for a node, and how to get one that is.
+//! Tells whether this machine's kernel will do for a node, and how to get one that does.
 
 /// PAGEMAP_SCAN came with this version.
 const OLDEST: (u32, u32) = (6, 7);
+
+/// What a kernel needs so that tracers can write to read-only pages.
+pub const OVERRIDE_HINT: &str = "boot with proc_mem.force_override=ptrace, in place of never";
 
 /// The release of the running kernel.
 pub fn release() -> String {
@@ -14,9 +17,22 @@ pub fn remedy() -> Option<String> {
     remedy_for(&release(), &system)
 }
 
-/// Says that the kernel is too old for a node, with a hint. `None` if it will do.
+/// Says why the kernel is unfit for a node, with a hint. `None` if it will do.
 pub fn complaint() -> Option<String> {
+    too_old().or_else(never_overrides)
+}
+
+/// The complaint about an old kernel.
+pub fn too_old() -> Option<String> {
     remedy().map(|remedy| format!("Linux {} is too old for a node\nhint: {remedy}", release()))
+}
+
+/// The complaint about a kernel on which no process can be restored. Each has written pages that are read-only by now.
+pub fn never_overrides() -> Option<String> {
+    let is_never = dunlin_sys::probe::tracer_overrides_protections() == Ok(false);
+    is_never.then(|| {
+        format!("this kernel lets no tracer write to read-only pages, so no program could move\nhint: {OVERRIDE_HINT}")
+    })
 }
 
 /// `system` is the text of os-release(5).

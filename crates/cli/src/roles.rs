@@ -65,8 +65,13 @@ pub fn node(args: NodeArgs) -> Outcome {
     {
         tracing::warn!("configuration {}: {finding}", args.config.display());
     }
-    if let Some(complaint) = crate::kernel::complaint().filter(|_| !Slot(file.config.slot).is_witness()) {
-        tracing::warn!("{}", complaint.replace('\n', "; "));
+    if !Slot(file.config.slot).is_witness() && args.shut_down.is_none() {
+        if let Some(complaint) = crate::kernel::never_overrides() {
+            return Err(Failed::new(crate::exit::REFUSED, complaint));
+        }
+        if let Some(complaint) = crate::kernel::too_old() {
+            tracing::warn!("{}", complaint.replace('\n', "; "));
+        }
     }
     let ran = match args.shut_down {
         Some(seconds) => dunlin_node::daemon::shut_down(file.config, std::time::Duration::from_secs(seconds.into())),

@@ -10,7 +10,9 @@
 
 mod comparison;
 mod image;
+mod keeper;
 mod outlet;
+mod protected;
 mod replies;
 mod session;
 mod shared;
@@ -21,6 +23,8 @@ use dunlin_proto::pages::ClientId;
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use image::Image;
+pub use keeper::NewKeeper;
+pub use protected::{Errand, ToTracer};
 pub use shared::SharedMemory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -40,9 +44,8 @@ pub struct NewImage {
     pub mem: File,
     /// `/proc/PID/pagemap` of the same process.
     pub pagemap: File,
-    /// The PID of the image keeper, a process that shares the memory and runs nothing. Reading its memory saves one
-    /// copy.
-    pub keeper: Option<i32>,
+    /// The task that has the memory.
+    pub owner: Owner,
     /// The regions that may be read, as first address and number of pages.
     pub regions: Vec<(u64, u64)>,
     /// The shared memory that may be read.
@@ -51,6 +54,16 @@ pub struct NewImage {
     pub had_clients: bool,
     /// Called when no client needs the image any more.
     pub on_unused: OnUnused,
+}
+
+/// The task that has the memory of a new image. That decides how its protected pages are read.
+pub enum Owner {
+    /// The image has only shared memory.
+    Nobody,
+    /// A process that runs until its [freeze](ImageStore::freeze), and is traced from then on.
+    Running(ToTracer),
+    /// A keeper, or a parked process in its place. Only the latter can get a tracer.
+    Keeper(NewKeeper, Option<ToTracer>),
 }
 
 /// The state of one image.
@@ -150,7 +163,7 @@ impl ImageStore {
 
     /// Starts to serve an image. It is kept until at least one client has claimed it and all clients have released it.
     pub fn register(&self, new: NewImage) {
-        let image = Image::new(new.id, new.mem, new.pagemap, new.keeper, new.regions);
+        let image = Image::new(new.id, new.mem, new.pagemap, new.owner, new.regions);
         image.set_shared(new.shared);
         let held = Held {
             span: tracing::Span::current(),
@@ -165,7 +178,7 @@ impl ImageStore {
             on_unused: new.on_unused,
         };
         let id = new.id;
-        tracing::debug!(?id, keeper = ?new.keeper, "an image is served");
+        tracing::debug!(?id, "an image is served");
         lock(&self.images).insert(id, held);
         self.will_not_come(id);
     }
@@ -181,20 +194,19 @@ impl ImageStore {
         self.coming().remove(&id);
     }
 
-    /// Names the process that keeps the image's memory from now on. See [`NewImage::keeper`].
-    pub fn set_keeper(&self, id: ImageId, pid: i32) {
+    /// Names the process that keeps the image's memory from now on.
+    pub fn set_keeper(&self, id: ImageId, keeper: NewKeeper) {
         if let Some(held) = lock(&self.images).get(&id) {
-            held.image.set_keeper(pid);
+            held.image.set_keeper(keeper);
         }
     }
 
-    /// Replaces the regions that may be read. This is for an image that was served while its process still ran and
-    /// changed its mappings. Returns whether the image exists.
-    pub fn set_regions(&self, id: ImageId, regions: Vec<(u64, u64)>) -> bool {
+    /// The process of an image has stopped, and has these regions now. Returns the runs of pages that were protected when a
+    /// client asked for them. The client has not got their content, and must fetch them again.
+    #[must_use]
+    pub fn freeze(&self, id: ImageId, regions: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
         let image = lock(&self.images).get(&id).map(|held| held.image.clone());
-        let known = image.is_some();
-        image.iter().for_each(|image| image.set_regions(regions.clone()));
-        known
+        image.map_or_else(Vec::new, |image| image.freeze(regions))
     }
 
     /// Serves shared memory of a family of processes with one of their images. Returns whether the image exists.

@@ -135,7 +135,8 @@ pub struct NewSpace {
     pub journal: Option<Journal>,
     /// Set while the program still runs at its source and not here: `/proc/PID/mem`, open for writing. Such an address
     /// space stays until it is withdrawn, even if every page is here. Its pages can be [fetched
-    /// again](SpaceHandle::recall), and then overwrite the earlier ones.
+    /// again](SpaceHandle::recall), and then overwrite the earlier ones. A read-only page cannot be overwritten, so the
+    /// [`Withdrawn`] map has it as still to come.
     pub ahead: Option<File>,
 }
 

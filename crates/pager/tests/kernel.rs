@@ -336,10 +336,18 @@ fn memory_is_read_through_the_file_and_through_the_task() {
     ];
     assert_eq!(vmcopy::gather(puppet.pid(), &spans, &mut b).unwrap(), b.len());
     assert_eq!(a, b);
-    // Only the file ignores protections.
+    // Only the file overrides protections, and only for a tracer.
     puppet.hand(0).protect(BASE, PAGE, 0).unwrap();
     assert!(vmcopy::gather(puppet.pid(), &spans, &mut b).is_err());
-    vmcopy::read(&mem, BASE, &mut b).unwrap();
+    // Before Linux 6.11, the development build cannot hold a kernel to that rule.
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version = Vec::from_iter(release.split('.').take(2).map(|number| number.parse::<u32>().unwrap()));
+    if cfg!(debug_assertions) && version[..] >= [6, 11][..] {
+        let refusal = vmcopy::read(&mem, BASE, &mut b).unwrap_err();
+        assert_eq!(refusal.raw_os_error(), Some(rustix::io::Errno::IO.raw_os_error()));
+    }
+    b.fill(0);
+    vmcopy::overriding(puppet.pid(), || vmcopy::read(&mem, BASE, &mut b)).unwrap();
     assert_eq!(a, b);
 }
 

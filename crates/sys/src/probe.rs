@@ -190,12 +190,7 @@ pub struct Traced {
 
 /// Makes a child, traces it, and tries each operation on it.
 pub fn trace() -> Result<Traced, Errno> {
-    let child = in_child(0, || {
-        loop {
-            // SAFETY: touches nothing.
-            unsafe { libc::pause() };
-        }
-    })?;
+    let child = idle_child()?;
     let seize = seize(child);
     let stopped = seize.map(|()| Errno(0));
     let after_seize = |attempt: fn(i32) -> Result<(), Errno>| match stopped {
@@ -211,12 +206,48 @@ pub fn trace() -> Result<Traced, Errno> {
         get_fd: get_fd(child),
         compare_fds: compare_fds(child),
     };
+    end_child(child);
+    Ok(traced)
+}
+
+/// Whether `/proc/PID/mem` lets a tracer write to a read-only page. `proc_mem.force_override=never` forbids that.
+pub fn tracer_overrides_protections() -> Result<bool, Errno> {
+    static READ_ONLY: u8 = 1;
+    let child = idle_child()?;
+    let written = seize(child).and_then(|()| {
+        let memory = crate::vmcopy::open_mem_writable(child);
+        let written = memory.and_then(|memory| crate::vmcopy::write(&memory, (&raw const READ_ONLY) as u64, &[2]));
+        match written.map_err(|error| error.raw_os_error()) {
+            Ok(()) => Ok(true),
+            Err(Some(libc::EIO)) => Ok(false),
+            Err(errno) => Err(Errno(errno.unwrap_or(libc::ESRCH))),
+        }
+    });
+    end_child(child);
+    written
+}
+
+/// Makes a child that waits until it is [ended](end_child), or until the calling thread ends.
+fn idle_child() -> Result<i32, Errno> {
+    let parent = std::process::id() as i32;
+    in_child(0, || {
+        // SAFETY: these calls take numbers, and touch nothing.
+        unsafe {
+            libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+            while libc::getppid() == parent {
+                libc::pause();
+            }
+        }
+        0
+    })
+}
+
+fn end_child(child: i32) {
     // SAFETY: the child is ours and not reaped yet, so the number is still its.
     unsafe {
         libc::kill(child, libc::SIGKILL);
         libc::waitpid(child, null_mut(), libc::__WALL);
     }
-    Ok(traced)
 }
 
 /// Makes a memfd that may be executed.

@@ -1,9 +1,15 @@
 //! Copies bytes out of another process's memory and into it.
 //!
-//! There are two ways. `/proc/PID/mem` outlives the task and ignores the protection of mappings. process_vm_readv(2)
-//! copies the bytes once instead of twice, but needs a living task and readable mappings. A read that stopped early
-//! returns how far it came.
+//! There are two ways. `/proc/PID/mem` outlives the task, and pins no page. process_vm_readv(2) copies the bytes once
+//! instead of twice, but needs a living task. A read that stopped early returns how far it came.
+//!
+//! Both obey the protection of mappings, with one exception: the file of a task overrides it for the very thread that traces
+//! this task (CONFIG_PROC_MEM_FORCE_PTRACE). Other kernels override it for everybody, but no caller may rely on that. EIO
+//! means that a page is protected, unmapped or still on another node. It never means that the process is gone.
 
+mod strictness;
+
+use crate::ptrace::{BRIEF_TRACER, Options, Running, as_tracer};
 use crate::{Errno, check};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -29,12 +35,34 @@ pub fn open_pagemap(pid: i32) -> io::Result<File> {
 
 /// Fills `into` with the memory at `address`. Fails if not all of it can be read.
 pub fn read(mem: &File, address: u64, into: &mut [u8]) -> io::Result<()> {
+    if cfg!(debug_assertions) {
+        strictness::enforce(mem, address, into.len(), strictness::READ)?;
+    }
     mem.read_exact_at(into, address)
 }
 
-/// Writes `bytes` at `address`, whatever the protection of the mapping.
+/// Writes `bytes` at `address`. Fails if not all of them can be written.
 pub fn write(mem: &File, address: u64, bytes: &[u8]) -> io::Result<()> {
+    if cfg!(debug_assertions) {
+        strictness::enforce(mem, address, bytes.len(), strictness::WRITE)?;
+    }
     mem.write_all_at(bytes, address)
+}
+
+/// Lets `access` override protections, for a caller that does not trace `task`. `access` must use the file of that very task,
+/// and is repeated by a tracer if it fails with EIO. The task does not stop for that.
+///
+/// # Errors
+///
+/// Among others if the tracer is needed, and the task has one already.
+pub fn overriding<T: Send>(task: i32, mut access: impl FnMut() -> io::Result<T> + Send) -> io::Result<T> {
+    match access() {
+        Err(error) if error.raw_os_error() == Some(libc::EIO) => as_tracer(BRIEF_TRACER, || {
+            let _traced = Running::seize(task, Options::default())?;
+            access()
+        })?,
+        done => done,
+    }
 }
 
 /// Writes `bytes` at `address` if the process itself could. Returns how many were written.

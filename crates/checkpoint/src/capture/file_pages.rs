@@ -77,7 +77,7 @@ impl Source {
         }
     }
 
-    /// The program runs, so a page may be gone. The freeze finds all that the plan lacks.
+    /// The program runs, so a page may be gone, or protected. The freeze finds all that the plan lacks.
     fn read_file_pages(&mut self, parents: Option<&PageStore>) {
         let content = runs(&self.scan(|m| m.kind.is_copied(), Query::CONTENT).unwrap_or_default());
         self.pages.tracker = self.track(&content);
@@ -128,7 +128,18 @@ impl Source {
         (!tracker.may_miss_writes()).then(|| (tracker, found.iter().map(|it| (it.start, it.pages)).collect()))
     }
 
-    /// Searches the stopped process.
+    /// Whether the freeze must read pages that the program itself may not read. Only its tracer can.
+    pub(super) fn has_protected_pages(&self) -> bool {
+        let is_protected = |mapping: &Mapping| {
+            let is_read_in_freeze = mapping.kind.is_copied() || mapping.flags.contains(b"wf");
+            is_read_in_freeze && mapping.protection & ProtFlags::READ.bits() == 0
+        };
+        !self
+            .scan(is_protected, Query::CONTENT)
+            .is_ok_and(|found| found.is_empty())
+    }
+
+    /// Searches the stopped process. The caller must be its tracer if it [has protected pages](Source::has_protected_pages).
     pub(super) fn search_pages(&self, threads: &[ThreadImage]) -> io::Result<Found> {
         let (guards, found): (Vec<Range>, _) = self.private_pages()?.into_iter().partition(is_guard);
         let content = runs(&found);
@@ -201,7 +212,7 @@ impl Source {
                 .collect();
             let gathered = vmcopy::gather(self.host, &spans, &mut buffer).unwrap_or(0) / PAGE_BYTES;
             for (index, (&address, page)) in piece.iter().zip(buffer.chunks_mut(PAGE_BYTES)).enumerate() {
-                // Only the file can read a mapping without PROT_READ.
+                // Only the file can read a mapping without PROT_READ, and only for the tracer.
                 if index >= gathered {
                     vmcopy::read(&self.memory, address, page)?;
                 }

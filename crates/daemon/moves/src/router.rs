@@ -227,6 +227,13 @@ impl Router {
         thread.is_some_and(|thread| thread.send(MoveEvent::Source(event, Instant::now())).is_ok())
     }
 
+    /// Has the thread of a move from this node run an errand, unless it has ended.
+    pub(super) fn to_tracer(&self, id: MoveId, errand: dunlin_pager::server::Errand) {
+        if let Some(thread) = self.sources.lock().get(&id) {
+            let _ = thread.send(MoveEvent::Errand(errand));
+        }
+    }
+
     /// Passes an event to the thread of a move. Returns the event if there is no such thread.
     pub(super) fn to_destination(&self, id: MoveId, event: DestinationEvent) -> Result<(), DestinationEvent> {
         let destinations = self.destinations.lock();
@@ -242,7 +249,9 @@ impl Router {
             .send(MoveEvent::Destination(event))
             .map_err(|unsent| match unsent {
                 MoveEvent::Destination(event) => event,
-                MoveEvent::Source(..) | MoveEvent::Reached(_) | MoveEvent::Opened(..) => DestinationEvent::Tick,
+                MoveEvent::Source(..) | MoveEvent::Reached(_) | MoveEvent::Opened(..) | MoveEvent::Errand(_) => {
+                    DestinationEvent::Tick
+                }
             })
     }
 }

@@ -32,7 +32,7 @@ use crate::relatives::Relatives;
 use crate::router::Router;
 use crate::upkeep::Upkeep;
 use dunlin_cluster::relocation::source::{Plan, SourceEvent};
-use dunlin_pager::server::NewImage;
+use dunlin_pager::server::{NewImage, NewKeeper, Owner, ToTracer};
 use dunlin_peers::speed::Speeds;
 use dunlin_proto::ids::{ImageId, MoveId, Pid, Slot};
 use dunlin_shm::SharedMemory;
@@ -102,11 +102,18 @@ impl Mover {
         lock(&self.tasks.busy).retain(|_, by| *by != id);
     }
 
-    /// Whether the pages of a keeper may be read in the ways that pin them. The kernel then copies each page that is shared
-    /// since a fork. The copies count against a memory limit, and could get a process killed.
-    fn may_pin(&self, keeper: i32) -> bool {
-        let grouping = self.tasks.nest.grouping_for_move(keeper);
-        grouping.is_ok_and(|it| it.quota.is_none_or(|quota| quota.limits.memory_bytes.is_none()))
+    /// The keeper with this PID on the machine. The kernel copies each pinned page that is shared since a fork. The copies
+    /// count against a memory limit, and could get a process killed.
+    fn keeper(&self, pid: i32) -> NewKeeper {
+        let grouping = self.tasks.nest.grouping_for_move(pid);
+        let may_pin = grouping.is_ok_and(|it| it.quota.is_none_or(|quota| quota.limits.memory_bytes.is_none()));
+        NewKeeper { pid, may_pin }
+    }
+
+    /// The way to the thread that traces the processes of a move.
+    fn tracer_of(&self, id: MoveId) -> ToTracer {
+        let router = self.router.clone();
+        Box::new(move |errand| router.to_tracer(id, errand))
     }
 
     /// Serves the image of a process whose move an earlier daemon has begun. `keeper` is a PID on the machine.
@@ -123,7 +130,7 @@ impl Mover {
             id,
             mem: open("mem")?,
             pagemap: open("pagemap")?,
-            keeper: self.may_pin(keeper).then_some(keeper),
+            owner: Owner::Keeper(self.keeper(keeper), Some(self.tracer_of(plan.move_id))),
             regions: regions.into(),
             shared: open_served(keeper, shared)?,
             had_clients: true,

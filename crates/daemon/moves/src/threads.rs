@@ -2,6 +2,7 @@
 
 use dunlin_cluster::relocation::destination::DestinationEvent;
 use dunlin_cluster::relocation::source::SourceEvent;
+use dunlin_pager::server::Errand;
 use dunlin_process::descriptors::opened::OpenedFile;
 use dunlin_proto::ids::{MoveId, Slot};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -16,6 +17,8 @@ pub(crate) enum MoveEvent {
     Reached(Sender<()>),
     /// New descriptors for prepared blanks. The thread says when they have them.
     Opened(Vec<OpenedFile>, Sender<()>),
+    /// Work for the source's thread, because it traces the processes.
+    Errand(Errand),
 }
 
 /// The thread of a move, as others see it.

@@ -1,7 +1,9 @@
 //! Reads one image: which pages have content, and the content.
 
-use super::ServeError;
+use super::keeper::{Keeper, NewKeeper};
+use super::protected::{ToTracer, Withheld, read_by_tracer};
 use super::shared::SharedMemory;
+use super::{Owner, ServeError};
 use dunlin_cluster::page_map::SHARED;
 use dunlin_proto::ids::ImageId;
 use dunlin_proto::pages::PAGE_BYTES;
@@ -9,18 +11,18 @@ use dunlin_sys::PAGE;
 use dunlin_sys::lending::{Lender, Loan};
 use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_sys::{pagemap, vmcopy};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::{Pid, PidfdFlags};
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, OnceLock, RwLock, TryLockError};
 
 /// The memory that a process left on this node.
 pub(super) struct Image {
     id: ImageId,
-    mem: File,
+    mem: Arc<File>,
     pagemap: File,
+    /// `None` unless the process still runs.
+    withheld: Mutex<Option<Withheld>>,
+    tracer: Option<ToTracer>,
     keeper: OnceLock<Keeper>,
     /// The keeper as a lender of pages. `None` if it does not lend, or while a loan is open.
     lender: Mutex<Option<Lender>>,
@@ -30,51 +32,36 @@ pub(super) struct Image {
     shared: RwLock<Vec<Arc<SharedMemory>>>,
 }
 
-/// A process that shares the image's memory.
-struct Keeper {
-    pid: i32,
-    pidfd: OwnedFd,
-}
-
-impl Keeper {
-    fn new(pid: i32) -> Option<Keeper> {
-        let pidfd = rustix::process::pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
-        Some(Keeper { pid, pidfd })
-    }
-
-    /// Reads the spans with process_vm_readv(2). Returns how many bytes are valid.
-    fn gather(&self, spans: &[vmcopy::Span], into: &mut [u8]) -> usize {
-        let read = vmcopy::gather(self.pid, spans, into).unwrap_or(0);
-        // The PID may belong to another process by now. As long as the pidfd says that the keeper lives, it does not.
-        let mut ended = [PollFd::new(&self.pidfd, PollFlags::IN)];
-        match poll(&mut ended, Some(&Timespec::default())) {
-            Ok(0) => read,
-            _ => 0,
-        }
-    }
-}
-
 impl Image {
-    pub(super) fn new(id: ImageId, mem: File, pagemap: File, keeper: Option<i32>, regions: Vec<(u64, u64)>) -> Image {
-        let image = Image {
+    pub(super) fn new(id: ImageId, mem: File, pagemap: File, owner: Owner, regions: Vec<(u64, u64)>) -> Image {
+        let image = |withheld, tracer| Image {
             id,
-            mem,
+            mem: Arc::new(mem),
             pagemap,
+            withheld: Mutex::new(withheld),
+            tracer,
             keeper: OnceLock::new(),
             lender: Mutex::new(None),
             regions: RwLock::new(joined(regions)),
             shared: RwLock::default(),
         };
-        if let Some(pid) = keeper {
-            image.set_keeper(pid);
+        match owner {
+            Owner::Nobody => image(None, None),
+            Owner::Running(tracer) => image(Some(Withheld::default()), Some(tracer)),
+            Owner::Keeper(keeper, tracer) => {
+                let image = image(None, tracer);
+                image.set_keeper(keeper);
+                image
+            }
         }
-        image
     }
 
-    /// Replaces the regions that may be read.
-    pub(super) fn set_regions(&self, regions: Vec<(u64, u64)>) {
+    /// See [`ImageStore::freeze`](super::ImageStore::freeze).
+    pub(super) fn freeze(&self, regions: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
         // The list is replaced as a whole, so it is intact even if a thread panicked.
         *self.regions.write().ignore_poison() = joined(regions);
+        let withheld = lock(&self.withheld).take();
+        withheld.unwrap_or_default().into_runs()
     }
 
     /// Also serves this shared memory.
@@ -94,9 +81,11 @@ impl Image {
     }
 
     /// Sets the keeper, once. If the process has ended, all reads go through the file.
-    pub(super) fn set_keeper(&self, pid: i32) {
-        if let Some(keeper) = Keeper::new(pid)
+    pub(super) fn set_keeper(&self, new: NewKeeper) {
+        let NewKeeper { pid, may_pin } = new;
+        if let Ok(keeper) = Keeper::new(new)
             && self.keeper.set(keeper).is_ok()
+            && may_pin
         {
             match Lender::of(pid) {
                 Ok(lender) => self.put_back(lender),
@@ -145,7 +134,30 @@ impl Image {
         for (i, entry) in entries.enumerate() {
             present |= u64::from(entry.has_content()) << i;
         }
-        Ok(present & want)
+        present &= want;
+        // Large protected areas would otherwise travel as zeros, only to be dropped in the freeze.
+        let first = start + u64::from(present.trailing_zeros()) * PAGE;
+        if present != 0 && self.is_running() && vmcopy::read(&self.mem, first, &mut [0]).is_err() {
+            let (spans, count) = spans(start, present);
+            if self.withhold(&spans[..count]) {
+                return Ok(0);
+            }
+        }
+        Ok(present)
+    }
+
+    fn is_running(&self) -> bool {
+        lock(&self.withheld).is_some()
+    }
+
+    /// Returns `false` if the process is frozen already, so that the client needs the true content.
+    fn withhold(&self, spans: &[vmcopy::Span]) -> bool {
+        let mut withheld = lock(&self.withheld);
+        let Some(withheld) = withheld.as_mut() else {
+            return false;
+        };
+        spans.iter().for_each(|span| withheld.add(*span));
+        true
     }
 
     /// Fills `into` with the content of `pages`, whose bits are those of [`Image::present`].
@@ -167,19 +179,41 @@ impl Image {
             Some(keeper) if count > 0 => keeper.gather(spans, into),
             _ => 0,
         };
-        // Read the rest through the file. It needs no living task and ignores protections such as PROT_NONE.
+        // Read the rest through the file. It needs no living task.
         let mut at = 0;
         for span in spans {
             if at + span.len > done {
                 let skip = done.max(at) - at;
                 let address = span.address + skip as u64;
-                vmcopy::read(&self.mem, address, &mut into[at + skip..at + span.len])
+                self.read_file(address, &mut into[at + skip..at + span.len])
                     .map_err(|e| self.unreadable(address, e))?;
                 done = at + span.len;
             }
             at += span.len;
         }
         Ok(())
+    }
+
+    fn read_file(&self, address: u64, into: &mut [u8]) -> io::Result<()> {
+        let mem = self.keeper.get().map_or(&*self.mem, |keeper| &keeper.mem);
+        let Err(refusal) = vmcopy::read(mem, address, into) else {
+            return Ok(());
+        };
+        let len = into.len();
+        if self.withhold(&[vmcopy::Span { address, len }]) {
+            into.fill(0);
+            return Ok(());
+        }
+        // A parked process that stands in for a keeper can still have its tracer. And a keeper can come during the errand.
+        let by_keeper = |into: &mut [u8]| self.keeper.get().map(|keeper| keeper.read_protected(address, into));
+        let by_tracer = |tracer, into: &mut [u8]| read_by_tracer(tracer, &self.mem, address, into);
+        if let Some(Ok(())) = by_keeper(into) {
+            return Ok(());
+        }
+        if let Some(Ok(())) = self.tracer.as_ref().map(|tracer| by_tracer(tracer, into)) {
+            return Ok(());
+        }
+        by_keeper(into).unwrap_or(Err(refusal))
     }
 
     /// Calls `part` with the ranges that have content, at most `part_ranges` at a time. It also gets the address up to

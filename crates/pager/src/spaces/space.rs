@@ -43,6 +43,8 @@ pub(super) struct Space {
     pub(super) is_given_up: bool,
     /// Set while the program does not run here yet. Arriving pages then overwrite earlier ones.
     pub(super) ahead: Option<File>,
+    /// The pages that have arrived again and could not overwrite their earlier versions, with their images.
+    outdated: BTreeMap<u64, ImageId>,
     /// The number of changes of the address space so far.
     changes: u64,
     /// A page that the kernel reported as not registered, and the value of `changes` at that time.
@@ -97,6 +99,7 @@ impl Space {
             unregistered: false,
             is_given_up: false,
             ahead: None,
+            outdated: BTreeMap::new(),
             changes: 0,
             refused: None,
         }
@@ -355,14 +358,7 @@ impl Space {
                 }
                 Some(Stop::NotRegistered) if !self.is_refused_twice(at) => return Ok(Outcome::Changing),
                 Some(Stop::Exists) if self.ahead.is_some() => {
-                    let over = &part[..PAGE as usize];
-                    if self
-                        .ahead
-                        .as_ref()
-                        .is_some_and(|memory| vmcopy::write(memory, at, over).is_err())
-                    {
-                        return Ok(Outcome::Gone);
-                    }
+                    self.overwrite(at, &part[..PAGE as usize]);
                     self.settle_installed(at, 1);
                     done += PAGE as usize;
                     chunk = data.len();
@@ -379,6 +375,23 @@ impl Space {
             }
         }
         Ok(Outcome::Done)
+    }
+
+    /// Replaces a page that came ahead. Only a tracer could do that for a read-only page, so the freeze drops it instead.
+    fn overwrite(&mut self, address: u64, page: &[u8]) {
+        let written = self.ahead.as_ref().map(|memory| vmcopy::write(memory, address, page));
+        if let (Some(Err(_)), Place::Away { image, .. }) = (written, self.map.lookup(address)) {
+            self.outdated.insert(address, image);
+        }
+    }
+
+    /// Enters the pages that are here in an earlier version as still to come.
+    pub(super) fn recall_outdated(&mut self) {
+        let outdated = Vec::from_iter(std::mem::take(&mut self.outdated));
+        for run in outdated.chunk_by(|one, next| (one.0 + PAGE, one.1) == *next) {
+            let (start, image) = run[0];
+            self.map.recall(start, run.len() as u64, image);
+        }
     }
 
     fn settle_installed(&mut self, address: u64, pages: u64) {

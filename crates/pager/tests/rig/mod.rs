@@ -1,7 +1,7 @@
 //! A test rig: puppets as source and destination, and a page server and a pager between them, over loopback TCP.
 
 use dunlin_cluster::page_map::PageMap;
-use dunlin_pager::server::{ImageStore, NewImage};
+use dunlin_pager::server::{ImageStore, NewImage, NewKeeper, Owner};
 use dunlin_pager::spaces::{Claims, Connections, NewSpace, Observer, Pager, SpaceHandle, Standby};
 use dunlin_proto::ids::{ImageId, Slot};
 use dunlin_proto::members::NodeKey;
@@ -117,11 +117,15 @@ impl Holder {
             nonce: self.nonce.fetch_add(1, Ordering::Relaxed),
         };
         let (send, receive) = channel();
+        let keeper = NewKeeper {
+            pid: puppet.pid(),
+            may_pin: true,
+        };
         self.store.register(NewImage {
             id,
             mem: vmcopy::open_mem(puppet.pid()).unwrap(),
             pagemap: vmcopy::open_pagemap(puppet.pid()).unwrap(),
-            keeper: Some(puppet.pid()),
+            owner: Owner::Keeper(keeper, None),
             regions: regions.to_vec(),
             shared: Vec::new(),
             had_clients: false,

@@ -43,7 +43,8 @@ pub fn narrow(host: i32, space: &Space, components: u64) -> io::Result<()> {
         // Only bits that this CPU ignores change, so a thread may execute the instruction meanwhile.
         for (at, mask) in masks(&code).filter(|(_, mask)| u64::from(*mask) & !components != 0) {
             let narrowed = mask & components as u32;
-            vmcopy::write(&memory, mapping.start + at as u64, &narrowed.to_le_bytes())?;
+            let address = mapping.start + at as u64;
+            vmcopy::overriding(host, || vmcopy::write(&memory, address, &narrowed.to_le_bytes()))?;
         }
     }
     Ok(())

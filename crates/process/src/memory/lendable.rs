@@ -143,6 +143,7 @@ fn is_fit((mapping, flags): &(Mapping, VmFlags)) -> bool {
     let is_plain = mapping.name.is_empty() || mapping.name == b"[heap]" || mapping.name.starts_with(b"[anon:");
     is_plain
         && !mapping.shared
+        && mapping.read
         && mapping.write
         && !mapping.execute
         && !flags.iter().any(|it| UNFIT.contains(&it) || it[0] == KEY)

@@ -46,9 +46,8 @@ impl Marker {
             if !steps.is_empty() && (status.seccomp_filters != Some(1) || is_switched_off(dir.bytes("environ")?)) {
                 return Ok(false);
             }
-            for (offset, byte) in steps {
-                vmcopy::write(&memory, address + offset as u64, &[byte])?;
-            }
+            let write = |&(offset, byte): &(usize, u8)| vmcopy::write(&memory, address + offset as u64, &[byte]);
+            vmcopy::overriding(host, || steps.iter().try_for_each(write))?;
             io::Result::Ok(true)
         };
         let all = || mappings.iter().filter(|it| it.execute && !it.shared && it.has_file());

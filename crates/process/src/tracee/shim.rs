@@ -29,6 +29,7 @@ struct Code {
 }
 
 impl Code {
+    /// Only the tracer of `host`, which may be any thread, can write to the code.
     fn read(host: i32) -> io::Result<Code> {
         let memory = vmcopy::open_mem_writable(host)?;
         let mappings = maps::parse(&ProcDir::process(host).bytes("maps")?)?;
@@ -70,7 +71,7 @@ impl Code {
 /// Switches on the shim of a stopped thread's process, which gets one if it has none. Returns `false` if its C library is
 /// unknown. Threads that are in a PI call already need [`restart_calls`].
 pub fn switch_on(thread: &Injection<'_>) -> Result<bool, CaptureError> {
-    let code = Code::read(thread.host)?;
+    let code = Code::read(thread.host_tid())?;
     let shim = match (code.shim(), code.sites.first()) {
         (Some(shim), _) => shim,
         (None, Some(site)) => code.add_shim(thread, site.address)?,
@@ -103,7 +104,7 @@ pub fn restart_calls(thread: &Injection<'_>) -> Result<(), CaptureError> {
 pub fn switch_off(host: i32) -> io::Result<()> {
     let code = Code::read(host)?;
     match code.shim() {
-        Some(shim) if code.is_on(shim)? => vmcopy::write(&code.memory, shim, &[OFF]),
+        Some(shim) if code.is_on(shim)? => vmcopy::overriding(host, || vmcopy::write(&code.memory, shim, &[OFF])),
         Some(_) | None => Ok(()),
     }
 }

@@ -98,7 +98,7 @@ pub fn resuming(thread: &Held, host: i32, memory: &File, call: Call<'_>) -> Resu
     }
     let page = match continuation::page_of_call(cut.rip) {
         Some(page) if is_continuation(memory, page) == Some(true) => Some(page),
-        _ => find_or_map(host, memory, call)?,
+        _ => find_or_map(thread.tid, memory, call)?,
     };
     let stopped = Stopped::find(thread.tid)?;
     let wait = wait_for(host, cut).ok().filter(|wait| {
@@ -159,7 +159,7 @@ fn ready_for_calls(thread: &mut Borrowed, host: i32) -> Result<u64, CaptureError
     Ok(at)
 }
 
-/// The address of the process's continuation. `None` if it may not map one.
+/// The address of the process's continuation. `None` if it may not map one. `host` names the thread that the caller traces.
 fn find_or_map(host: i32, memory: &File, call: Call<'_>) -> Result<Option<u64>, CaptureError> {
     /// The kernel joins the page with a neighbour of its kind, such as the shim. Longer mappings are the program's.
     const MAX_JOINED_BYTES: u64 = 4 * PAGE;

@@ -14,6 +14,7 @@ fn every_attempt_succeeds_on_a_suitable_kernel() {
     assert_eq!(executable_memfd(), Ok(()));
     assert_eq!(set_mm_map(), Ok(()));
     assert_eq!(pseudo_terminal(), Ok(()));
+    assert_eq!(tracer_overrides_protections(), Ok(true));
     let traced = trace().unwrap();
     let fine = Ok(());
     assert_eq!((traced.seize, traced.xstate, traced.rseq), (fine, fine, fine));

@@ -30,6 +30,12 @@ use tasks::Tasks;
 /// An essence, and the [stale](Source::stale) pages of a process whose memory was sent ahead.
 type WithStale = (Essence, Option<Vec<Run>>);
 
+/// How far a thread that traces nobody has come with the pages of an essence.
+enum Attempt {
+    Done(Box<Result<WithStale, CaptureError>>),
+    NeedsTracer(Box<Essence>),
+}
+
 impl Source {
     /// Adds the pages to an essence. The plan has the present mappings and descriptors by now.
     fn add_pages(&mut self, mut essence: Essence) -> Result<WithStale, CaptureError> {
@@ -68,13 +74,17 @@ impl Frozen {
         steps::mark("lists of mappings");
         Source::glimpse_all(all.iter().map(|it| &it.source), met);
         // Nothing that is read of one process writes to the memory of another.
-        let add_pages = |(source, essence): (&mut Source, Box<Essence>)| {
+        let add_pages = |source: &mut Source, essence: Box<Essence>| {
             source
                 .add_pages(*essence)
                 .map_err(|error| error.of_process(&source.dir))
         };
+        let try_pages = |(source, essence): (&mut Source, Box<Essence>)| match source.has_protected_pages() {
+            true => Attempt::NeedsTracer(essence),
+            false => Attempt::Done(Box::new(add_pages(source, essence))),
+        };
         let each = all.iter_mut().zip(tasks).zip(tunables).rev();
-        let (essences, read) = parallel::map_fed(dirs.len(), add_pages, |add| -> Result<(), CaptureError> {
+        let (attempts, read) = parallel::map_fed(dirs.len(), try_pages, |add| -> Result<(), CaptureError> {
             for ((frozen, tasks), tunables) in each {
                 let essence = frozen.read_essence(tasks, tunables, around, met);
                 let essence = essence.map_err(|error| error.of_process(&frozen.source.dir))?;
@@ -82,8 +92,14 @@ impl Frozen {
             }
             Ok(())
         });
+        read?;
+        let complete = |(frozen, attempt): (&mut Frozen, Attempt)| match attempt {
+            Attempt::Done(result) => *result,
+            Attempt::NeedsTracer(essence) => add_pages(&mut frozen.source, essence),
+        };
+        let essences = all.iter_mut().zip(attempts.into_iter().rev()).map(complete);
+        let mut essences = essences.collect::<Result<Vec<WithStale>, _>>()?;
         steps::mark("written pages");
-        let mut essences: Vec<WithStale> = read.and_then(|()| essences.into_iter().rev().collect())?;
         let found = mapped_descriptions::find(&Vec::from_iter(all.iter().map(|it| &it.source)));
         for ((essence, _), found) in essences.iter_mut().zip(found) {
             essence.mapped_descriptions = found;

@@ -11,6 +11,7 @@ pub fn all() -> Vec<Row> {
     rows.extend(calls());
     rows.extend(namespaces());
     rows.extend(tracing());
+    rows.push(protected_memory());
     rows
 }
 
@@ -260,6 +261,20 @@ fn tracing() -> Vec<Row> {
         ],
         Err(e) => vec![ptrace.row(with_scope(Err(e)))],
     }
+}
+
+fn protected_memory() -> Row {
+    let need = necessary(
+        "protected memory",
+        "a tracer reads and writes the pages that a program has protected, through /proc/PID/mem",
+        "nothing can be moved, and the daemon does not start",
+        crate::kernel::OVERRIDE_HINT,
+    );
+    need.row(match probe::tracer_overrides_protections() {
+        Ok(true) => Ok("open to a tracer".into()),
+        Ok(false) => Err("closed even to a tracer".into()),
+        Err(errno) => Err(errno.to_string()),
+    })
 }
 
 #[cfg(test)]

@@ -183,7 +183,7 @@ impl Incoming {
                     tracing::debug!(files = files.len(), "opened since the plans");
                     let _ = done.send(());
                 }
-                Ok(MoveEvent::Source(..) | MoveEvent::Opened(..)) => {}
+                Ok(MoveEvent::Source(..) | MoveEvent::Opened(..) | MoveEvent::Errand(_)) => {}
                 Ok(MoveEvent::Reached(asked)) => drop(asked.send(())),
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return DestinationEvent::Tick,
             }

@@ -5,7 +5,7 @@
 
 use dunlin_cluster::page_map::{PAGE, SHARED};
 use dunlin_nest::Record;
-use dunlin_pager::server::{NewImage, SharedMemory};
+use dunlin_pager::server::{NewImage, Owner, SharedMemory};
 use dunlin_peers::failure::{failure, log, nest_failure};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::{Failure, FailureKind};
@@ -166,7 +166,7 @@ impl Loans {
             // No region is read through these.
             mem: file.try_clone()?,
             pagemap: file.try_clone()?,
-            keeper: None,
+            owner: Owner::Nobody,
             regions: Vec::new(),
             shared: vec![SharedMemory {
                 at: FIRST_SOURCE,

@@ -3,7 +3,7 @@
 
 use dunlin_checkpoint::capture::Source;
 use dunlin_cluster::page_map::{PAGE, SHARED};
-use dunlin_pager::server::{NewImage, SharedMemory};
+use dunlin_pager::server::{NewImage, Owner, SharedMemory};
 use dunlin_pager::spaces::{Offered, StockRound};
 use dunlin_peers::request;
 use dunlin_process::image::space::MappingKind;
@@ -63,7 +63,7 @@ impl Offer {
             id: image,
             mem: first.memory,
             pagemap: first.pagemap,
-            keeper: None,
+            owner: Owner::Nobody,
             regions: Vec::new(),
             shared,
             had_clients: false,

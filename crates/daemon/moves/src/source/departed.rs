@@ -145,8 +145,8 @@ impl DepartedMove {
                 }
                 Ok(Keeping::Keeper(keeper)) => {
                     this.keepers.insert(pid, keeper);
-                    if let Some(image) = this.held.images.get(&pid).filter(|_| mover.may_pin(keeper)) {
-                        mover.tasks.images.set_keeper(*image, keeper);
+                    if let Some(image) = this.held.images.get(&pid) {
+                        mover.tasks.images.set_keeper(*image, mover.keeper(keeper));
                     }
                 }
                 Err(error) => {

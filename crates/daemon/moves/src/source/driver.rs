@@ -162,6 +162,7 @@ impl<'a> Driver<'a> {
             match message {
                 MoveEvent::Source(event @ SourceEvent::FromDestination(..), _) => return Some(event),
                 MoveEvent::Source(event, _) => self.push(event),
+                MoveEvent::Errand(errand) => errand(),
                 // This thread has events that it has not handled yet. The question is asked again.
                 MoveEvent::Destination(_) | MoveEvent::Reached(_) | MoveEvent::Opened(..) => {}
             }
@@ -181,6 +182,11 @@ impl<'a> Driver<'a> {
                 Ok(MoveEvent::Source(event, at)) => return self.received(event, at),
                 Ok(MoveEvent::Destination(_) | MoveEvent::Opened(..)) => {}
                 Ok(MoveEvent::Reached(asked)) => drop(asked.send(())),
+                // A stream of errands must not keep the machine from its deadlines.
+                Ok(MoveEvent::Errand(errand)) => {
+                    errand();
+                    return SourceEvent::Tick;
+                }
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return SourceEvent::Tick,
             }
         }
@@ -251,6 +257,10 @@ impl<'a> Driver<'a> {
             let event = match self.messages.recv_timeout(left) {
                 Ok(MoveEvent::Source(event, at)) => self.received(event, at),
                 Ok(MoveEvent::Destination(_) | MoveEvent::Reached(_) | MoveEvent::Opened(..)) => continue,
+                Ok(MoveEvent::Errand(errand)) => {
+                    errand();
+                    if left.is_zero() { break } else { continue }
+                }
                 Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
             };
             self.enqueue(event);

@@ -15,6 +15,7 @@ use dunlin_checkpoint::capture::{Run, demanded};
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Essence;
+use dunlin_process::memory::runs::without;
 use dunlin_process::steps;
 use dunlin_process::surroundings::{Namespace, Surroundings};
 use dunlin_proto::control::MoveMode;
@@ -204,7 +205,7 @@ impl FrozenMove {
                 .collect();
             self.held.withdrawn.insert(pid, withdrawn);
         }
-        let ahead = stale.map(|stale| PreCopied {
+        let mut ahead = stale.map(|stale| PreCopied {
             stale,
             edits: frozen.source.take_edits(),
             all_first: context.request.mode == MoveMode::Precopy,
@@ -212,7 +213,14 @@ impl FrozenMove {
         if let Some(image) = self.held.images.get(&pid).copied() {
             let regions = demanded(&frozen.source.plan);
             self.held.regions.insert(pid, regions.clone());
-            mover.tasks.images.set_regions(image, regions);
+            let withheld = mover.tasks.images.freeze(image, regions.clone());
+            if let Some(ahead) = ahead.as_mut().filter(|_| !withheld.is_empty()) {
+                // The destination has zeros or an earlier version of these pages, whether they were written or not.
+                let clean = without(&without(&regions, &ahead.stale), &withheld);
+                ahead.stale = without(&regions, &clean);
+                // An edit would be applied to that content, and make its page count as clean.
+                ahead.edits.clear();
+            }
         }
         let mut ids = frozen.tids();
         ids.retain(|tid| *tid != pid);

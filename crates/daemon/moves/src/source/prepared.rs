@@ -16,7 +16,7 @@ use dunlin_checkpoint::capture::{Source, demanded, forked};
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_nest::Nest;
-use dunlin_pager::server::NewImage;
+use dunlin_pager::server::{NewImage, Owner};
 use dunlin_process::descriptors::nameless::bulk::Bulk;
 use dunlin_process::descriptors::opened;
 use dunlin_process::error::CaptureError;
@@ -42,7 +42,7 @@ impl Context {
             id,
             mem: memory.memory,
             pagemap: memory.pagemap,
-            keeper: None,
+            owner: Owner::Running(self.mover.tracer_of(self.plan.move_id)),
             regions,
             shared: Vec::new(),
             had_clients: false,

@@ -82,6 +82,7 @@ impl Family {
         let mut space = self.spaces.remove(index);
         self.is_parted |= !space.map.shared_per_image().is_empty();
         space.map.forget_asked();
+        space.recall_outdated();
         let claim_of = |image: &ImageId| (*image, self.holders.get(image).map(|h| h.claim.clone()));
         let held = if space.ahead.is_some() {
             // Images without missing pages are kept too, because their pages may have to be fetched again.

@@ -158,9 +158,11 @@ impl Surrogates {
             });
         space.mappings = self.map_files((plan.image.lineage.pid, host), wanted)?;
         let memory = vmcopy::open_mem_writable(host)?;
-        for (address, page) in space.mappings.iter().flat_map(|it| pages.range(it.start..it.end)) {
-            vmcopy::write(&memory, *address, page)?;
-        }
+        vmcopy::overriding(host, || {
+            let ranges = space.mappings.iter().map(|mapping| mapping.start..mapping.end);
+            let mut written = ranges.flat_map(|range| pages.range(range));
+            written.try_for_each(|(address, page)| vmcopy::write(&memory, *address, page))
+        })?;
         Ok(ForkedFiles { space, pages })
     }
 
