@@ -7,6 +7,7 @@
 
 mod foreign;
 mod limited;
+mod usage;
 
 pub use foreign::ForeignGroups;
 pub(crate) use limited::LIMITED;
@@ -325,13 +326,7 @@ pub fn memory_used(cluster: &str, node: &str) -> io::Result<u64> {
     let missing = || io::Error::new(io::ErrorKind::NotFound, "there are no control groups for memory");
     let hierarchy = Hierarchy::of(&mountinfo, "memory").ok_or_else(missing)?;
     let group = group_in(&hierarchy, &path(&mountinfo, cluster, node).map_err(io::Error::other)?);
-    let (used, cached) = match hierarchy {
-        Hierarchy::Unified(_) => ("memory.current", "inactive_file "),
-        Hierarchy::Old(_) => ("memory.usage_in_bytes", "total_inactive_file "),
-    };
-    let used = number(&group, used, "").ok_or_else(missing)?;
-    let cached = number(&group, "memory.stat", cached).unwrap_or(0);
-    Ok(used.saturating_sub(cached))
+    usage::unreclaimable_bytes(&hierarchy, &group).ok_or_else(missing)
 }
 
 #[cfg(test)]

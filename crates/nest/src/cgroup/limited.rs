@@ -1,5 +1,6 @@
 //! The control group of a run with limits. Its name has the whole [`Quota`], so no daemon needs a record of it.
 
+use super::usage::unreclaimable_bytes;
 use super::{ENTANGLED, Limit, NEST_UNIT, UNLIMITED, group_in, number, processes, put, tree, vacate, write};
 use dunlin_proto::control::{Limits, Quota};
 use dunlin_sys::cgroup::Hierarchy;
@@ -140,12 +141,7 @@ impl LimitedGroup {
     /// Its memory limit, and how much of that is free or only caches files.
     pub fn memory_left(&self) -> Option<(u64, u64)> {
         let (bytes, hierarchy, group) = self.memory()?;
-        let used = match hierarchy {
-            Hierarchy::Unified(_) => number(group, "memory.current", "")?,
-            Hierarchy::Old(_) => number(group, "memory.usage_in_bytes", "")?,
-        };
-        let cached = number(group, "memory.stat", "inactive_file ").unwrap_or(0);
-        Some((bytes, bytes.saturating_sub(used.saturating_sub(cached))))
+        Some((bytes, bytes.saturating_sub(unreclaimable_bytes(hierarchy, group)?)))
     }
 
     /// How many processes the kernel has killed at its memory limit, since the last call of any daemon.
