@@ -12,12 +12,21 @@ const MIB: u64 = 1 << 20;
 
 /// An agent on n1 with the functions of borrower.py.
 fn borrower(lab: &Lab, workshop: &Workshop, name: &str, memory_mib: Option<u64>, borrow_mib: u64) -> Agent {
+    borrower_with(lab, workshop, name, limits(memory_mib, borrow_mib))
+}
+
+fn limits(memory_mib: Option<u64>, borrow_mib: u64) -> Limits {
+    Limits {
+        memory_bytes: memory_mib.map(|mib| mib * MIB),
+        borrow_bytes: Some(borrow_mib * MIB),
+        needs_two_holders: true,
+        ..Limits::default()
+    }
+}
+
+fn borrower_with(lab: &Lab, workshop: &Workshop, name: &str, limits: Limits) -> Agent {
     let spec = RunSpec {
-        limits: Limits {
-            memory_bytes: memory_mib.map(|it| it * MIB),
-            borrow_bytes: Some(borrow_mib * MIB),
-            ..Limits::default()
-        },
+        limits,
         ..agent_spec(workshop, name)
     };
     let mut agent = Agent::attach(workshop, name, lab.node("n1").run_detached_as(spec));
@@ -127,7 +136,11 @@ fn pages_outlive_one_lender_after_the_other_but_not_the_last() {
         ..four_nodes()
     };
     let (lab, workshop) = (Lab::up("lend-off", &options), Workshop::new("lend-off"));
-    let mut program = borrower(&lab, &workshop, "program", Some(128), 1024);
+    let one_holder = Limits {
+        needs_two_holders: false,
+        ..limits(Some(128), 1024)
+    };
+    let mut program = borrower_with(&lab, &workshop, "program", one_holder);
     let neighbour = start(&lab, "n1", &["--borrow", "1G"], "exec sleep 1000");
     asks(&mut program, "pages = Pages(192)", "done");
     must(&lab, &["drain", "n5"]);
@@ -149,6 +162,97 @@ fn pages_outlive_one_lender_after_the_other_but_not_the_last() {
         ExitStatus::Signal { signal: SIGBUS, .. }
     ));
     assert!(lab.process(neighbour).is_some());
+}
+
+/// The nodes that hold all lent pages of a process at this moment.
+fn full_holders(lab: &Lab, pid: Pid) -> Vec<String> {
+    let Lent { pages, mut holders, .. } = lent(lab, pid);
+    holders.retain(|_, held| *held == pages);
+    holders.into_keys().collect()
+}
+
+#[track_caller]
+fn is_refused(lab: &Lab, arguments: &[&str], words: &str) {
+    let output = lab.dunlin(arguments);
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(
+        !output.status.success() && said.contains(words),
+        "{arguments:?}: {said}"
+    );
+}
+
+#[test]
+fn a_drain_ends_only_when_each_page_has_two_holders_again() {
+    let lab = Lab::up("lend-two", &four_nodes());
+    let workshop = Workshop::new("lend-two");
+    must(&lab, &["drain", "n4"]);
+    let mut program = borrower(&lab, &workshop, "program", Some(128), 1024);
+    asks(&mut program, "pages = Pages(192)", "done");
+    until_held_by(&lab, program.pid, &["n2", "n3"]);
+
+    is_refused(&lab, &["drain", "n2", "--dry-run"], "fewer than two holders");
+    is_refused(&lab, &["drain", "n2"], "fewer than two holders");
+    assert_eq!(full_holders(&lab, program.pid), ["n2", "n3"]);
+
+    must(&lab, &["drain", "n4", "--undo"]);
+    must(&lab, &["drain", "n2"]);
+    assert_eq!(full_holders(&lab, program.pid), ["n3", "n4"]);
+    assert_eq!(events(&lab, "one-holder"), [""; 0]);
+    asks(&mut program, "pages.finish()", "0");
+}
+
+#[test]
+fn a_program_outlives_one_of_two_lenders_and_gets_it_back() {
+    let lab = Lab::up("lend-back", &Options::with_shared_files());
+    let workshop = Workshop::new("lend-back");
+    let mut program = borrower(&lab, &workshop, "program", Some(128), 1024);
+    asks(&mut program, "pages = Pages(192)", "done");
+    must(&lab, &["lab", "off", "n2"]);
+    asks(&mut program, "pages.finish()", "0");
+    until("an event tells of the risk", || !events(&lab, "one-holder").is_empty());
+
+    must(&lab, &["lab", "on", "n2"]);
+    until_held_by(&lab, program.pid, &["n2", "n3"]);
+    asks(&mut program, "pages.finish()", "0");
+}
+
+#[test]
+fn two_nodes_lend_only_to_a_run_that_accepts_one_holder() {
+    let options = Options {
+        nodes: 2,
+        ..Options::default()
+    };
+    let lab = Lab::up("lend-one", &options);
+    is_refused(&lab, &["run", "--borrow", "1G", "--", "true"], "--one-holder");
+    let flags = ["--memory", "128M", "--borrow", "1G", "--one-holder"];
+    let script = "exec python3 -c 'import time; data = bytes(range(256)) * (3 << 18); time.sleep(999)'";
+    let pid = start(&lab, "n1", &flags, script);
+    until("it has lent pages", || lent(&lab, pid).pages > 64 << 8);
+    until_held_by(&lab, pid, &["n2"]);
+    is_refused(&lab, &["drain", "n2"], "no holder");
+}
+
+#[test]
+fn no_page_is_lent_to_make_room_for_cached_files() {
+    let lab = Lab::up("lend-cache", &Options::with_shared_files());
+    let workshop = Workshop::new("lend-cache");
+    let mut program = borrower(&lab, &workshop, "program", Some(160), 1024);
+    asks(&mut program, "pages = Pages(32)", "done");
+    // The directory of a lab may be in memory. A page that is read again becomes active.
+    let open = "fd = os.open('/var/tmp', os.O_TMPFILE | os.O_RDWR); offsets = range(0, 100 << 20, 1 << 20)";
+    asks(&mut program, open, "done");
+    asks(
+        &mut program,
+        "all(os.write(fd, bytes(1 << 20)) for _ in offsets)",
+        "True",
+    );
+    asks(&mut program, "os.fsync(fd)", "None");
+    for _ in 0..8 {
+        asks(&mut program, "all(os.pread(fd, 1 << 20, at) for at in offsets)", "True");
+    }
+    assert_eq!(lent(&lab, program.pid), Lent::default());
+    asks(&mut program, "more = Pages(160)", "done");
+    assert!(lent(&lab, program.pid).pages > 0);
 }
 
 #[test]

@@ -13,9 +13,7 @@ fn agent(lab: &Lab, workshop: &Workshop, cpu_percent: Option<u32>, memory_bytes:
         limits: Limits {
             cpu_percent,
             memory_bytes,
-            tasks: None,
-            swap_bytes: None,
-            borrow_bytes: None,
+            ..Limits::default()
         },
         ..agent_spec(workshop, "limited")
     };

@@ -1,7 +1,9 @@
 //! `--memory`, `--borrow` and `--cpus`: their values, and how commands tell of them.
 
+use crate::Target;
+use crate::exit::{self, Failed, REFUSED};
 use dunlin_peers::config::parse_size;
-use dunlin_proto::control::Limits;
+use dunlin_proto::control::{Limits, Reply, Request};
 use serde::Serialize;
 
 /// The limits of a run in JSON. Scripts rely on the names.
@@ -21,6 +23,27 @@ impl From<Limits> for JsonLimits {
             borrow_bytes: limits.borrow_bytes,
         }
     }
+}
+
+/// Refuses a run whose lent pages could not have the two holders that it wants.
+pub fn check_holders(limits: Limits, target: &Target) -> Result<(), Failed> {
+    /// The program's own node, and both holders.
+    const NEEDED: usize = 3;
+    if !limits.needs_two_holders {
+        return Ok(());
+    }
+    let open = match target.ask(&Request::Nodes)? {
+        Reply::Nodes { rows, .. } => rows.iter().filter(|row| !row.is_drained).count(),
+        other => return Err(exit::unexpected(other)),
+    };
+    if open >= NEEDED {
+        return Ok(());
+    }
+    let message = format!(
+        "--borrow keeps each lent page on two other nodes, but the cluster has {open} of the {NEEDED} open nodes that this needs\n\
+         hint: add or open a node; or give --one-holder, and the program ends if its one lender dies"
+    );
+    Err(Failed::new(REFUSED, message))
 }
 
 /// Parses a number of CPUs. Returns percent of one CPU.

@@ -1,6 +1,7 @@
 //! Decides who holds a new loan, and what becomes of a loan. See docs/design/lending.md. `tests/lending` simulates it.
 
 use dunlin_proto::ids::Slot;
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 
 /// A node with less room, in bytes, gets no new loan.
@@ -13,6 +14,17 @@ pub fn holders(rooms: impl IntoIterator<Item = (Slot, u64)>) -> Option<[Slot; 2]
     Some([all.first()?.0, all.get(1).or(all.first())?.0])
 }
 
+/// What a holder wants to become of its loans.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Wish {
+    /// They may stay.
+    Keep,
+    /// They should leave, unless their pages would lose a holder. It is drained, or the node of the borrower.
+    Return,
+    /// They must leave. It is short of memory, or shuts down.
+    Insist,
+}
+
 /// What a borrower knows of one holder of a loan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Holding {
@@ -20,8 +32,8 @@ pub enum Holding {
     Has {
         /// The pages of the loan, including those that have returned to their programs.
         pages: u64,
-        /// Whether it is drained, short of memory, or the node of the borrower.
-        wants_back: bool,
+        /// Whether it would be rid of them.
+        wish: Wish,
     },
     /// It is dead, or has rebooted.
     Gone,
@@ -36,20 +48,27 @@ pub enum Fate {
     Stays,
     /// It fetches the pages as far as it has room, and lends others in their place.
     Returns,
+    /// It fetches only the pages that it can keep. Those in their place would have too few holders.
+    ReturnsIfKept,
     /// It ends the programs that have pages in the loan.
     Lost,
 }
 
 /// `used` is the number of its pages that programs here still lack. `lenders` is the number of other nodes with room.
-pub fn fate(holders: &[Holding], used: u64, lenders: usize) -> Fate {
+/// `wanted` is the least number of holders that the run accepts.
+pub fn fate(holders: &[Holding], used: u64, lenders: usize, wanted: usize) -> Fate {
     let copies = holders.iter().filter(|it| **it != Holding::Gone).count();
-    let is_unwanted =
-        |it: &Holding| matches!(*it, Holding::Has { pages, wants_back } if wants_back || used < pages / 2);
-    match copies {
-        0 => Fate::Lost,
-        1 if lenders >= 2 => Fate::Returns,
-        _ if holders.iter().any(is_unwanted) => Fate::Returns,
-        _ => Fate::Stays,
+    let wish = |holding: &Holding| match *holding {
+        Holding::Has { pages, wish } if used < pages / 2 => wish.max(Wish::Return),
+        Holding::Has { wish, .. } => wish,
+        Holding::Gone | Holding::Unknown => Wish::Keep,
+    };
+    match holders.iter().map(wish).max().unwrap_or(Wish::Keep) {
+        _ if copies == 0 => Fate::Lost,
+        _ if copies == 1 && lenders >= 2 => Fate::Returns,
+        Wish::Keep => Fate::Stays,
+        Wish::Return if lenders < wanted.min(copies) => Fate::ReturnsIfKept,
+        Wish::Return | Wish::Insist => Fate::Returns,
     }
 }
 
@@ -60,11 +79,14 @@ mod tests {
 
     #[test]
     fn a_loan_is_lost_only_with_all_holders_and_returns_for_a_better_place() {
-        let has = |wants_back| Has { pages: 100, wants_back };
+        let has = |wants_back| Has {
+            pages: 100,
+            wish: if wants_back { Wish::Return } else { Wish::Keep },
+        };
         for (holders, used, lenders, expected) in [
             (&[has(false), has(false)][..], 50, 5, Fate::Stays),
-            (&[has(false), has(false)], 49, 0, Fate::Returns),
-            (&[has(false), has(true)], 100, 0, Fate::Returns),
+            (&[has(false), has(false)], 49, 1, Fate::Returns),
+            (&[has(false), has(true)], 100, 1, Fate::Returns),
             (&[has(false), Unknown], 100, 5, Fate::Stays),
             (&[has(false), Gone], 100, 2, Fate::Returns),
             (&[has(false), Gone], 100, 1, Fate::Stays),
@@ -72,7 +94,30 @@ mod tests {
             (&[Unknown, Gone], 100, 0, Fate::Stays),
             (&[Gone, Gone], 100, 5, Fate::Lost),
         ] {
-            assert_eq!(fate(holders, used, lenders), expected, "{holders:?}, {used}, {lenders}");
+            assert_eq!(
+                fate(holders, used, lenders, 1),
+                expected,
+                "{holders:?}, {used}, {lenders}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_need_takes_a_holder_from_a_run_that_wants_two() {
+        let has = |wish| Has { pages: 100, wish };
+        for (holders, used, lenders, expected) in [
+            ([has(Wish::Keep), has(Wish::Return)], 100, 2, Fate::Returns),
+            ([has(Wish::Keep), has(Wish::Return)], 100, 1, Fate::ReturnsIfKept),
+            ([has(Wish::Keep), has(Wish::Keep)], 49, 1, Fate::ReturnsIfKept),
+            ([has(Wish::Keep), has(Wish::Insist)], 100, 1, Fate::Returns),
+            ([has(Wish::Return), Gone], 100, 1, Fate::Returns),
+            ([has(Wish::Return), Gone], 100, 0, Fate::ReturnsIfKept),
+        ] {
+            assert_eq!(
+                fate(&holders, used, lenders, 2),
+                expected,
+                "{holders:?}, {used}, {lenders}"
+            );
         }
     }
 }

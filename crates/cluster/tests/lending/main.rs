@@ -2,7 +2,8 @@
 //! One seed determines a whole run. The page maps and the decisions about loans are those of the daemon. The promises:
 //! - A read returns the last write.
 //! - A program ends only with its node, or when all holders of one of its pages are gone.
-//! - After a calm time, each lent page has two holders if two other nodes have room, and a drained node holds none.
+//! - After a calm time, each lent page has two holders if two other nodes have room. A drained node holds none if
+//!   as many nodes have room as the runs want holders.
 
 mod process;
 #[path = "../simulation/rng.rs"]

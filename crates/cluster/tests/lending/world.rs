@@ -2,7 +2,7 @@
 
 use crate::process::{Image, LOT, PAGES, Process};
 use crate::rng::Rng;
-use dunlin_cluster::loans::{self, Fate, Holding, LEAST_ROOM};
+use dunlin_cluster::loans::{self, Fate, Holding, LEAST_ROOM, Wish};
 use dunlin_cluster::page_map::{PAGE, SHARED};
 use dunlin_proto::ids::{ImageId, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +27,8 @@ pub struct World {
     /// The loan that takes the next pages of each node.
     open: BTreeMap<Slot, ImageId>,
     count: u64,
+    /// The least number of holders that the programs accept.
+    wanted: usize,
     pub fetched: u64,
     pub outlived: u64,
     pub lost: u64,
@@ -44,6 +46,7 @@ impl World {
             processes: Vec::new(),
             open: BTreeMap::new(),
             count: 0,
+            wanted: 1 + seed as usize % 2,
             fetched: 0,
             outlived: 0,
             lost: 0,
@@ -191,7 +194,11 @@ impl World {
             {
                 Some((it, pages)) => Holding::Has {
                     pages: pages.len() as u64,
-                    wants_back: it.is_drained || holder == node,
+                    wish: if it.is_drained || holder == node {
+                        Wish::Return
+                    } else {
+                        Wish::Keep
+                    },
                 },
                 None if self.silent.contains(&holder) => Holding::Unknown,
                 None => Holding::Gone,
@@ -200,6 +207,7 @@ impl World {
                 &Vec::from_iter(image.holders().map(holding)),
                 used,
                 self.rooms(node).len(),
+                self.wanted,
             );
             let is_hit = |it: &Process| it.node == node && it.map.per_image().contains_key(&image);
             let hit = Vec::from_iter((0..self.processes.len()).filter(|it| is_hit(&self.processes[*it])));
@@ -208,6 +216,12 @@ impl World {
                 Fate::Returns => hit
                     .into_iter()
                     .for_each(|index| self.fetch(index, most, |it| it == image)),
+                Fate::ReturnsIfKept => {
+                    for index in hit {
+                        let room = LIMIT.saturating_sub(self.processes[index].here.len());
+                        self.fetch(index, most.min(room), |loan| loan == image);
+                    }
+                }
                 Fate::Lost => {
                     assert_eq!(
                         self.copies(image).count(),
@@ -270,7 +284,10 @@ impl World {
             }
         }
         self.drop_unused();
-        assert!(self.nodes.values().all(|it| !it.is_drained || it.images.is_empty()));
+        let has_lenders = |process: &Process| self.rooms(process.node).len() >= self.wanted;
+        if self.processes.iter().all(has_lenders) {
+            assert!(self.nodes.values().all(|it| !it.is_drained || it.images.is_empty()));
+        }
         for process in &self.processes {
             let lenders = self.rooms(process.node).len();
             for loan in process.map.per_image().keys() {

@@ -45,6 +45,7 @@ pub(crate) use commits::Commits;
 pub use destination::Destination;
 pub use files::SharedFiles;
 pub use lifecycle::MovesSubsystem;
+pub use memory::borrowing::{GetShortfalls, Shortfall};
 pub use outcome::{MoveOutcome, Report, Reporter};
 pub use own_files::OwnFiles;
 pub use preflight::{Group, Preflight};

@@ -149,6 +149,11 @@ impl MovesSubsystem {
             recovery,
         })
     }
+
+    /// Has the pages that this node holds for borrowers leave it in any case, because it shuts down.
+    pub fn give_up_loans(&self) {
+        self.loans.insist();
+    }
 }
 
 impl Subsystem for MovesSubsystem {
@@ -166,6 +171,7 @@ impl Subsystem for MovesSubsystem {
         self.destination.serve_peers(handlers);
         self.arrivals.serve_peers(handlers);
         self.loans.serve_peers(handlers);
+        self.borrowing.serve_peers(handlers);
         self.failover.serve_peers(handlers);
     }
 

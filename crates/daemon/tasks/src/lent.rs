@@ -45,6 +45,7 @@ pub fn lacking(tasks: &Tasks) -> BTreeMap<Pid, u64> {
     tasks.pager.spaces().into_iter().filter_map(of).collect()
 }
 
-fn nest_pid(host: i32) -> Option<Pid> {
+/// The PID in the nest of the process with this PID on the machine.
+pub fn nest_pid(host: i32) -> Option<Pid> {
     Some(Pid(ProcDir::process(host).status().ok()?.nest_pid()))
 }

@@ -75,6 +75,7 @@ impl ForeignGroups {
             cpu_percent: lowest(own.cpu_percent.map(u64::from), cpu_percent).and_then(|it| it.max(1).try_into().ok()),
             memory_bytes: memory,
             borrow_bytes: own.borrow_bytes,
+            needs_two_holders: own.needs_two_holders,
             tasks: lowest(own.tasks.map(u64::from), |it| number(it, "pids.max", "")).and_then(|it| it.try_into().ok()),
         };
         let mut id = DefaultHasher::new();
@@ -167,6 +168,7 @@ mod tests {
                 tasks: Some(9),
                 swap_bytes: Some(700),
                 borrow_bytes: None,
+                needs_two_holders: false,
             }
         );
         assert_eq!(found.other_limit(), None);

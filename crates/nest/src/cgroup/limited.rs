@@ -23,6 +23,7 @@ pub fn quota_of(group: &Path) -> Option<Quota> {
         tasks: parts.next().and_then(|it| it.parse().ok()),
         swap_bytes: parts.next().and_then(|it| it.parse().ok()),
         borrow_bytes: parts.next().and_then(|it| it.parse().ok()),
+        needs_two_holders: parts.next() == Some("2"),
     };
     Some(Quota { id, limits })
 }
@@ -62,7 +63,7 @@ impl LimitedGroup {
         let word = |limit: Option<u64>| limit.map_or("max".into(), |it| it.to_string());
         let (cpu, memory) = (word(limits.cpu_percent.map(u64::from)), word(limits.memory_bytes));
         let rest = match limits.borrow_bytes {
-            Some(borrow) => format!("-{}-{borrow}", word(limits.swap_bytes)),
+            Some(borrow) => format!("-{}-{borrow}-{}", word(limits.swap_bytes), limits.holders()),
             None => limits.swap_bytes.map_or(String::new(), |it| format!("-{it}")),
         };
         format!(
@@ -193,7 +194,8 @@ mod tests {
             memory_bytes: Some(1 << 30),
             tasks: None,
             swap_bytes: Some(7),
-            borrow_bytes: None,
+            borrow_bytes: Some(1 << 31),
+            needs_two_holders: true,
         };
         let quota = Quota { id: 0xab, limits };
         let find = |of_kernel, of_unit| {

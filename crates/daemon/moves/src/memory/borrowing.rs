@@ -2,7 +2,10 @@
 
 mod eviction;
 mod lenders;
+mod shortfalls;
 mod upkeep;
+
+pub use shortfalls::{GetShortfalls, Shortfall};
 
 use crate::memory::Arrivals;
 use dunlin_nest::cgroup::LimitedGroup;
@@ -18,7 +21,7 @@ use dunlin_tasks::processes::capacity::Memory;
 use dunlin_tasks::processes::program;
 use eviction::{Eviction, Hand, Unlent};
 use lenders::Lenders;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -31,6 +34,8 @@ const LONGEST_EVICTION: Duration = Duration::from_secs(30);
 const SHORT_PAUSE: Duration = Duration::from_millis(2);
 /// How many pages of a loan are recalled in one step.
 const RECALLED_PAGES: u64 = 512;
+/// Recalled pages stay only if so much is spare. An eviction itself leaves up to two batches beyond the reserve.
+const KEEPING_MARGIN: i64 = 16 << 20;
 /// How often the same run may be told that it cannot borrow.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
@@ -53,6 +58,11 @@ impl Room {
         self.bytes as i64 - self.reserve as i64
     }
 
+    /// Whether so many more bytes cause no eviction.
+    fn can_keep(self, bytes: u64) -> bool {
+        self.spare() - KEEPING_MARGIN >= bytes as i64
+    }
+
     /// Whether the kernel is about to kill one of its processes.
     fn is_urgent(self) -> bool {
         self.bytes < self.reserve / 2
@@ -60,9 +70,24 @@ impl Room {
 }
 
 /// A run with `--borrow` that has processes here.
+#[derive(Clone)]
 struct Run {
     quota: Quota,
     group: Arc<LimitedGroup>,
+}
+
+/// The least number of holders for the pages of a process. The run of a child is unknown just after its fork.
+fn wanted_holders(run: Option<&Run>) -> usize {
+    run.map_or(2, |run| run.quota.limits.holders())
+}
+
+/// A loan whose pages should come back.
+struct Unwanted {
+    loan: ImageId,
+    /// An address space that has some.
+    space: SpaceHandle,
+    /// Whether they may push other pages out.
+    may_evict: bool,
 }
 
 /// What is remembered of such a run. The next daemon does without it.
@@ -82,8 +107,9 @@ pub(crate) struct Borrowing {
     tasks: Arc<Tasks>,
     arrivals: Arc<Arrivals>,
     lenders: Lenders,
-    /// The loans whose pages should come back, each with an address space that has some.
-    unwanted: Mutex<Vec<(ImageId, SpaceHandle)>>,
+    unwanted: Mutex<Vec<Unwanted>>,
+    /// The processes that an event has named for pages with one holder, by their PIDs on this machine.
+    exposed: Mutex<BTreeSet<i32>>,
 }
 
 impl Borrowing {
@@ -93,6 +119,7 @@ impl Borrowing {
             arrivals,
             lenders: Lenders::new(tasks.peers.clone()),
             unwanted: Mutex::default(),
+            exposed: Mutex::default(),
         })
     }
 
@@ -111,6 +138,16 @@ impl Borrowing {
         all.map(|(quota, group)| Run { quota, group }).collect()
     }
 
+    /// The run of each process, by its PID on this machine.
+    fn runs_by_process(&self) -> BTreeMap<i32, Run> {
+        let mut all = BTreeMap::new();
+        for run in self.runs() {
+            let hosts = run.group.processes().unwrap_or_default();
+            all.extend(hosts.into_iter().map(|host| (host, run.clone())));
+        }
+        all
+    }
+
     fn step(&self, notes: &mut BTreeMap<Quota, Notes>) -> Next {
         let runs = self.runs();
         notes.retain(|quota, _| runs.iter().any(|it| it.quota == *quota));
@@ -125,7 +162,7 @@ impl Borrowing {
         let room = self.room(run);
         if room.spare() >= 0 {
             let within = Duration::from_millis((room.bytes - room.reserve / 2) / FASTEST_GROWTH);
-            return if self.recall(run) {
+            return if self.recall(run, room) {
                 SHORT_PAUSE
             } else {
                 within.clamp(SHORT_PAUSE, LONGEST_PAUSE)
@@ -195,18 +232,23 @@ impl Borrowing {
         spaces.flat_map(|it| it.loans().into_values()).sum::<u64>() * PAGE
     }
 
+    fn is_unwanted(&self, loan: ImageId) -> bool {
+        lock(&self.unwanted).iter().any(|unwanted| unwanted.loan == loan)
+    }
+
     /// Brings back a few pages of an unwanted loan. An eviction then gives pages to other nodes. Returns whether there is one.
-    fn recall(&self, run: &Run) -> bool {
+    fn recall(&self, run: &Run, room: Room) -> bool {
         let mut unwanted = lock(&self.unwanted);
-        unwanted.retain(|(loan, space)| space.loans().contains_key(loan));
+        unwanted.retain(|Unwanted { loan, space, .. }| space.loans().contains_key(loan));
         if unwanted.is_empty() {
             return false;
         }
         let hosts = run.group.processes().unwrap_or_default();
         let own = unwanted
             .iter()
-            .find(|it| it.1.pid().is_some_and(|it| hosts.contains(&it)));
-        own.inspect(|(loan, space)| space.recall_loan(*loan, RECALLED_PAGES))
+            .filter(|unwanted| unwanted.may_evict || room.can_keep(0))
+            .find(|unwanted| unwanted.space.pid().is_some_and(|host| hosts.contains(&host)));
+        own.inspect(|Unwanted { loan, space, .. }| space.recall_loan(*loan, RECALLED_PAGES))
             .is_some()
     }
 }

@@ -3,6 +3,7 @@
 //! A loan is a memfd that only grows. The page server serves it as an image, and drops it when no node needs it. Init has a
 //! copy of the descriptor, so it outlives the daemon.
 
+use dunlin_cluster::loans::Wish;
 use dunlin_cluster::page_map::{PAGE, SHARED};
 use dunlin_nest::Record;
 use dunlin_pager::server::{NewImage, Owner, SharedMemory};
@@ -20,6 +21,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// The address in a loan of its first page. The page server reads a file only at shared addresses.
@@ -64,8 +66,7 @@ pub(super) struct Lender {
     pub(super) loans: BTreeMap<u64, u64>,
     /// How many more bytes it takes.
     pub(super) room: u64,
-    /// Whether it is drained, or short of memory.
-    pub(super) wants_back: bool,
+    pub(super) wish: Wish,
 }
 
 request!(GetLoans, "loans", Lender);
@@ -85,6 +86,7 @@ impl Record for LoanRecord {
 pub(crate) struct Loans {
     tasks: Arc<Tasks>,
     all: Mutex<BTreeMap<ImageId, Arc<File>>>,
+    is_shutting_down: AtomicBool,
 }
 
 impl Loans {
@@ -92,7 +94,13 @@ impl Loans {
         Arc::new(Loans {
             tasks: tasks.clone(),
             all: Mutex::default(),
+            is_shutting_down: AtomicBool::new(false),
         })
+    }
+
+    /// Has the borrowers take their pages away, even if those then have one holder.
+    pub(crate) fn insist(&self) {
+        self.is_shutting_down.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
@@ -122,16 +130,22 @@ impl Loans {
             available = available.saturating_sub(held);
         }
         let most = config.lend_bytes.unwrap_or(total / 2);
-        let wants_back = self.tasks.intake.is_closed() || available < total / SHORT_AT || held > most;
+        let wish = if self.is_shutting_down.load(Ordering::Relaxed) || available < total / SHORT_AT || held > most {
+            Wish::Insist
+        } else if self.tasks.intake.is_closed() {
+            Wish::Return
+        } else {
+            Wish::Keep
+        };
         let room = most.saturating_sub(held).min(available.saturating_sub(total / FULL_AT));
         Ok(Lender {
-            room: if wants_back || loans.len() >= MAX_LOANS {
+            room: if wish != Wish::Keep || loans.len() >= MAX_LOANS {
                 0
             } else {
                 room
             },
             loans,
-            wants_back,
+            wish,
         })
     }
 

@@ -42,6 +42,8 @@ pub enum What {
     OutOfMemory(Option<Program>, u64, u64),
     /// A program with `--borrow` is short of memory, and can lend no pages for this reason.
     CannotBorrow(Program, String),
+    /// Lent pages of a program that wants two holders have one, and no second node can take them.
+    OneHolder(Program),
     /// A service was started again.
     Restarted(Program),
     /// The service with this name and user could not be started, for this reason.
@@ -122,6 +124,7 @@ impl What {
             What::Exited(program, _) => ("exited", false, None, Some(program)),
             What::OutOfMemory(program, ..) => ("out-of-memory", false, None, program.as_ref()),
             What::CannotBorrow(program, _) => ("cannot-borrow", true, None, Some(program)),
+            What::OneHolder(program) => ("one-holder", true, None, Some(program)),
             What::Restarted(program) => ("restarted", false, None, Some(program)),
             What::Unstarted(..) => ("unstarted", false, None, None),
             What::VolumeArrived(..) => ("volume", false, None, None),
@@ -233,6 +236,10 @@ impl fmt::Display for What {
                 )
             }
             What::CannotBorrow(program, why) => write!(f, "{program} is short of memory and cannot borrow more: {why}"),
+            What::OneHolder(program) => write!(
+                f,
+                "{program} has lent pages with one holder: no second node has memory to lend"
+            ),
             What::Outvoted(program) => write!(f, "{program} is killed: this node was called dead meanwhile"),
             What::Heir(nodes) => write!(
                 f,

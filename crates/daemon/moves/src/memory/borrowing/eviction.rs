@@ -229,7 +229,10 @@ impl Eviction<'_> {
                     "its memory is locked, or of a kind that cannot be lent".into(),
                 ));
             };
-            let loan = match victim.hand.loan.take().map_or_else(|| self.open(), Ok) {
+            // Recalled pages must not go back into the loan that they have just left.
+            let open = victim.hand.loan.take().filter(|loan| !self.of.is_unwanted(loan.id));
+            let awaits_second = self.run.quota.limits.needs_two_holders && !is_late;
+            let loan = match open.map_or_else(|| self.open(awaits_second), Ok) {
                 Ok(loan) => loan,
                 Err(NoLender::Silent) if !is_late && room.is_urgent() => {
                     std::thread::sleep(Duration::from_millis(50));
@@ -246,9 +249,9 @@ impl Eviction<'_> {
         }
     }
 
-    fn open(&self) -> Result<OpenLoan, NoLender> {
+    fn open(&self, awaits_second: bool) -> Result<OpenLoan, NoLender> {
         Ok(OpenLoan {
-            id: self.of.lenders.open()?,
+            id: self.of.lenders.open(awaits_second)?,
             source: FIRST_SOURCE,
             bytes: 0,
         })

@@ -19,6 +19,12 @@ pub(super) enum NoLender {
     Full,
 }
 
+/// How many of these nodes can take a new loan.
+pub(super) fn with_room(answers: &Answers) -> usize {
+    let lenders = answers.values().flatten();
+    lenders.filter(|lender| lender.room >= loans::LEAST_ROOM).count()
+}
+
 pub(super) struct Lenders {
     peers: Arc<Peers>,
     /// The room of each node at its last answer.
@@ -43,12 +49,16 @@ impl Lenders {
     }
 
     /// Makes an empty loan. Its holders drop it unless the pager needs it within seconds.
-    pub(super) fn open(&self) -> Result<ImageId, NoLender> {
+    ///
+    /// It has one holder if no second node has room, because the program would be killed otherwise. With `awaits_second`, a
+    /// node that does not answer must first be ruled out.
+    pub(super) fn open(&self, awaits_second: bool) -> Result<ImageId, NoLender> {
         let mut is_any_silent = None;
         loop {
             let best = loans::holders(lock(&self.rooms).clone());
+            let takes_one = is_any_silent.is_some_and(|is_silent: bool| !(is_silent && awaits_second));
             match (best, is_any_silent) {
-                (Some([first, second]), _) if first != second || is_any_silent.is_some() => {
+                (Some([first, second]), _) if first != second || takes_one => {
                     let loan = ImageId::loan([first, second], dunlin_sys::random());
                     if self.tell(loan, &[OpenLoan(loan)]) {
                         return Ok(loan);
