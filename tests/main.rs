@@ -59,6 +59,7 @@ mod outcomes;
 mod own_terminals;
 mod partners;
 mod ports;
+mod protected_pages;
 mod real_programs;
 mod recovery;
 mod relays;

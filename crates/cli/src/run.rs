@@ -89,6 +89,9 @@ pub struct RunArgs {
     /// Let it use so much memory of other nodes, such as 4G, when its node or its --memory runs out
     #[arg(long, value_name = "SIZE", value_parser = limits::memory_bytes, allow_hyphen_values = true)]
     borrow: Option<u64>,
+    /// Accept one holder for a lent page in place of two, as a cluster of two nodes must; the program ends if that node dies
+    #[arg(long, requires = "borrow")]
+    one_holder: bool,
     /// Limit the CPU time of its processes on each node to that of so many CPUs, such as 0.5 or 2
     #[arg(long, value_name = "N", value_parser = limits::cpu_percent, allow_negative_numbers = true)]
     cpus: Option<u32>,
@@ -291,6 +294,7 @@ pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> 
 
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
     let (removes, mut spec) = (args.rm, spec(args, target.names_daemon())?);
+    limits::check_holders(spec.limits, target)?;
     let (mut made, mut has_started) = (None, false);
     if let Some(Container::New { id, image, .. }) = &mut spec.container {
         (*image, made) = (images::get(image, target)?, Some(*id));
@@ -415,6 +419,7 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             tasks: None,
             swap_bytes: None,
             borrow_bytes: args.borrow,
+            needs_two_holders: args.borrow.is_some() && !args.one_holder,
         },
         placement: match &args.on[..] {
             [] if args.apart.is_some() => Placement::Best(vec![]),

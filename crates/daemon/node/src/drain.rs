@@ -5,6 +5,7 @@
 //! the [`dependencies`] of other nodes' processes. The [`mark`] keeps the node closed. A dry run only tells the [`plan`].
 //! A [`shutdown`] drains too.
 
+mod borrowers;
 mod dependencies;
 mod destinations;
 mod evacuation;

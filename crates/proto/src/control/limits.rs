@@ -22,6 +22,9 @@ pub struct Limits {
     /// How many bytes of other nodes' memory a run may use when its own run out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub borrow_bytes: Option<u64>,
+    /// Whether each page that it lends is to have two holders. Otherwise it accepts one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_two_holders: bool,
 }
 
 impl Limits {
@@ -35,6 +38,11 @@ impl Limits {
         self != Limits::default()
     }
 
+    /// The least number of holders that a run accepts for a lent page.
+    pub fn holders(self) -> usize {
+        if self.needs_two_holders { 2 } else { 1 }
+    }
+
     /// Whether a run may ask for these.
     pub fn is_valid(self) -> bool {
         self.cpu_percent.is_none_or(|it| Self::CPU_PERCENT.contains(&it))
@@ -42,6 +50,7 @@ impl Limits {
                 .iter()
                 .flatten()
                 .all(|it| Self::MEMORY_BYTES.contains(it))
+            && (self.borrow_bytes.is_some() || !self.needs_two_holders)
             && self.tasks.is_none()
             && self.swap_bytes.is_none()
     }

@@ -58,7 +58,12 @@ impl Drain {
         for warning in self.warnings() {
             tell(Progress::Warning(warning));
         }
-        Ok([self.lasting_users()?, self.plan_services(scope)?].concat())
+        Ok([
+            self.lasting_users()?,
+            self.stuck_borrowers(),
+            self.plan_services(scope)?,
+        ]
+        .concat())
     }
 
     /// The first node that would take a group, or the obstacles at the last one.

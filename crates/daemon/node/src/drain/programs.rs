@@ -95,7 +95,7 @@ impl Drain {
             }
         }
         match self.staying(stuck, scope.is_late())? {
-            staying if staying.is_empty() => self.wait_for_memory().map(|()| staying),
+            staying if staying.is_empty() => self.hand_over_memory(scope.is_shutdown),
             staying => Ok(staying),
         }
     }

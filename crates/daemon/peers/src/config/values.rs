@@ -102,6 +102,7 @@ pub(super) fn limits<'de, D: Deserializer<'de>>(from: D) -> Result<Limits, D::Er
         tasks: None,
         swap_bytes: None,
         borrow_bytes: None,
+        needs_two_holders: false,
     })
 }
 
