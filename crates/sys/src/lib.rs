@@ -39,6 +39,7 @@ pub mod links;
 pub mod localhost;
 pub mod mutex;
 pub mod namespace;
+pub mod netlink;
 pub mod nr;
 pub mod nudge;
 pub mod open_files;

@@ -4,9 +4,20 @@ mod connection;
 
 pub use connection::{TcpEnd, TcpTotals};
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink};
+use crate::netlink;
+use crate::socket::tcp::State;
+use linux_raw_sys::net::tcp_info;
+use netlink_packet_core::{DecodeError, NLM_F_DUMP, Parseable, parse_u8};
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponseBuffer, InetResponseHeader, SocketId, StateFlags, Timer,
+};
+use netlink_packet_sock_diag::{
+    AF_INET, AF_INET6, INET_DIAG_INFO, INET_DIAG_SHUTDOWN, INET_DIAG_SKV6ONLY, IPPROTO_TCP, SockDiagDestroy,
+    SockDiagMessage,
+};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::mem::offset_of;
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
 /// TCP state: connected. The kernel uses TCP's states for UDP, too: there a socket is established or closed (not
@@ -26,19 +37,8 @@ pub const LISTENING: u8 = 10;
 /// TCP state: both sides are closed, and the kernel still keeps the port pair.
 pub const TIME_WAIT: u8 = 6;
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const SOCK_DESTROY: u16 = 21;
-const REQUEST_ACK: u16 = 5;
-const REQUEST_DUMP: u16 = 0x301;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
-const HEADER_BYTES: usize = 16;
-const MESSAGE_BYTES: usize = 72;
-/// The attribute with a `struct tcp_info`, and where that has `tcpi_segs_out`.
-const INFO: u16 = 2;
-const SEGMENTS_OUT: usize = 136;
-const SHUTDOWN: u16 = 8;
-const SKV6ONLY: u16 = 11;
+/// The cookie that matches every socket (INET_DIAG_NOCOOKIE).
+pub(crate) const ANY_COOKIE: [u8; 8] = [0xff; 8];
 
 /// One TCP or UDP socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,27 +69,13 @@ pub struct SockDiag(OwnedFd);
 impl SockDiag {
     /// Opens it for the calling thread's network namespace.
     pub fn open() -> io::Result<SockDiag> {
-        let kind = SocketType::RAW;
-        let socket = rustix::net::socket_with(
-            AddressFamily::NETLINK,
-            kind,
-            SocketFlags::CLOEXEC,
-            Some(netlink::SOCK_DIAG),
-        )?;
-        Ok(SockDiag(socket))
+        netlink::open(Some(rustix::net::netlink::SOCK_DIAG)).map(SockDiag)
     }
 
     /// Removes a TCP socket from the kernel. Errors: EOPNOTSUPP without CONFIG_INET_DIAG_DESTROY.
     pub fn destroy(&mut self, socket: &InetSocket) -> io::Result<()> {
-        let request = request_for_one((SOCK_DESTROY, REQUEST_ACK), socket.local, socket.remote);
-        rustix::net::send(&self.0, &request, rustix::net::SendFlags::empty())?;
-        let mut buffer = [0u8; 256];
-        let (got, _) = rustix::net::recv(&self.0, &mut buffer[..], rustix::net::RecvFlags::empty())?;
-        match buffer[..got].get(HEADER_BYTES..HEADER_BYTES + 4) {
-            Some(_) if u32_at(&buffer, HEADER_BYTES) == 0 => Ok(()),
-            Some(_) => Err(io::Error::from_raw_os_error(-(u32_at(&buffer, HEADER_BYTES) as i32))),
-            None => Err(io::ErrorKind::InvalidData.into()),
-        }
+        let request = SockDiagDestroy::new(request_for_one(socket.local, socket.remote));
+        netlink::order(self.0.as_fd(), request, 0)
     }
 
     /// The state of the TCP connection with these ends, if there is one.
@@ -101,7 +87,7 @@ impl SockDiag {
     pub fn connections(&mut self) -> io::Result<Vec<InetSocket>> {
         let mut all = Vec::new();
         for six in [false, true] {
-            all.extend(self.list_with(libc::IPPROTO_TCP as u8, six, &[ESTABLISHED], 1 << (INFO - 1))?);
+            all.extend(self.list_with(IPPROTO_TCP, six, &[ESTABLISHED], ExtensionFlags::INFO)?);
         }
         Ok(all)
     }
@@ -109,7 +95,7 @@ impl SockDiag {
     /// All sockets of this protocol number and family that are in one of these states. One that changes between two of them
     /// meanwhile can be missing. It is found by a question for the old state and then one for the new.
     pub fn list(&mut self, protocol: u8, six: bool, states: &[u8]) -> io::Result<Vec<InetSocket>> {
-        self.list_with(protocol, six, states, 0)
+        self.list_with(protocol, six, states, ExtensionFlags::empty())
     }
 
     /// Like [`SockDiag::list`], for both families.
@@ -119,126 +105,119 @@ impl SockDiag {
         Ok(all)
     }
 
-    /// `extensions` are the attributes that the kernel should add, as a bit mask.
-    fn list_with(&mut self, protocol: u8, six: bool, states: &[u8], extensions: u8) -> io::Result<Vec<InetSocket>> {
-        let mut request = Vec::with_capacity(HEADER_BYTES + 56);
-        request.extend(((HEADER_BYTES + 56) as u32).to_ne_bytes());
-        request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-        request.extend(REQUEST_DUMP.to_ne_bytes());
-        request.extend([0u8; 8]);
-        let family = if six { libc::AF_INET6 } else { libc::AF_INET };
-        request.extend([family as u8, protocol, extensions, 0]);
+    /// `extensions` are the attributes that the kernel should add.
+    fn list_with(
+        &mut self,
+        protocol: u8,
+        six: bool,
+        states: &[u8],
+        extensions: ExtensionFlags,
+    ) -> io::Result<Vec<InetSocket>> {
         let mask = states.iter().fold(0u32, |mask, state| mask | 1 << state);
-        request.extend(mask.to_ne_bytes());
-        request.resize(HEADER_BYTES + 56, 0);
-        rustix::net::send(&self.0, &request, rustix::net::SendFlags::empty())?;
+        let request = SockDiagMessage::InetRequest(InetRequest {
+            family: if six { AF_INET6 } else { AF_INET },
+            protocol,
+            extensions,
+            states: StateFlags::from_bits_retain(mask),
+            socket_id: SocketId::new_v4(),
+        });
         let mut sockets = Vec::new();
-        let mut buffer = vec![0u8; 64 << 10];
-        loop {
-            let (got, _) = rustix::net::recv(&self.0, &mut buffer[..], rustix::net::RecvFlags::empty())?;
-            if parse_packet(&buffer[..got], &mut sockets)? {
-                return Ok(sockets);
-            }
-        }
+        netlink::ask(self.0.as_fd(), request, NLM_F_DUMP, |body| {
+            sockets.push(parse(body)?.socket);
+            Ok(())
+        })?;
+        Ok(sockets)
     }
 }
 
-/// A request of this type and with these flags for one TCP socket.
-fn request_for_one((kind, flags): (u16, u16), local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
-    let mut request = Vec::with_capacity(HEADER_BYTES + 56);
-    request.extend(((HEADER_BYTES + 56) as u32).to_ne_bytes());
-    request.extend(kind.to_ne_bytes());
-    request.extend(flags.to_ne_bytes());
-    request.extend([0u8; 8]);
-    let family = if local.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET };
-    request.extend([family as u8, libc::IPPROTO_TCP as u8, 1 << (INFO - 1), 0]);
-    // In any state.
-    request.extend([0xff; 4]);
-    request.extend(local.port().to_be_bytes());
-    request.extend(remote.port().to_be_bytes());
-    for address in [local.ip(), remote.ip()] {
-        let mut bytes = [0; 16];
-        match address {
-            IpAddr::V4(address) => bytes[..4].copy_from_slice(&address.octets()),
-            IpAddr::V6(address) => bytes = address.octets(),
-        }
-        request.extend(bytes);
-    }
-    // On any device, with any cookie.
-    request.extend([0; 4]);
-    request.extend([0xff; 8]);
-    request
-}
-
-/// The value of an attribute that follows an `inet_diag_msg`.
-fn attribute(body: &[u8], kind: u16) -> Option<&[u8]> {
-    let mut rest = body.get(MESSAGE_BYTES..)?;
-    loop {
-        let length = usize::from(u16_at(rest.get(..4)?, 0));
-        let value = rest.get(4..length)?;
-        if u16_at(rest, 2) == kind {
-            return Some(value);
-        }
-        rest = rest.get(length.next_multiple_of(4)..)?;
-    }
-}
-
-/// Reads the messages of one packet. Returns `true` after the last message of the list.
-fn parse_packet(mut packet: &[u8], sockets: &mut Vec<InetSocket>) -> io::Result<bool> {
-    let invalid = || io::Error::from(io::ErrorKind::InvalidData);
-    while packet.len() >= HEADER_BYTES {
-        let length = u32_at(packet, 0) as usize;
-        let body = packet.get(HEADER_BYTES..length).ok_or_else(invalid)?;
-        match u16_at(packet, 4) {
-            NLMSG_DONE => return Ok(true),
-            NLMSG_ERROR => {
-                let errno = body.get(..4).map_or(0, |_| u32_at(body, 0) as i32);
-                return Err(io::Error::from_raw_os_error(-errno));
-            }
-            SOCK_DIAG_BY_FAMILY => sockets.push(parse_socket(body).ok_or_else(invalid)?),
-            _ => {}
-        }
-        packet = packet.get(length.next_multiple_of(4)..).unwrap_or_default();
-    }
-    Ok(false)
-}
-
-/// Reads one `inet_diag_msg` with its attributes.
-fn parse_socket(body: &[u8]) -> Option<InetSocket> {
-    let message = body.get(..MESSAGE_BYTES)?;
-    let six = i32::from(message[0]) == libc::AF_INET6;
-    let address = |at: usize| match six {
-        true => IpAddr::V6(Ipv6Addr::from(
-            <[u8; 16]>::try_from(&message[at..at + 16]).expect("16 bytes"),
-        )),
-        false => IpAddr::V4(Ipv4Addr::from(
-            <[u8; 4]>::try_from(&message[at..at + 4]).expect("4 bytes"),
-        )),
-    };
-    let port = |at: usize| u16::from_be_bytes([message[at], message[at + 1]]);
-    let byte = |kind| attribute(body, kind).and_then(<[u8]>::first).copied().unwrap_or(0);
-    let segments = attribute(body, INFO).and_then(|info| info.get(SEGMENTS_OUT..SEGMENTS_OUT + 4));
-    // A connection of TCP Fast Open has the same state, but is a full socket with attributes.
-    let is_half_open = message[1] == SYN_RECEIVED && attribute(body, SHUTDOWN).is_none();
-    let answers = if is_half_open { 1 + u32::from(message[3]) } else { 0 };
-    Some(InetSocket {
-        local: SocketAddr::new(address(8), port(4)),
-        remote: SocketAddr::new(address(24), port(6)),
-        state: message[1],
-        v6_only: byte(SKV6ONLY) != 0,
-        uid: u32_at(message, 64),
-        inode: u32_at(message, 68),
-        shutdown: byte(SHUTDOWN),
-        segments: segments.map_or(answers, |value| u32_at(value, 0)),
+/// A request for one TCP socket, in any state and on any device.
+fn request_for_one(local: SocketAddr, remote: SocketAddr) -> SockDiagMessage {
+    SockDiagMessage::InetRequest(InetRequest {
+        family: if local.is_ipv6() { AF_INET6 } else { AF_INET },
+        protocol: IPPROTO_TCP,
+        extensions: ExtensionFlags::INFO,
+        states: StateFlags::from_bits_retain(u32::MAX),
+        socket_id: SocketId {
+            source_port: local.port(),
+            destination_port: remote.port(),
+            source_address: local.ip(),
+            destination_address: remote.ip(),
+            interface_id: 0,
+            cookie: ANY_COOKIE,
+        },
     })
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    u16::from_ne_bytes([bytes[at], bytes[at + 1]])
+/// Reads one `inet_diag_msg` with its attributes. A freeze may read thousands, and `InetResponse` would copy each attribute.
+fn parse(body: &[u8]) -> Result<Reading, DecodeError> {
+    let header = InetResponseHeader::parse(body)?;
+    let mut shutdown = None;
+    let mut v6_only = false;
+    let mut info = None;
+    for attribute in netlink::attributes(body, size_of::<InetResponseBuffer>()) {
+        let attribute = attribute?;
+        match attribute.kind() {
+            INET_DIAG_SHUTDOWN => shutdown = Some(parse_u8(attribute.value())?),
+            INET_DIAG_SKV6ONLY => v6_only = parse_u8(attribute.value())? != 0,
+            INET_DIAG_INFO => info = TcpInfo::parse(attribute.value()),
+            _ => {}
+        }
+    }
+    // A connection of TCP Fast Open has the same state, but is a full socket with attributes.
+    let is_half_open = header.state == SYN_RECEIVED && shutdown.is_none();
+    let answers = match header.timer {
+        Some(Timer::Retransmit(_, repetitions)) if is_half_open => 1 + u32::from(repetitions),
+        _ => 0,
+    };
+    let ends = header.socket_id;
+    Ok(Reading {
+        socket: InetSocket {
+            local: SocketAddr::new(ends.source_address, ends.source_port),
+            remote: SocketAddr::new(ends.destination_address, ends.destination_port),
+            state: header.state,
+            v6_only,
+            uid: header.uid,
+            inode: header.inode,
+            shutdown: shutdown.unwrap_or(0),
+            segments: info.map_or(answers, |info| info.segments),
+        },
+        unread: header.recv_queue,
+        unacknowledged: header.send_queue,
+        info,
+    })
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_ne_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+/// All that the kernel has said of a socket.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    socket: InetSocket,
+    unread: u32,
+    unacknowledged: u32,
+    /// The kernel reads this under the socket's lock, after the queues.
+    info: Option<TcpInfo>,
+}
+
+/// What is needed of a `struct tcp_info`.
+#[derive(Debug, Clone, Copy)]
+struct TcpInfo {
+    state: Option<State>,
+    segments: u32,
+    received: u64,
+    acknowledged: u64,
+}
+
+impl TcpInfo {
+    fn parse(bytes: &[u8]) -> Option<TcpInfo> {
+        fn field<const BYTES: usize>(bytes: &[u8], offset: usize) -> Option<[u8; BYTES]> {
+            bytes.get(offset..)?.first_chunk().copied()
+        }
+        Some(TcpInfo {
+            state: State::of(*bytes.get(offset_of!(tcp_info, tcpi_state))?),
+            segments: u32::from_ne_bytes(field(bytes, offset_of!(tcp_info, tcpi_segs_out))?),
+            received: u64::from_ne_bytes(field(bytes, offset_of!(tcp_info, tcpi_bytes_received))?),
+            acknowledged: u64::from_ne_bytes(field(bytes, offset_of!(tcp_info, tcpi_bytes_acked))?),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -347,18 +326,11 @@ mod tests {
             (found.state, found.remote),
             (SYN_RECEIVED, client.local_addr().unwrap())
         );
+        assert!(found.segments >= 1, "its SYN-ACK counts");
     }
 
     #[test]
     fn a_truncated_answer_is_an_error() {
-        let mut sockets = Vec::new();
-        let mut packet = vec![0u8; 32];
-        packet[..4].copy_from_slice(&100u32.to_ne_bytes());
-        assert!(parse_packet(&packet, &mut sockets).is_err());
-        packet[..4].copy_from_slice(&32u32.to_ne_bytes());
-        packet[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-        assert!(parse_packet(&packet, &mut sockets).is_err());
-        packet[..4].copy_from_slice(&3u32.to_ne_bytes());
-        assert!(parse_packet(&packet, &mut sockets).is_err());
+        assert!(parse(&[0; 16]).is_err());
     }
 }

@@ -4,7 +4,7 @@
 use dunlin_sys::links;
 use dunlin_sys::namespace::{in_network, loopback_up, new_network};
 use dunlin_sys::steer::networks::MAC;
-use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use rustix::net::{self, netlink};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -151,24 +151,8 @@ impl Shape {
     }
 }
 
-/// The kernel makes each part of a list within the call that has asked for the last.
 fn list_bytes((protocol, request): (Option<net::Protocol>, u16)) -> io::Result<usize> {
-    const DUMP: u16 = 0x301;
-    const ENOUGH: usize = 32 << 10;
-    let socket = match net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol) {
-        Err(rustix::io::Errno::PROTONOSUPPORT) => return Ok(0),
-        socket => socket?,
-    };
-    // The header is followed by an empty `struct nfgenmsg` or `struct tcmsg`.
-    let length: u32 = if protocol.is_some() { 20 } else { 36 };
-    let mut message = [&length.to_ne_bytes()[..], &request.to_ne_bytes(), &DUMP.to_ne_bytes()].concat();
-    message.resize(length as usize, 0);
-    net::send(&socket, &message, SendFlags::empty())?;
-    let (mut part, mut sum) = (vec![0; ENOUGH], 0);
-    while sum < ENOUGH
-        && let Ok((_, length)) = net::recv(&socket, &mut part[..], RecvFlags::DONTWAIT)
-    {
-        sum += length;
-    }
-    Ok(sum)
+    // The size of `struct nfgenmsg`, or that of `struct tcmsg`.
+    let fixed_bytes = if protocol.is_some() { 4 } else { 20 };
+    dunlin_sys::netlink::list_bytes(protocol, request, fixed_bytes)
 }

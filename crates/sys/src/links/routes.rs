@@ -1,10 +1,15 @@
 //! The routes of the calling thread's network namespace.
 
 use super::{Device, source_towards};
+use crate::netlink;
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv6Addr};
+use std::os::fd::AsFd;
 
 /// How many routes are read. A router may have a million.
 pub const MAX_ROUTES: usize = 1024;
@@ -65,42 +70,23 @@ pub fn routes6(devices: &[Device]) -> io::Result<Vec<Route>> {
 
 /// Has the loopback device take the packets for an address. See rtnetlink(7).
 pub fn make_local(address: IpAddr) -> io::Result<()> {
-    use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
     const LOOPBACK: u32 = 1;
-    let (family, address) = match address.to_canonical() {
-        IpAddr::V4(address) => (libc::AF_INET, address.octets().to_vec()),
-        IpAddr::V6(address) => (libc::AF_INET6, address.octets().to_vec()),
+    let address = address.to_canonical();
+    let mut route = RouteMessage::default();
+    (route.header.address_family, route.header.destination_prefix_length) = match address {
+        IpAddr::V4(_) => (AddressFamily::Inet, 32),
+        IpAddr::V6(_) => (AddressFamily::Inet6, 128),
     };
-    let halves = |first: u16, second: u16| [first, second].map(u16::to_ne_bytes).concat();
-    let flags = libc::NLM_F_REQUEST | libc::NLM_F_ACK | libc::NLM_F_CREATE | libc::NLM_F_REPLACE;
-    let rest = [
-        &halves(libc::RTM_NEWROUTE, flags as u16)[..],
-        &[0; 8],
-        &[family as u8, 8 * address.len() as u8, 0, 0],
-        &[
-            libc::RT_TABLE_LOCAL,
-            libc::RTPROT_BOOT,
-            libc::RT_SCOPE_HOST,
-            libc::RTN_LOCAL,
-        ],
-        &[0; 4],
-        &halves(4 + address.len() as u16, libc::RTA_DST),
-        &address,
-        &halves(8, libc::RTA_OIF),
-        &LOOPBACK.to_ne_bytes(),
-    ]
-    .concat();
-    let (socket, mut answer) = (
-        socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?,
-        [0; 20],
-    );
-    rustix::io::write(&socket, &[&(4 + rest.len() as u32).to_ne_bytes(), &rest[..]].concat())?;
-    rustix::io::read(&socket, &mut answer)?;
-    let [.., a, b, c, d] = answer;
-    match i32::from_ne_bytes([a, b, c, d]) {
-        0 => Ok(()),
-        error => Err(io::Error::from_raw_os_error(-error)),
-    }
+    route.header.table = libc::RT_TABLE_LOCAL;
+    route.header.protocol = RouteProtocol::Boot;
+    route.header.scope = RouteScope::Host;
+    route.header.kind = RouteType::Local;
+    route.attributes = vec![
+        RouteAttribute::Destination(address.into()),
+        RouteAttribute::Oif(LOOPBACK),
+    ];
+    let request = RouteNetlinkMessage::NewRoute(route);
+    netlink::order(netlink::open(None)?.as_fd(), request, NLM_F_CREATE | NLM_F_REPLACE)
 }
 
 /// The network and the device in a line of /proc/net/ipv6_route. `None` if the route leads to no other host.

@@ -1,19 +1,11 @@
 //! Looks at one end of a TCP connection without a descriptor of it.
 
-use super::{
-    HEADER_BYTES, INFO, InetSocket, LISTENING, SOCK_DIAG_BY_FAMILY, attribute, parse_packet, request_for_one, u32_at,
-};
-use crate::socket::tcp::State;
-use rustix::net::{RecvFlags, SendFlags, recv, send};
+use super::{InetSocket, LISTENING, Reading, parse, request_for_one};
+use crate::netlink;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 
-const REQUEST: u16 = 1;
-/// The places of `idiag_rqueue` and `idiag_wqueue`.
-const QUEUES: [usize; 2] = [56, 60];
-/// The places of `tcpi_bytes_received` and `tcpi_bytes_acked`.
-const COUNTS: [usize; 2] = [128, 120];
 const MAX_READINGS: usize = 1024;
 
 /// One reading of a socket.
@@ -21,9 +13,6 @@ const MAX_READINGS: usize = 1024;
 pub struct TcpEnd {
     /// What a list shows of it.
     pub socket: InetSocket,
-    queues: [u64; 2],
-    /// The kernel reads the state and these counts under the socket's lock, after the queues.
-    locked: Option<(State, [u64; 2])>,
 }
 
 /// How many bytes the programs of an accepted socket have moved in all.
@@ -38,38 +27,14 @@ pub struct TcpTotals {
 impl TcpEnd {
     /// `diagnosis` is a socket of sock_diag(7). `None` if its network namespace has no such connection.
     pub fn find(diagnosis: BorrowedFd<'_>, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<TcpEnd>> {
-        Ok(TcpEnd::look_up(diagnosis, local, remote)?.filter(|it| it.socket.state != LISTENING))
+        let reading = connection(diagnosis, local, remote)?;
+        Ok(reading.map(|reading| TcpEnd { socket: reading.socket }))
     }
 
     /// The listener that a connection to this address would reach.
     pub fn listener(diagnosis: BorrowedFd<'_>, address: SocketAddr) -> io::Result<Option<InetSocket>> {
-        Ok(TcpEnd::look_up(diagnosis, address, SocketAddr::new(address.ip(), 0))?.map(|it| it.socket))
-    }
-
-    fn look_up(diagnosis: BorrowedFd<'_>, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<TcpEnd>> {
-        send(
-            diagnosis,
-            &request_for_one((SOCK_DIAG_BY_FAMILY, REQUEST), local, remote),
-            SendFlags::empty(),
-        )?;
-        let (mut buffer, mut found) = ([0; 2048], Vec::new());
-        let (length, _) = recv(diagnosis, &mut buffer[..], RecvFlags::empty())?;
-        match parse_packet(&buffer[..length], &mut found) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            parsed => parsed?,
-        };
-        Ok(found.pop().map(|socket| {
-            let body = &buffer[HEADER_BYTES..length];
-            let locked = attribute(body, INFO).and_then(|info| {
-                let count = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
-                Some((State::of(*info.first()?)?, [count(COUNTS[0])?, count(COUNTS[1])?]))
-            });
-            TcpEnd {
-                socket,
-                queues: QUEUES.map(|at| u32_at(body, at).into()),
-                locked,
-            }
-        }))
+        let reading = look_up(diagnosis, address, SocketAddr::new(address.ip(), 0))?;
+        Ok(reading.map(|reading| reading.socket))
     }
 
     /// Like [`TcpEnd::find`], but reads until no packet has come in between. A socket in TIME_WAIT has no totals.
@@ -80,23 +45,38 @@ impl TcpEnd {
     ) -> io::Result<Option<(InetSocket, Option<TcpTotals>)>> {
         let mut before = None;
         for _ in 0..MAX_READINGS {
-            let Some(TcpEnd {
-                socket,
-                queues: [unread, unacknowledged],
-                locked,
-            }) = TcpEnd::find(diagnosis, local, remote)?
-            else {
+            let Some(reading) = connection(diagnosis, local, remote)? else {
                 return Ok(None);
             };
-            if before.replace(locked) == Some(locked) {
-                let totals = locked.map(|(state, [received, acknowledged])| TcpTotals {
-                    read: received.saturating_sub(unread),
-                    written: (acknowledged + unacknowledged).saturating_sub(state.fin_sent().into()),
+            let counts = reading
+                .info
+                .and_then(|info| Some((info.state?, info.received, info.acknowledged)));
+            if before.replace(counts) == Some(counts) {
+                let totals = counts.map(|(state, received, acknowledged)| TcpTotals {
+                    read: received.saturating_sub(reading.unread.into()),
+                    written: (acknowledged + u64::from(reading.unacknowledged)).saturating_sub(state.fin_sent().into()),
                 });
-                return Ok(Some((socket, totals)));
+                return Ok(Some((reading.socket, totals)));
             }
         }
         Err(io::Error::other("the connection keeps changing"))
+    }
+}
+
+fn connection(diagnosis: BorrowedFd<'_>, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Reading>> {
+    Ok(look_up(diagnosis, local, remote)?.filter(|reading| reading.socket.state != LISTENING))
+}
+
+/// The socket that a packet with these ends would reach.
+fn look_up(diagnosis: BorrowedFd<'_>, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Reading>> {
+    let mut found = None;
+    let asked = netlink::ask(diagnosis, request_for_one(local, remote), 0, |body| {
+        found = Some(parse(body)?);
+        Ok(())
+    });
+    match asked {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        asked => asked.map(|()| found),
     }
 }
 

@@ -1,7 +1,10 @@
 //! The device, the protocol and the memberships of a program's packet socket. See packet(7) and sock_diag(7).
 
-use super::{receive, send, set};
+use super::set;
 use crate::check;
+use crate::netlink::{self, Untyped};
+use netlink_packet_core::NLM_F_DUMP;
+use netlink_packet_sock_diag::SOCK_DIAG_BY_FAMILY;
 use rustix::net::netdevice::{index_to_name, name_to_index};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -9,7 +12,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// `AF_PACKET`, for [`What::family`](super::What::family).
 pub const FAMILY: i32 = libc::AF_PACKET;
-/// The size of `struct nlmsghdr`, and that of `struct packet_diag_msg`.
+/// The size of `struct packet_diag_msg`.
 const HEADER: usize = 16;
 /// The size of `struct packet_diag_mclist`: device, count, and then the end of a `struct packet_mreq`.
 const MEMBERSHIP: usize = 44;
@@ -32,11 +35,10 @@ impl PacketBinding {
             protocol: (word(&report, 0)? >> 16) as u16,
             ..PacketBinding::default()
         };
-        let mut at = HEADER;
-        while let Ok(head) = word(&report, at) {
-            let (length, kind) = (usize::from(head as u16), head >> 16);
-            let value = report.get(at + 4..at + length).ok_or(io::ErrorKind::InvalidData)?;
-            match kind {
+        for attribute in netlink::attributes(&report, HEADER) {
+            let attribute = attribute.map_err(|_| io::ErrorKind::InvalidData)?;
+            let value = attribute.value();
+            match attribute.kind() {
                 // PACKET_DIAG_INFO
                 0 if word(value, 0)? != 0 => binding.device = Some(index_to_name(socket, word(value, 0)?)?),
                 // PACKET_DIAG_MCLIST
@@ -52,7 +54,6 @@ impl PacketBinding {
                 2..=4 => return Ok(None),
                 _ => {}
             }
-            at += length.next_multiple_of(4);
         }
         Ok(Some(binding))
     }
@@ -81,29 +82,23 @@ impl PacketBinding {
 
 /// The `struct packet_diag_msg` of a socket, with its attributes. The kernel can only list all sockets.
 fn report(diagnosis: BorrowedFd<'_>, inode: u32) -> io::Result<Vec<u8>> {
-    const SOCK_DIAG_BY_FAMILY: u32 = 20;
     /// PACKET_SHOW_INFO | MCLIST | RING_CFG | FANOUT.
     const SHOW: u32 = 0xf;
-    let kind = SOCK_DIAG_BY_FAMILY | ((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u32) << 16;
-    let request = [36, kind, 0, 0, FAMILY as u32, 0, SHOW, 0, 0];
-    send(diagnosis, &request.map(u32::to_ne_bytes).concat(), 0)?;
-    let (mut buffer, mut found) = (vec![0; 64 << 10], None);
-    loop {
-        let length = receive(diagnosis, &mut buffer, 0)?;
-        let (answer, mut at) = (&buffer[..length], 0);
-        while let Ok(length) = word(answer, at) {
-            if word(answer, at + 4)? & 0xffff != SOCK_DIAG_BY_FAMILY {
-                return found.ok_or_else(|| io::Error::other("the kernel does not list it (packet_diag)"));
-            }
-            let body = answer
-                .get(at + HEADER..at + length as usize)
-                .ok_or(io::ErrorKind::InvalidData)?;
-            if word(body, 4)? == inode {
-                found = Some(body.to_vec());
-            }
-            at += length.next_multiple_of(4) as usize;
+    // struct packet_diag_req: family, inode, what to show, and a cookie.
+    let request = Untyped {
+        kind: SOCK_DIAG_BY_FAMILY,
+        body: &[FAMILY as u32, 0, SHOW, 0, 0].map(u32::to_ne_bytes).concat(),
+    };
+    let mut found = None;
+    let listed = netlink::ask(diagnosis, request, NLM_F_DUMP, |body| {
+        if word(body, 4).is_ok_and(|listed| listed == inode) {
+            found = Some(body.to_vec());
         }
-    }
+        Ok(())
+    });
+    found
+        .filter(|_| listed.is_ok())
+        .ok_or_else(|| io::Error::other("the kernel does not list it (packet_diag)"))
 }
 
 fn word(bytes: &[u8], at: usize) -> io::Result<u32> {

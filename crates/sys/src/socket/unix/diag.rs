@@ -1,10 +1,19 @@
 //! Who is connected to whom among unix sockets. See sock_diag(7).
 
-use crate::{check, socket};
+use crate::netlink;
+use crate::sockdiag::ANY_COOKIE;
+use netlink_packet_core::{DecodeError, NLM_F_DUMP, Parseable, parse_u8, parse_u32};
+use netlink_packet_sock_diag::unix::{ShowFlags, StateFlags, UnixRequest, UnixResponseBuffer, UnixResponseHeader};
+use netlink_packet_sock_diag::{
+    SOCK_DGRAM, SockDiagMessage, UNIX_DIAG_ICONS, UNIX_DIAG_MEMINFO, UNIX_DIAG_NAME, UNIX_DIAG_PEER, UNIX_DIAG_RQLEN,
+    UNIX_DIAG_SHUTDOWN,
+};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-const ANSWER_BYTES: usize = 32 << 10;
+/// UNIX_DIAG_UID and UDIAG_SHOW_UID of linux/unix_diag.h, which no crate has.
+const UNIX_DIAG_UID: u16 = 7;
+const SHOW_UID: ShowFlags = ShowFlags::from_bits_retain(0x40);
 
 /// What unix_diag reports about a socket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -42,14 +51,7 @@ impl Relations {
 
 /// A netlink socket for [`relations`]. It sees the unix sockets of the calling thread's network namespace.
 pub fn diagnosis() -> io::Result<OwnedFd> {
-    const NETLINK_SOCK_DIAG: i32 = 4;
-    let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC;
-    // SAFETY: socket takes numbers only and returns a descriptor that nobody else has.
-    let fd = check(i64::from(unsafe {
-        libc::socket(libc::AF_NETLINK, kind, NETLINK_SOCK_DIAG)
-    }))?;
-    // SAFETY: as above.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
+    netlink::open(Some(rustix::net::netlink::SOCK_DIAG))
 }
 
 /// The same for the network namespace of a socket.
@@ -62,102 +64,64 @@ pub fn relations(diagnosis: BorrowedFd<'_>, inode: u64) -> io::Result<Relations>
     if inode == 0 {
         return Err(io::ErrorKind::NotFound.into());
     }
-    ask(diagnosis, inode, 0)?;
-    let mut answer = vec![0u8; ANSWER_BYTES];
-    let length = socket::receive(diagnosis, &mut answer, 0)?;
-    parse_relations(&answer[..length])
+    let mut found = None;
+    netlink::ask(diagnosis, request(inode as u32, ShowFlags::ICONS), 0, |body| {
+        found = Some(parse(body)?);
+        Ok(())
+    })?;
+    found.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
 /// The datagram sockets of a network namespace.
 pub fn datagram_sockets(diagnosis: OwnedFd) -> io::Result<Vec<Relations>> {
-    ask(diagnosis.as_fd(), 0, libc::NLM_F_DUMP)?;
-    let (mut answer, mut found) = (vec![0u8; ANSWER_BYTES], Vec::new());
-    loop {
-        let length = socket::receive(diagnosis.as_fd(), &mut answer, 0)?;
-        let mut rest = &answer[..length];
-        while let [a, b, c, d, low, high, ..] = *rest {
-            if i32::from(u16::from_ne_bytes([low, high])) == libc::NLMSG_DONE {
-                return Ok(found);
-            }
-            found.extend(Some(parse_relations(rest)?).filter(|it| i32::from(it.kind) == libc::SOCK_DGRAM));
-            rest = rest
-                .get((u32::from_ne_bytes([a, b, c, d]) as usize).next_multiple_of(4)..)
-                .unwrap_or_default();
-        }
-    }
+    let mut found = Vec::new();
+    // Without the waiting callers, because a long queue would not fit a message of a list.
+    netlink::ask(diagnosis.as_fd(), request(0, ShowFlags::empty()), NLM_F_DUMP, |body| {
+        found.extend(Some(parse(body)?).filter(|socket| socket.kind == SOCK_DGRAM));
+        Ok(())
+    })?;
+    Ok(found)
 }
 
-fn ask(diagnosis: BorrowedFd<'_>, inode: u64, flags: i32) -> io::Result<()> {
-    const SOCK_DIAG_BY_FAMILY: u16 = 20;
-    /// UDIAG_SHOW_NAME | PEER | RQLEN | MEMINFO | UID.
-    const SHOW: u32 = 0x1 | 0x4 | 0x10 | 0x20 | 0x40;
-    /// UDIAG_SHOW_ICONS. A long queue would not fit a message of a dump.
-    const CALLERS: u32 = 0x8;
-    let show = if inode == 0 { SHOW } else { SHOW | CALLERS };
-    let mut request = [0u8; 40];
-    request[0..4].copy_from_slice(&40u32.to_ne_bytes());
-    request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
-    request[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | flags) as u16).to_ne_bytes());
-    // struct unix_diag_req: family, protocol, padding, states, inode, what to show, and a cookie that matches every
-    // socket.
-    request[16] = libc::AF_UNIX as u8;
-    request[20..24].copy_from_slice(&u32::MAX.to_ne_bytes());
-    request[24..28].copy_from_slice(&(inode as u32).to_ne_bytes());
-    request[28..32].copy_from_slice(&show.to_ne_bytes());
-    request[32..40].fill(0xff);
-    socket::send(diagnosis, &request, 0)?;
-    Ok(())
+fn request(inode: u32, more: ShowFlags) -> SockDiagMessage {
+    SockDiagMessage::UnixRequest(UnixRequest {
+        state_flags: StateFlags::from_bits_retain(u32::MAX),
+        inode,
+        show_flags: ShowFlags::NAME | ShowFlags::PEER | ShowFlags::RQLEN | ShowFlags::MEMINFO | SHOW_UID | more,
+        cookie: ANY_COOKIE,
+    })
 }
 
-fn parse_relations(answer: &[u8]) -> io::Result<Relations> {
-    const NLMSG_ERROR: u16 = 2;
-    const HEADER: usize = 16;
-    /// struct unix_diag_msg: family, type, state, padding, inode, cookie.
-    const FIXED: usize = 16;
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "an answer of unix_diag that makes no sense");
-    let word = |at: usize| {
-        let bytes = answer.get(at..at + 4).ok_or_else(bad)?;
-        Ok::<u32, io::Error>(u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
-    };
-    let half = |at: usize| Ok::<u16, io::Error>((word(at & !3)? >> (8 * (at & 3))) as u16);
-    if half(4)? == NLMSG_ERROR {
-        return Err(io::Error::from_raw_os_error(-(word(HEADER)? as i32)));
-    }
-    let end = (word(0)? as usize).min(answer.len());
+/// Reads one `unix_diag_msg` with its attributes. `UnixResponse` lacks the owner and SK_MEMINFO_WMEM_ALLOC.
+fn parse(body: &[u8]) -> Result<Relations, DecodeError> {
+    let header = UnixResponseHeader::parse(body)?;
     let mut relations = Relations {
-        kind: *answer.get(HEADER + 1).ok_or_else(bad)?,
-        state: *answer.get(HEADER + 2).ok_or_else(bad)?,
-        inode: word(HEADER + 4)?.into(),
+        kind: header.kind,
+        state: header.state,
+        inode: header.inode.into(),
         ..Relations::default()
     };
-    let mut at = HEADER + FIXED;
-    while at + 4 <= end {
-        let (length, kind) = (usize::from(half(at)?), half(at + 2)?);
-        if length < 4 || at + length > end {
-            return Err(bad());
-        }
-        match kind {
-            // UNIX_DIAG_NAME
-            0 => relations.is_named = true,
-            // UNIX_DIAG_PEER
-            2 => relations.peer = Some(u64::from(word(at + 4)?)),
-            // UNIX_DIAG_ICONS
-            3 => {
-                for i in (4..length).step_by(4) {
-                    relations.waiting.push(u64::from(word(at + i)?));
-                }
+    for attribute in netlink::attributes(body, size_of::<UnixResponseBuffer>()) {
+        let attribute = attribute?;
+        let value = attribute.value();
+        let word = |index: usize| parse_u32(value.chunks(4).nth(index).unwrap_or_default());
+        match attribute.kind() {
+            UNIX_DIAG_NAME => relations.is_named = true,
+            UNIX_DIAG_PEER => relations.peer = Some(word(0)?.into()),
+            UNIX_DIAG_ICONS => {
+                let inodes = value.chunks(4).map(|inode| parse_u32(inode).map(u64::from));
+                relations.waiting = inodes.collect::<Result<_, _>>()?;
             }
-            // UNIX_DIAG_RQLEN. For a listening socket: how many connections wait, and how many may.
-            4 => (relations.unread, relations.backlog) = (word(at + 4)?, word(at + 8)?),
-            // UNIX_DIAG_MEMINFO. The third number is SK_MEMINFO_WMEM_ALLOC.
-            5 => relations.charged = word(at + 12)?,
-            // UNIX_DIAG_SHUTDOWN
-            6 => relations.shutdown = answer[at + 4],
-            // UNIX_DIAG_UID
-            7 => relations.owner = word(at + 4)?,
+            // For a listening socket: how many connections wait, and how many may.
+            UNIX_DIAG_RQLEN => {
+                relations.unread = word(0)?;
+                relations.backlog = word(1)?;
+            }
+            UNIX_DIAG_MEMINFO => relations.charged = word(libc::SK_MEMINFO_WMEM_ALLOC as usize)?,
+            UNIX_DIAG_SHUTDOWN => relations.shutdown = parse_u8(value)?,
+            UNIX_DIAG_UID => relations.owner = word(0)?,
             _ => {}
         }
-        at += length.next_multiple_of(4);
     }
     Ok(relations)
 }
