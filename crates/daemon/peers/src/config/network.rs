@@ -31,8 +31,12 @@ pub struct NetworkConfig {
     /// On each node that may be the gateway: the name of its network device to the world.
     #[serde(default)]
     pub outside_device: Option<String>,
-    /// Whether packets between nests travel in VXLAN, over UDP and IPv4, at the port number of `listen`. That number, and
-    /// this value, must be the same on every node.
+    /// Whether no stranger can read or send on the link between the nodes. Packets between nests then cross it unencrypted,
+    /// and otherwise in WireGuard. The value must be the same on every node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trusted_link: bool,
+    /// On a trusted link: whether packets between nests travel in VXLAN, over UDP and IPv4, at the port number of `listen`.
+    /// That number, and this value, must be the same on every node.
     #[serde(default)]
     pub tunnel: Tunnel,
     /// Whether programs use the addresses of the machines: clients reach what listens in a nest at the address of any
@@ -91,6 +95,7 @@ impl NetworkConfig {
             outside: None,
             outside6: None,
             outside_device: None,
+            trusted_link: false,
             tunnel: Tunnel::Auto,
             node_addresses: true,
             outside_mtu: default_outside_mtu(),
