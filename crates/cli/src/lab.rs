@@ -48,6 +48,9 @@ enum LabCommand {
         /// --gateway '' leaves out the outside address
         #[arg(long)]
         single_device: bool,
+        /// Let programs' packets cross the link unencrypted, as they do anyway if this kernel has no WireGuard
+        #[arg(long)]
+        trusted_link: bool,
         /// Give these nodes a plain tmpfs as /dev/shm, as a kernel before 6.9 does
         #[arg(long, value_name = "NODES", value_delimiter = ',')]
         native_shm: Vec<String>,
@@ -145,6 +148,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
             pid_limit,
             gateway,
             single_device,
+            trusted_link,
             native_shm,
             cpus,
             memory,
@@ -160,6 +164,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
                 pid_limit,
                 gateway,
                 single_device,
+                trusted_link,
                 native_shm,
                 files: if own_files { Files::Own(shared) } else { Files::Shared },
                 disk_bytes: disk,

@@ -106,6 +106,9 @@ impl Lab {
         if options.single_device {
             arguments.push("--single-device");
         }
+        if options.trusted_link {
+            arguments.push("--trusted-link");
+        }
         let limit = options.pid_limit.map(|l| l.to_string());
         if let Some(limit) = &limit {
             arguments.extend(["--pid-limit", limit]);

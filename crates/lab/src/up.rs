@@ -34,6 +34,8 @@ pub struct Options {
     /// Whether each node has one network device, on a link that the outside host shares. The network is then that of
     /// `dunlin cluster init`: programs also use the addresses of the nodes.
     pub single_device: bool,
+    /// Whether programs' packets cross the link unencrypted. They do so anyway on a kernel without WireGuard.
+    pub trusted_link: bool,
     /// The nodes without the shm service.
     pub native_shm: Vec<String>,
     /// Whether programs see the files that programs on other nodes write.
@@ -70,6 +72,7 @@ impl Options {
             pid_limit: None,
             gateway: node_name(1),
             single_device: false,
+            trusted_link: false,
             native_shm: Vec::new(),
             files: Files::Shared,
             disk_bytes: None,
@@ -300,6 +303,10 @@ pub fn config(layout: &Layout, options: &Options, node: &NodeRecord) -> String {
     }
     let ((in4, in6), (out4, out6)) = (layout.inside(), layout.outside());
     write!(text, "\n[network]\ninside = \"{in4}\"\ninside6 = \"{in6}\"\n").expect("strings grow");
+    // The link of a lab never leaves this machine.
+    if options.trusted_link || !dunlin_sys::wireguard::is_available() {
+        text.push_str("trusted_link = true\n");
+    }
     if options.single_device {
         text.push_str("node_addresses = true\ntunnel = \"auto\"\n");
     }

@@ -80,6 +80,7 @@ pub mod tty;
 pub mod uffd;
 pub mod verdict;
 pub mod vmcopy;
+pub mod wireguard;
 pub mod write_watch;
 
 /// The size of a page in bytes.

@@ -5,6 +5,7 @@ mod discovery;
 mod examination;
 mod outsider;
 mod partners;
+mod paths;
 mod reapers;
 mod sessions;
 mod sharing;

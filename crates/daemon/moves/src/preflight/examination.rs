@@ -223,6 +223,7 @@ impl Preflight {
         let hidden = hidden_features(&self.tasks.config);
         let process_set = sources.iter().map(|source| (source.pid, source.host));
         let mut all = quotas::obstacles(&self.tasks.nest, &self.tasks.peers, process_set, to)?;
+        all.extend(self.path_obstacles(sources.iter().map(|source| &source.plan), to));
         for source in sources.iter_mut() {
             let aimed = source.aim(&machine, (&hidden, self.tasks.nest.init_pid()), notes);
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);

@@ -6,14 +6,15 @@
 //! in, and for loopback addresses. Packets from programs to the inside address leave through the device like all
 //! others, and the programs of [`dunlin_sys::steer`] send back those that are for this nest.
 
-use dunlin_peers::config::{NetworkConfig, NodeConfig};
+use dunlin_peers::config::{NetworkConfig, NodeConfig, Tunnel};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::links::{self, Device};
 use dunlin_sys::namespace;
 use dunlin_sys::steer::networks;
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::process::{Command, Stdio};
 
 /// The name of the nest's device, as programs see it.
@@ -21,9 +22,13 @@ pub const INNER: &str = "eth0";
 /// The number of the routing table with the route to the inside address.
 const TABLE: u32 = 99;
 /// The number of bytes that VXLAN adds to a packet: headers of Ethernet, IPv4, UDP and VXLAN.
-pub const TUNNEL_BYTES: u32 = 50;
+const TUNNEL_BYTES: u32 = 50;
+/// The name of the WireGuard device, in its own namespace.
+pub const WIREGUARD: &str = "wg0";
+/// The UDP port of the tunnel within WireGuard. No other host or program reaches it.
+pub const INNER_TUNNEL_PORT: u16 = 4789;
 /// The largest MTU of an Ethernet device. That of the loopback device, for a cluster of one node, is larger.
-pub const MAX_MTU: u32 = 65535;
+const MAX_MTU: u32 = 65535;
 /// How many packets can wait in the park.
 const PARKED_PACKETS: u32 = 16384;
 /// The MTU of the park. It is larger than that of any device from which packets come.
@@ -84,11 +89,30 @@ pub fn named(name: &str) -> io::Result<Device> {
     found.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("there is no network device {name}")))
 }
 
+/// The MTU of the nest. A connection keeps its segment size when it moves, so it must fit every path from the start.
+pub fn nest_mtu(network: &NetworkConfig, link: &Device, listen: IpAddr) -> u32 {
+    match (network.trusted_link, network.tunnel) {
+        (false, _) => wireguard_mtu(link, listen).saturating_sub(TUNNEL_BYTES),
+        (true, Tunnel::Always | Tunnel::Auto) => link.mtu.min(MAX_MTU).saturating_sub(TUNNEL_BYTES),
+        (true, Tunnel::Never) => link.mtu.min(MAX_MTU),
+    }
+}
+
+/// What a link leaves after the headers of IP, UDP and WireGuard, and the tag of Poly1305.
+pub fn wireguard_mtu(link: &Device, listen: IpAddr) -> u32 {
+    let ip_bytes = if listen.to_canonical().is_ipv4() { 20 } else { 40 };
+    link.mtu.min(MAX_MTU).saturating_sub(ip_bytes + 8 + 16 + 16)
+}
+
+/// The path by which our child process `ip` finds a namespace.
+fn path_of(namespace: BorrowedFd<'_>) -> String {
+    format!("/proc/{}/fd/{}", std::process::id(), namespace.as_raw_fd())
+}
+
 /// Makes the pair of devices (veth(4)) that joins the nest to its machine. Removes what an older nest has left.
 pub fn join(names: &Names, inner: BorrowedFd<'_>, mtu: u32) -> io::Result<()> {
     let Names { nest, mac, .. } = names;
-    // The path by which our child process `ip` finds the namespace.
-    let namespace = format!("/proc/{}/fd/{}", std::process::id(), inner.as_raw_fd());
+    let namespace = path_of(inner);
     if links::devices()?.iter().any(|d| d.name == *nest) {
         ip(&format!("link del {nest}\n"))?;
     }
@@ -115,7 +139,7 @@ pub fn join_private(
         private_name(network)?,
         networks::MAC.map(|it| format!("{it:02x}")).join(":"),
     );
-    let namespace = format!("/proc/{}/fd/{}", std::process::id(), network.as_raw_fd());
+    let namespace = path_of(network);
     ip(&format!(
         "link add name {name} address {mac} mtu {mtu} arp off type veth \
          peer name {INNER} address {mac} mtu {mtu} netns {namespace}\n"
@@ -144,16 +168,52 @@ pub fn join_machine(names: &Names, own: Ipv4Addr, inside: Ipv4Addr) -> io::Resul
     ))
 }
 
-/// Makes the tunnel device. It serves all peers, because each packet says which one it is for.
+/// Makes the tunnel device for a trusted link. It serves all peers, because each packet says which one it is for.
 pub fn make_tunnel(names: &Names, port: u16, link: &Device) -> io::Result<Device> {
     let (tunnel, mtu) = (&names.tunnel, link.mtu.min(MAX_MTU).saturating_sub(TUNNEL_BYTES));
     remove_tunnel(names)?;
-    ip(&format!(
-        "link add name {tunnel} mtu {mtu} type vxlan external dstport {port}\n"
-    ))?;
-    quiet(tunnel)?;
-    ip(&format!("link set {tunnel} arp off\nlink set {tunnel} up\n"))?;
+    ip(&format!("link add name {tunnel} type vxlan external dstport {port}\n"))?;
+    raise_tunnel(tunnel, mtu)?;
     named(tunnel)
+}
+
+fn raise_tunnel(tunnel: &str, mtu: u32) -> io::Result<()> {
+    ip(&format!("link set {tunnel} mtu {mtu} arp off\n"))?;
+    quiet(tunnel)?;
+    ip(&format!("link set {tunnel} up\n"))
+}
+
+/// Makes the WireGuard device in its namespace. It has its UDP socket where it was made, which is on the machine.
+pub fn make_wireguard(namespace: BorrowedFd<'_>) -> io::Result<()> {
+    ip(&format!(
+        "link add name {WIREGUARD} netns {} type wireguard\n",
+        path_of(namespace)
+    ))
+}
+
+/// Brings the WireGuard device up, and the tunnel device that sends through it. That one is the other way round: it is on the
+/// machine, and has its socket in the namespace. Each step may have been done before.
+pub fn ready_wireguard(names: &Names, namespace: BorrowedFd<'_>, own: Ipv4Addr, mtu: u32) -> io::Result<()> {
+    let tunnel = &names.tunnel;
+    let machine = File::open("/proc/thread-self/ns/net")?;
+    let mut commands = format!(
+        "link set {WIREGUARD} mtu {mtu} up\naddr replace {own}/32 dev {WIREGUARD}\nroute replace default dev {WIREGUARD}\n"
+    );
+    if named(tunnel).is_err() {
+        let machine = path_of(machine.as_fd());
+        commands +=
+            &format!("link add name {tunnel} netns {machine} type vxlan external dstport {INNER_TUNNEL_PORT}\n");
+    }
+    namespace::in_network(namespace, || ip(&commands))?;
+    raise_tunnel(tunnel, mtu.saturating_sub(TUNNEL_BYTES))
+}
+
+/// Deletes the WireGuard device, if there is one. The end of its namespace would free the port only some time later.
+pub fn remove_wireguard(namespace: BorrowedFd<'_>) -> io::Result<()> {
+    namespace::in_network(namespace, || match named(WIREGUARD) {
+        Ok(_) => ip(&format!("link del {WIREGUARD}\n")),
+        Err(_) => Ok(()),
+    })
 }
 
 /// Deletes the tunnel device, if there is one.
@@ -374,11 +434,26 @@ fn run(family: &str, batch: &str) -> io::Result<()> {
 mod tests {
     use super::*;
     use dunlin_sys::namespace::{in_network, new_network};
-    use std::os::fd::AsFd;
 
     const CONFIG: &str = "cluster='devices'\nname='n2'\nslot=2\nmodulus=4\nlisten='10.1.0.2:7117'\nstate_dir='/nowhere'\n\
          [network]\ninside='10.9.9.9'\ninside6='fd09::9'\ngateway='n1'\noutside='192.0.2.1'\noutside6='2001:db8::1'\n\
          outside_device='out0'\n";
+
+    #[test]
+    fn a_full_packet_of_a_nest_fills_the_link_exactly() {
+        let mut network = NetworkConfig::founding();
+        let link = Device {
+            mtu: 1500,
+            ..Device::default()
+        };
+        let mtu = |network: &NetworkConfig, listen: &str| nest_mtu(network, &link, listen.parse().unwrap());
+        assert_eq!(mtu(&network, "10.1.0.2"), 1390);
+        assert_eq!(mtu(&network, "fd01::2"), 1370);
+        network.trusted_link = true;
+        assert_eq!(mtu(&network, "10.1.0.2"), 1450);
+        network.tunnel = Tunnel::Never;
+        assert_eq!(mtu(&network, "10.1.0.2"), 1500);
+    }
 
     /// With this MTU, the device lacks the same settings as in a kernel without IPv6.
     #[test]

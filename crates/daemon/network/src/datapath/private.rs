@@ -8,7 +8,7 @@ mod translation;
 
 pub use belongings::Belongings;
 
-use crate::datapath::{Datapath, EdgeError, Inner, devices, entry, kernel, name, open};
+use crate::datapath::{Datapath, EdgeError, Inner, devices, entry, kernel, name};
 use dunlin_proto::endpoint::{Endpoint, Inside, Proto};
 use dunlin_proto::networks::{PrivateNetwork, PublishedPort};
 use dunlin_proto::peer::SocketNews;
@@ -113,7 +113,8 @@ impl Datapath {
         let Some(programs) = programs.filter(|_| self.is_private(address.into())) else {
             return Err(io::Error::other(format!("the register has no network with {address}")));
         };
-        let mtus = [open::mtu(&inner.network, &lock(&inner.link)), inner.network.outside_mtu];
+        let mtu = devices::nest_mtu(&inner.network, &lock(&inner.link), inner.config.listen.ip());
+        let mtus = [mtu, inner.network.outside_mtu];
         devices::join_private(network, [address, inner.address(STAND_IN)], mtus)?;
         let attach = |at: usize, device: &str, side| {
             bpf::attach_for_good(programs[at].as_fd(), devices::named(device)?.index, side)

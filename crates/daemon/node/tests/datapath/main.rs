@@ -59,7 +59,8 @@ fn config(slot: u16, tunnel: bool) -> NodeConfig {
     let text = format!(
         "cluster = \"rig-{}\"\nname = \"n{slot}\"\nslot = {slot}\nmodulus = 4\nlisten = \"10.1.0.{slot}:7117\"\n\
          state_dir = \"/nowhere\"\n[network]\ninside = \"{INSIDE}\"\ninside6 = \"{INSIDE6}\"\ngateway = \"n1\"\n\
-         outside = \"{OUTSIDE}\"\noutside6 = \"{OUTSIDE6}\"\noutside_device = \"out0\"\ntunnel = {tunnel}\n",
+         outside = \"{OUTSIDE}\"\noutside6 = \"{OUTSIDE6}\"\noutside_device = \"out0\"\ntunnel = {tunnel}\n\
+         trusted_link = true\n",
         std::process::id()
     );
     NodeConfig::parse(&text).unwrap()
