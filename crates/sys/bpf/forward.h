@@ -51,7 +51,7 @@ INLINE int send_to(struct __sk_buff *skb, const struct config *c, __u16 number)
     return drop(UNREACHABLE);
   if (hop->tunnel4) {
     struct bpf_tunnel_key tunnel = {.tunnel_id = 7117, .remote_ipv4 = hop->tunnel4, .tunnel_ttl = 64};
-    tunnel.local_ipv4 = ntohl(*(const __be32 *)c->underlay); /* the peer knows this node by it */
+    tunnel.local_ipv4 = hop->own4;
     if (set_tunnel_key(skb, &tunnel, sizeof tunnel, BPF_F_ZERO_CSUM_TX))
       return drop(ODD);
   }

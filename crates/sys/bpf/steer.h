@@ -36,6 +36,7 @@ struct hop {
   __u8 from_mac[6]; /* our hardware address */
   __u32 ifindex;    /* our device; 0: there is no way */
   __u32 tunnel4;    /* the tunnel's other end (host order); 0: the node is on the link */
+  __u32 own4;       /* our end, by which the node knows us */
 };
 
 enum action { FORWARD = 0, HOLD = 1 };

@@ -30,6 +30,7 @@ pub mod park;
 pub mod paths;
 mod portals;
 pub mod private;
+mod wireguard;
 
 pub use beliefs::Undecided;
 pub use holds::Hold;
@@ -76,6 +77,7 @@ pub(crate) struct Inner {
     link: Mutex<Device>,
     /// The tunnel device, from the time when a path needs it.
     tunnel: Mutex<Option<Device>>,
+    wireguard: wireguard::WireGuard,
     /// The programs on the devices. Locked while the datapath follows a change of the machine.
     attached: Mutex<attached::Attached>,
     /// What is known of the path to each other node.

@@ -74,6 +74,8 @@ pub enum Hop {
     },
     /// It is at the other end of a tunnel.
     Tunnel {
+        /// The IPv4 address of our end.
+        own: Ipv4Addr,
         /// The IPv4 address of the other end.
         address: Ipv4Addr,
         /// The hardware address of the tunnel device. It is the same on all nodes.

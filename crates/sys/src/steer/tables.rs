@@ -155,18 +155,33 @@ impl Tables {
 
     /// Sets the way to a hop.
     pub fn set_hop(&self, number: u16, hop: &Hop) -> io::Result<()> {
-        let (mac, own_mac, device, tunnel) = match *hop {
-            Hop::Neighbour { mac, own_mac, device } => (mac, own_mac, device, 0),
-            Hop::Tunnel { address, mac, device } => (mac, mac, device, u32::from(address)),
+        let (mac, own_mac, words) = match *hop {
+            Hop::Neighbour { mac, own_mac, device } => (mac, own_mac, [device, 0, 0]),
+            Hop::Tunnel {
+                own,
+                address,
+                mac,
+                device,
+            } => (mac, mac, [device, address.into(), own.into()]),
         };
-        let value = [&mac[..], &own_mac, &device.to_ne_bytes(), &tunnel.to_ne_bytes()].concat();
+        let value = [&mac[..], &own_mac, words.map(u32::to_ne_bytes).as_flattened()].concat();
         self.hops.set(&u32::from(number).to_ne_bytes(), &value)
+    }
+
+    /// Removes the ways to all hops, and takes no packet to be from one.
+    pub fn forget_hops(&self) -> io::Result<()> {
+        for key in self.hops.keys()? {
+            if let Some(way) = self.hops.get(&key)? {
+                self.hops.set(&key, &vec![0; way.len()])?;
+            }
+        }
+        self.stations.fill(&Default::default())
     }
 
     /// Whether the way to a hop is a tunnel.
     pub fn is_tunnelled(&self, number: u16) -> io::Result<bool> {
         let value = self.hops.get(&u32::from(number).to_ne_bytes())?;
-        Ok(value.is_some_and(|value| value[16..] != [0; 4]))
+        Ok(value.is_some_and(|value| value[16..20] != [0; 4]))
     }
 
     /// Takes frames from this hardware address, and tunnels from this address, to be from a hop.

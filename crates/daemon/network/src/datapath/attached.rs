@@ -5,7 +5,7 @@
 use crate::datapath::devices::{self, Names};
 use dunlin_nest::store::Store;
 use dunlin_nest::{Entry, Record, Shelf};
-use dunlin_peers::config::{NetworkConfig, Tunnel};
+use dunlin_peers::config::NetworkConfig;
 use dunlin_sys::bpf::{self, Side};
 use dunlin_sys::namespace;
 use dunlin_sys::steer::{self, Program, Programs, Tables};
@@ -29,8 +29,6 @@ const FIRST_FORM: (usize, usize) = (9, 8);
 struct Form {
     /// The version of the tables' layout.
     layout: u32,
-    /// Whether the nest's MTU leaves room for a tunnel.
-    tunnel: bool,
     /// Which build's programs are attached.
     #[serde(default)]
     fingerprint: Option<u64>,
@@ -61,8 +59,6 @@ pub struct Attached {
     shelf: Shelf<Form>,
     private: Shelf<PrivateTables>,
     form: Form,
-    /// Whether the nest's MTU left room for a tunnel when this daemon started.
-    had_room: bool,
     park: OwnedFd,
     /// The links on the nest's side. Init gets no record until they are there.
     fixed: Vec<OwnedFd>,
@@ -77,7 +73,6 @@ impl Attached {
     pub fn nothing(store: Arc<dyn Store>, network: &NetworkConfig, park: OwnedFd) -> Attached {
         let form = Form {
             layout: steer::LAYOUT,
-            tunnel: network.tunnel != Tunnel::Never,
             fingerprint: Some(steer::fingerprint()),
             has_portals: network.node_addresses,
             fixed: 0,
@@ -85,7 +80,6 @@ impl Attached {
         Attached {
             shelf: Shelf::of(store.clone()),
             private: Shelf::of(store),
-            had_room: form.tunnel,
             form,
             park,
             fixed: Vec::new(),
@@ -112,7 +106,6 @@ impl Attached {
         let mut tables: Vec<OwnedFd> = fds.by_ref().take(tables).collect();
         let park = fds.next().expect("counted");
         let mut attached = Attached::nothing(store, network, park);
-        attached.had_room = record.tunnel;
         if record.has_portals != network.node_addresses {
             tables.truncate(Tables::BEFORE_PORTALS);
         } else if record.fingerprint == attached.form.fingerprint {
@@ -124,11 +117,6 @@ impl Attached {
         let private = attached.private.get(KEY)?.map_or(Vec::new(), |it| it.fds);
         let tables = Tables::complete(tables, private, network.node_addresses)?;
         Ok(Some((tables, attached)))
-    }
-
-    /// Whether the nest's MTU left room for a tunnel when this daemon started.
-    pub fn has_room_for_tunnel(&self) -> bool {
-        self.had_room
     }
 
     /// A descriptor of the park.

@@ -9,6 +9,7 @@ use crate::datapath::away::AwayPorts;
 use crate::datapath::devices::{self, Names};
 use crate::datapath::outside::Outside;
 use crate::datapath::park::Park;
+use crate::datapath::wireguard::WireGuard;
 use crate::datapath::{Datapath, EdgeError, Inner, holds, kernel, machine};
 use dunlin_cluster::slices::Slices;
 use dunlin_nest::Nest;
@@ -57,14 +58,17 @@ impl Datapath {
             Some(found) => found,
             None => make(config, network, &names, nest, &link, store.clone()).map_err(failed("making"))?,
         };
-        if attached.has_room_for_tunnel() != (network.tunnel != Tunnel::Never) {
-            devices::resize(&names, nest, network, mtu(network, &link)).map_err(failed("resizing"))?;
+        let mtu = devices::nest_mtu(network, &link, config.listen.ip());
+        if devices::named(&names.nest).map_err(failed("resizing"))?.mtu != mtu {
+            devices::resize(&names, nest, network, mtu).map_err(failed("resizing"))?;
         }
-        if is_new || network.tunnel == Tunnel::Never {
+        let wireguard = WireGuard::open(config, network, store.clone(), &tables).map_err(failed("encrypting"))?;
+        wireguard.set_up(&link, &members.table());
+        if network.trusted_link && (is_new || network.tunnel == Tunnel::Never) {
             devices::remove_tunnel(&names).map_err(failed("removing the tunnel of"))?;
         }
         let tunnel = match devices::named(&names.tunnel) {
-            Err(_) if network.tunnel == Tunnel::Always => {
+            Err(_) if network.trusted_link && network.tunnel == Tunnel::Always => {
                 let made = devices::make_tunnel(&names, config.listen.port(), &link);
                 Some(made.map_err(failed("making the tunnel of"))?)
             }
@@ -85,6 +89,7 @@ impl Datapath {
             config: config.clone(),
             network: network.clone(),
             tunnel: Mutex::new(tunnel),
+            wireguard,
             attached: Mutex::new(attached),
             paths: Mutex::default(),
             members: members.clone(),
@@ -140,15 +145,6 @@ pub fn remove(config: &NodeConfig) -> io::Result<()> {
     devices::remove(config)
 }
 
-/// The MTU of the nest. A connection keeps its segment size when it moves, so it must fit every path from the start.
-pub(super) fn mtu(network: &NetworkConfig, link: &Device) -> u32 {
-    let room = match network.tunnel {
-        Tunnel::Never => 0,
-        Tunnel::Always | Tunnel::Auto => devices::TUNNEL_BYTES,
-    };
-    link.mtu.min(devices::MAX_MTU).saturating_sub(room)
-}
-
 /// Makes the tables and the devices. No program is attached yet.
 fn make(
     config: &NodeConfig,
@@ -159,7 +155,7 @@ fn make(
     store: Arc<dyn Store>,
 ) -> io::Result<(Tables, Attached)> {
     let tables = Tables::complete(Vec::new(), Vec::new(), network.node_addresses)?;
-    let mtu = mtu(network, link);
+    let mtu = devices::nest_mtu(network, link, config.listen.ip());
     devices::join(names, nest, mtu)?;
     let park = Tap::make(&names.park)?.as_fd().try_clone_to_owned()?;
     devices::ready_park(names)?;
