@@ -284,6 +284,14 @@ fn tell_exposure(config: &NodeConfig) {
     if let Some(exposure) = config.network.as_ref().and_then(NetworkConfig::exposure) {
         exit::say(exposure);
     }
+    let wants_wireguard = config.network.as_ref().is_some_and(|network| !network.trusted_link);
+    if wants_wireguard && !dunlin_sys::wireguard::is_available() {
+        exit::say(
+            "warning: this kernel has no WireGuard, so programs here exchange no packets with those on other nodes\n\
+             hint: give it that module; or, if no stranger can read or send on the link, set `trusted_link = true` in \
+             [network] on all nodes; then restart the daemons",
+        );
+    }
 }
 
 fn not_in(error: NewcomerError) -> Failed {

@@ -32,7 +32,10 @@ pub fn rows(config: &Path) -> Vec<Row> {
     let mut rows: Vec<Row> = failed.collect();
     if rows.is_empty() && !paths.is_empty() {
         let tunnels = paths.iter().filter(|path| path.is_tunnel).count();
-        let found = format!("all {} pass, {tunnels} of them by a tunnel", paths.len());
+        let found = match config.network.is_some_and(|network| network.trusted_link) {
+            true => format!("all {} pass unencrypted, {tunnels} of them by a tunnel", paths.len()),
+            false => format!("all {} pass, encrypted by WireGuard", paths.len()),
+        };
         rows.push(row(Status::Ok, found, String::new()));
     }
     rows

@@ -51,9 +51,22 @@ pub fn all() -> Vec<Row> {
         "programs have only IPv4 here, and one with an IPv6 socket does not move here",
         "boot without ipv6.disable=1",
     );
-    let rows = |needs: [Need; 6]| {
-        let attempts: [fn() -> io::Result<()>; 6] =
-            [try_tap, try_veth, try_steering, try_porter, try_firewall, try_ipv6];
+    let wireguard = useful(
+        "WireGuard",
+        "encrypts and authenticates the packets of programs between nodes",
+        "no packet passes between programs here and those on other nodes, unless all nodes have `trusted_link = true`",
+        "a kernel with CONFIG_WIREGUARD and CONFIG_VXLAN",
+    );
+    let rows = |needs: [Need; 7]| {
+        let attempts: [fn() -> io::Result<()>; 7] = [
+            try_tap,
+            try_veth,
+            try_steering,
+            try_porter,
+            try_firewall,
+            try_ipv6,
+            try_wireguard,
+        ];
         let rows = needs.iter().zip(attempts).map(|(need, attempt)| {
             let space = namespace::new_network();
             let tried = space.and_then(|space| namespace::in_network(space.as_fd(), attempt));
@@ -61,7 +74,7 @@ pub fn all() -> Vec<Row> {
         });
         rows.collect()
     };
-    rows([tap, veth, steering, porter, firewall, ipv6])
+    rows([tap, veth, steering, porter, firewall, ipv6, wireguard])
 }
 
 fn try_ipv6() -> io::Result<()> {
@@ -75,10 +88,19 @@ fn try_tap() -> io::Result<()> {
 }
 
 fn try_veth() -> io::Result<()> {
-    let add = [
-        "link", "add", "name", "probe0", "type", "veth", "peer", "name", "probe1",
-    ];
-    let output = Command::new("ip").args(add).output()?;
+    add_link("probe0 type veth peer name probe1")
+}
+
+fn try_wireguard() -> io::Result<()> {
+    add_link("probe0 type wireguard")?;
+    add_link("probe1 type vxlan external dstport 4789")
+}
+
+fn add_link(words: &str) -> io::Result<()> {
+    let output = Command::new("ip")
+        .args(["link", "add", "name"])
+        .args(words.split(' '))
+        .output()?;
     match output.status.success() {
         true => Ok(()),
         false => Err(io::Error::other(
