@@ -1,7 +1,8 @@
 //! Tests on two emulated Debian machines with systemd, NFS and the package, and a third host (`site`).
 //!
-//! Emulation is slow. `scripts/test` runs `readme` alone, and `scripts/soak` the tests below `soak`.
+//! Emulation is slow. `scripts/test --all` runs `readme` and `encryption`, and `scripts/soak` the tests below `soak`.
 
+mod encryption;
 mod manual;
 mod readme;
 mod site;

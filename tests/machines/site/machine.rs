@@ -85,7 +85,7 @@ impl Machine {
             "-netdev",
             &format!("tap,id=link,ifname=tap{number},script=no,downscript=no"),
         ]);
-        let card = format!("virtio-net-pci,netdev=link,romfile=,mac=52:54:00:00:00:0{number}");
+        let card = format!("virtio-net-pci,netdev=link,romfile=,mac={}", mac(number));
         qemu.args(["-device", &card]);
         if let Some(memory) = memory {
             qemu.args(["-incoming", &format!("exec:cat '{}'", memory.display())]);
@@ -142,6 +142,22 @@ impl Machine {
 
     pub fn address(&self) -> String {
         format!("10.99.0.{}", self.number)
+    }
+
+    pub fn mac(&self) -> String {
+        mac(self.number)
+    }
+
+    /// A script that prints a field of dunlin's WireGuard device, as wg(8) names it. The daemon has its namespace open.
+    pub fn asking_wireguard(field: &str) -> String {
+        let descriptors = "/proc/$(systemctl show -P MainPID dunlin)/fd";
+        format!("find {descriptors} -lname 'net:*' -exec nsenter --net={{}} wg show wg0 {field} \\; -quit 2>/dev/null")
+    }
+
+    /// Runs that script.
+    #[track_caller]
+    pub fn wireguard(&self, field: &str) -> String {
+        self.does(&Machine::asking_wireguard(field)).said
     }
 
     /// Runs a script of `sh` as root, in `/root`. What it starts with `&` runs on.
@@ -304,6 +320,10 @@ impl Drop for Emulator {
     fn drop(&mut self) {
         self.quit();
     }
+}
+
+fn mac(number: usize) -> String {
+    format!("52:54:00:00:00:0{number}")
 }
 
 /// Makes `directory/disk`, which holds the changes to another disk.

@@ -10,11 +10,13 @@
 
 #![allow(dead_code, unused_imports, reason = "a scenario uses a part of it")]
 
+mod capture;
 mod hold;
 mod host;
 mod image;
 mod machine;
 
+pub use capture::Capture;
 pub use host::Host;
 pub use image::{ALIKE, Hardware, Kernel, UNLIKE};
 pub use machine::Machine;
@@ -114,6 +116,18 @@ impl Site {
         let join = self.n1.until("dunlin cluster token 2>/dev/null");
         self.n2.must(join.trim());
         self.until_both_are_up();
+    }
+
+    /// The scripts for n1 and n2 that join them by a WireGuard of their own: the device wg0, at 10.98.0.N.
+    pub fn plain_wireguard(&self) -> [String; 2] {
+        let keys = self.both(|machine| machine.must("umask 077; wg genkey | tee key | wg pubkey"));
+        [(1, 2), (2, 1)].map(|(own, other): (usize, usize)| {
+            let key = keys[other - 1].trim();
+            format!(
+                "ip link add wg0 type wireguard && ip address add 10.98.0.{own}/24 dev wg0 && wg set wg0 listen-port 51820 \
+                 private-key key peer {key} allowed-ips 10.98.0.{other}/32 endpoint 10.99.0.{other}:51820 && ip link set wg0 up"
+            )
+        })
     }
 
     /// Waits until each node's daemon answers and reaches the other one.

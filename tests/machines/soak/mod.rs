@@ -10,3 +10,4 @@ mod round_trips;
 mod site;
 mod systemd;
 mod unlike;
+mod wireguard;

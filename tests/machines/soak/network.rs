@@ -1,26 +1,20 @@
 //! The network on machines with Debian's kernel, a firewall and WireGuard.
 
-use crate::site::{ALIKE, Site};
+use crate::site::{ALIKE, Machine, Site};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 #[test]
-fn nodes_on_wireguard_take_the_tunnel_and_obey_their_firewalls() {
+fn nodes_on_a_wireguard_of_their_own_obey_their_firewalls_and_shut_out_who_leaves() {
     let site = Site::installed("wireguard", ALIKE);
-    let keys = site.both(|machine| machine.must("umask 077; wg genkey | tee key | wg pubkey"));
-    let wireguard = |own: usize| {
-        let (other, key) = (3 - own, keys[2 - own].trim());
-        format!(
-            "ip link add wg0 type wireguard && ip address add 10.98.0.{own}/24 dev wg0 && wg set wg0 listen-port 51820 \
-             private-key key peer {key} allowed-ips 10.98.0.{other}/32 endpoint 10.99.0.{other}:51820 && ip link set wg0 up"
-        )
-    };
-    site.n1.must(&wireguard(1));
-    site.n2.must(&wireguard(2));
+    let [first, second] = site.plain_wireguard();
+    site.n1.must(&first);
+    site.n2.must(&second);
     site.n1.must("dunlin cluster init --listen 10.98.0.1");
     site.n2.must(site.n1.until("dunlin cluster token 2>/dev/null").trim());
     site.until_both_are_up();
-    site.n1.until("dunlin nodes 2>&1 | grep 'by a tunnel: n1, n2'");
+    site.n1
+        .until("dunlin doctor | grep 'all 2 pass, encrypted by WireGuard'");
     site.n1
         .must("dunlin run -d --name redis --cwd /srv -- redis-server --port 7000 --protected-mode no");
     site.n2.until("redis-cli -h 10.98.0.1 -p 7000 ping");
@@ -38,7 +32,7 @@ fn nodes_on_wireguard_take_the_tunnel_and_obey_their_firewalls() {
     let streams = [call("10.99.0.1").unwrap(), call("10.99.0.2").unwrap()];
     site.n1.must("dunlin move redis n2");
     streams.iter().for_each(answers);
-    site.n1.must(&format!("ip link del wg0 && {}", wireguard(1)));
+    site.n1.must(&format!("ip link del wg0 && {first}"));
     streams.iter().for_each(answers);
 
     let rule = "table inet filter { chain in { type filter hook input priority 0; tcp dport 7000 reject; }; }";
@@ -54,4 +48,10 @@ fn nodes_on_wireguard_take_the_tunnel_and_obey_their_firewalls() {
     // The gateway's machine still answers, and a program reaches the NFS server's port from the outside address.
     site.n2.must("dunlin run -- socat -u /dev/null tcp:10.99.0.254:2049");
     site.n2.must("redis-cli -h 10.99.0.1 -p 7000 ping");
+
+    assert_eq!(site.n1.wireguard("peers").lines().count(), 1);
+    site.n2.must("dunlin leave --kill");
+    site.n1
+        .until(&format!("test -z \"$({})\"", Machine::asking_wireguard("peers")));
+    site.n2.until("! ss -Hlnu | grep :7117");
 }
