@@ -1,5 +1,6 @@
 //! Nodes with one network device, and the network that `dunlin cluster init` gives them: docs/reference/network.md.
 
+mod encryption;
 mod same_ports;
 mod world;
 

@@ -15,11 +15,12 @@ pub const TALK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/converse.p
 pub const BARE_LINK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/bare_link.py");
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A lab with the network of `dunlin cluster init`. Without a name in `gateway`, it has no outside address.
+/// A lab with the network of `dunlin cluster init`, on a trusted link. Without a name in `gateway`, it has no outside address.
 pub fn lab(name: &str, nodes: u16, gateway: &str) -> Lab {
     let options = Options {
         nodes,
         single_device: true,
+        trusted_link: true,
         gateway: gateway.into(),
         ..Options::default()
     };
