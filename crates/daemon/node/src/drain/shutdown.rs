@@ -34,6 +34,7 @@ impl Drain {
         let within = seconds.map_or(SHUTDOWN_WITHIN, |seconds| Duration::from_secs(seconds.into()));
         let deadline = Instant::now() + within;
         self.tasks.intake.begin_shutdown(deadline);
+        self.moves.give_up_loans();
         let scope = Scope {
             terms: MoveTerms::default(),
             leaves_files: false,
