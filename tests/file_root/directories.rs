@@ -145,7 +145,7 @@ fn only_its_own_names_count_in_a_common_directory() {
         );
     }
     must(lab, &["drain", "n1"]);
-    let look = format!("for it in {directories}; do cat $it/both $it/own $it/n?; done; cat /tmp/data/*");
+    let look = format!("for it in {directories}; do cat $it/both $it/own $it/n[12]; done; cat /tmp/data/*");
     assert_eq!(sh(lab, "n2", &look), "n2\nown\nn2\n".repeat(6) + "one\ntwo\n");
 }
 

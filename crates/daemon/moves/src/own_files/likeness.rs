@@ -13,6 +13,7 @@ use dunlin_process::files::{content, reopen};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{FileType, OFlags};
+use rustix::thread::CapabilitySet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -152,8 +153,12 @@ impl<'a> Judge<'a> {
             _ => return Ok(Likeness::OtherContent),
         };
         let is_unused = || node.stat.st_uid == entry.owner.0 && node.is_empty_directory();
+        let may_alter = self.rights.get(&entry.run).is_some_and(|rights| {
+            rights.user == node.stat.st_uid || rights.capabilities & CapabilitySet::FOWNER.bits() != 0
+        });
         Ok(match has_same_content {
             true if node.is_dressed_as(entry) => Likeness::Same,
+            true if !may_alter => Likeness::OtherAttributes,
             _ if is_left || is_unused() => Likeness::Outdated,
             true => Likeness::OtherAttributes,
             false => Likeness::OtherContent,

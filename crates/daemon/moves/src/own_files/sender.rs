@@ -111,7 +111,8 @@ impl Sender {
 
     /// The move is committed. The end of the drain stores this, and syncs the files.
     pub(crate) fn commit(&self) {
-        let sent = self.sent.values().map(|sent| &sent.finding.entry);
+        let own_ones = self.sent.values().filter(|sent| !sent.finding.is_passage());
+        let sent = own_ones.map(|sent| &sent.finding.entry);
         let entries = BTreeMap::from_iter(
             self.compared
                 .equal
@@ -119,7 +120,7 @@ impl Sender {
                 .chain(sent)
                 .map(|entry| (&entry.path[..], entry)),
         );
-        if entries.is_empty() && self.told.is_empty() {
+        if self.sent.is_empty() && entries.is_empty() && self.told.is_empty() {
             return;
         }
         let own = &self.parcel.own;
@@ -199,7 +200,6 @@ impl Sender {
         }
         for (entry, _) in request.entries {
             let path = entry.path().to_owned();
-            self.compared.equal.remove(&path);
             match (found.entries.remove(&path), contents.remove(&path)) {
                 (Some(finding), Some(content)) => {
                     let (is_settled, finding) = (finding.changed.0 < now - 1, Finding { entry, ..finding });
