@@ -238,6 +238,7 @@ impl Consensus {
             cpu: self.config.cpu.clone(),
             network: self.config.network.clone().map(|network| NetworkConfig {
                 outside_device: None,
+                localhost_ports: Vec::new(),
                 ..network
             }),
             ..NodeConfig::founding(&self.config.cluster, self.config.modulus, node.address)

@@ -4,6 +4,7 @@ use super::{Gateways, NodeConfig};
 use dunlin_cluster::slices::Slices;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::num::NonZeroU16;
 
 /// The network that programs see, which has the same addresses in every nest (docs/design/datapath.md).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +44,9 @@ pub struct NetworkConfig {
     /// node, and programs reach what their machine reaches. The value must be the same on every node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub node_addresses: bool,
+    /// The TCP ports of this machine's 127.0.0.1 that containers and the programs of other nodes may reach.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub localhost_ports: Vec<NonZeroU16>,
     /// The MTU of packets to the world, in bytes.
     #[serde(default = "default_outside_mtu")]
     pub outside_mtu: u32,
@@ -98,6 +102,7 @@ impl NetworkConfig {
             trusted_link: false,
             tunnel: Tunnel::Auto,
             node_addresses: true,
+            localhost_ports: Vec::new(),
             outside_mtu: default_outside_mtu(),
         }
     }
@@ -107,7 +112,7 @@ impl NetworkConfig {
         self.node_addresses.then_some(
             "a server that any user starts by `dunlin run` is reachable at every address of every node, unless it listens on \
              localhost only, the machine uses the port itself, or the machine's firewall refuses the client\n\
-             programs reach what their machine reaches; its firewall's rules for outgoing packets do not apply to them\n\
+             programs reach what their machine reaches, as far as its firewall lets their user out\n\
              hint: `node_addresses = false` in the configuration of every node closes both",
         )
     }
