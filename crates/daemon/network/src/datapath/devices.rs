@@ -41,6 +41,8 @@ pub struct Names {
     pub nest: String,
     /// The park, where held packets wait.
     pub park: String,
+    /// The lobby, where first packets wait for the machine's output rules.
+    pub lobby: String,
     /// The device of the tunnels to other nodes, if there are any.
     pub tunnel: String,
     /// The MAC address of both ends of the nest's device. They can be equal, because ARP is off.
@@ -59,6 +61,7 @@ impl Names {
         Names {
             nest: format!("dunlin-{hash:08x}"),
             park: format!("dunlip-{hash:08x}"),
+            lobby: format!("dunlil-{hash:08x}"),
             tunnel: format!("dunlit-{hash:08x}"),
             mac: mac(hash),
         }
@@ -247,10 +250,18 @@ pub fn let_route(names: &Names) -> io::Result<()> {
 
 /// Deletes the devices of a node whose nest is gone.
 pub fn remove(config: &NodeConfig) -> io::Result<()> {
-    let Names { nest, park, tunnel, .. } = Names::of(config);
+    let Names {
+        nest,
+        park,
+        lobby,
+        tunnel,
+        ..
+    } = Names::of(config);
     let left = || -> io::Result<Vec<String>> {
         let names = links::devices()?.into_iter().map(|device| device.name);
-        Ok(names.filter(|name| [&nest, &park, &tunnel].contains(&name)).collect())
+        Ok(names
+            .filter(|name| [&nest, &park, &lobby, &tunnel].contains(&name))
+            .collect())
     };
     for name in left()? {
         // The kernel may delete it at the same time, with the nest.
@@ -292,10 +303,14 @@ pub fn give_up(device: &str, address: IpAddr) -> io::Result<()> {
 
 /// Configures the park's device.
 pub fn ready_park(names: &Names) -> io::Result<()> {
-    let park = &names.park;
-    quiet(park)?;
+    ready_tap(&names.park, PARKED_PACKETS)
+}
+
+/// Configures a TAP device in which so many packets can wait.
+pub fn ready_tap(tap: &str, packets: u32) -> io::Result<()> {
+    quiet(tap)?;
     ip(&format!(
-        "link set {park} mtu {PARK_MTU} txqueuelen {PARKED_PACKETS}\nlink set {park} arp off\nlink set {park} up\n"
+        "link set {tap} mtu {PARK_MTU} txqueuelen {packets}\nlink set {tap} arp off\nlink set {tap} up\n"
     ))
 }
 
