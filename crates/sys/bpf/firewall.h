@@ -96,6 +96,42 @@ INLINE int knock(struct __sk_buff *skb, const struct config *c, const struct pas
   return NEXT;
 }
 
+/* The connections that the machine's IPsec policies cover. A protocol or a port of 0 stands for all. */
+struct selector {
+  __u32 length; /* in bits; only the peer's address is cut short */
+  __u8 proto;
+  __u8 family;
+  __be16 port;
+  __be16 peer_port;
+  __u16 pad;
+  __u8 address[16];
+  __u8 peer[16];
+};
+struct {
+  UINT(type, BPF_MAP_TYPE_LPM_TRIE);
+  UINT(max_entries, 65536);
+  UINT(map_flags, BPF_F_NO_PREALLOC);
+  TYPE(key, struct selector);
+  TYPE(value, __u32);
+} protected SEC(".maps");
+
+/* Whether IPsec must protect the packets of a client. Those of programs would pass in the clear. */
+INLINE int is_protected(const struct passage_key *k)
+{
+  struct selector s = {.length = 8 * (sizeof s - sizeof s.length), .family = k->flow.family};
+  __builtin_memcpy(s.address, k->address, 16);
+  __builtin_memcpy(s.peer, k->flow.peer, 16);
+#pragma unroll
+  for (int given = 0; given < 8; given++) {
+    s.proto = given & 1 ? k->flow.proto : 0;
+    s.port = given & 2 ? k->flow.port : 0;
+    s.peer_port = given & 4 ? k->flow.peer_port : 0;
+    if (map_lookup(&protected, &s))
+      return 1;
+  }
+  return 0;
+}
+
 /* The kernel's struct bpf_nf_ctx. */
 struct hook {
   void *state;
@@ -151,6 +187,7 @@ int admit(struct hook *hook)
   struct passage *asked = map_lookup(&knocks, &k);
   if (!asked || (__s64)(ktime() - asked->used_ns) > (__s64)KNOCK_LASTS)
     return NF_ACCEPT;
-  map_update(&called, &k, asked, BPF_ANY);
+  if (!is_protected(&k))
+    map_update(&called, &k, asked, BPF_ANY);
   return NF_DROP;
 }

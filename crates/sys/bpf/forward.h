@@ -4,6 +4,7 @@
 #include "aliases.h"
 #include "lookup.h"
 #include "passages.h"
+#include "permits.h"
 #include "rewrite.h"
 
 /* Hands a packet to `private_in`. */
@@ -25,6 +26,8 @@ INLINE int enter_nest(struct __sk_buff *skb, const struct config *c, enum from f
 
 INLINE int into_nest(struct __sk_buff *skb, const struct config *c, struct packet *p, enum from from)
 {
+  if (from != NEST)
+    permit_answers(c, p);
   if (has_portals() && from != NEST && from != MACHINE) {
     __u16 portal = portal_named(p, p->dst);
     note_portal(c, p, portal);

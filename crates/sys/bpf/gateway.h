@@ -11,7 +11,7 @@ INLINE int to_outside(struct __sk_buff *skb, const struct config *c, struct pack
   if (!c->outside_if || is_zero(own) || !is_unicast(p))
     return drop(UNREACHABLE);
   learn_way_back(c, p, origin);
-  if (has_portals() && p->kind == PORTS && p->proto == IPPROTO_UDP) {
+  if (p->kind == PORTS && p->proto == IPPROTO_UDP) {
     /* The answer to a datagram need not knock. */
     struct passage_key k;
     struct passage answer = {.used_ns = ktime_coarse(), .port = p->sport};
@@ -35,7 +35,7 @@ INLINE int to_outside(struct __sk_buff *skb, const struct config *c, struct pack
 INLINE int is_client(const struct packet *p)
 {
   struct port_key port = {p->proto, p->family, p->dport};
-  if (!has_portals() || p->kind != PORTS)
+  if (p->kind != PORTS)
     return 0;
   return (is_opening(p) || p->proto == IPPROTO_UDP) && map_lookup(&ports, &port);
 }
@@ -62,7 +62,7 @@ INLINE int from_outside(struct __sk_buff *skb, const struct config *c, struct pa
   /* From outside, only endpoints with an entry can be reached. A connection from inside may be older than the
    * tables: the slice of its port tells its node. */
   int old = f.via == SLICE && p->kind == PORTS && p->proto == IPPROTO_TCP && !opening;
-  if ((f.via < PORT && !old) || (has_portals() && opening && !is_client(p)))
+  if ((f.via < PORT && !old) || (opening && !is_client(p)))
     return drop(CLOSED);
   if (p->kind == ERROR && rewrite_inner(skb, p, 1, in))
     return drop(ODD);
@@ -96,13 +96,14 @@ INLINE int at_outside_address(struct __sk_buff *skb, const struct config *c, str
   if (p->kind == PING || (p->kind == OTHER && p->proto == ICMP6 && p->icmp >= 133 && p->icmp <= 137))
     return NEXT; /* pings and neighbour discovery are for the kernel, which has the address */
   if (!has_portals()) {
-    if (p->kind == OTHER)
+    if (p->kind == OTHER || is_withheld(c, p))
       return drop(CLOSED);
-    return bare ? to_second_look(skb, c, bare) : from_outside(skb, c, p);
+    if (!bare && p->kind != LATER && !p->first && !is_client(p))
+      return from_outside(skb, c, p);
   }
   struct passage_key k;
   outer_key(p, &k);
-  int is_machines = is_withheld(c, p) || is_for_machine(skb, p, &k);
+  int is_machines = (has_portals() || p->kind == LATER) && (is_withheld(c, p) || is_for_machine(skb, p, &k));
   int must_knock = !is_machines && is_client(p) && (is_opening(p) || !living(&called, &k));
   /* The firewall sees only whole packets, so it needs the later fragments, too. */
   note_piece(p, ARRIVING, p->dst, is_machines || must_knock);

@@ -23,29 +23,67 @@ INLINE __u16 machine_of(const struct packet *p, const __u8 *address)
   return p->family == 4 && (host & ~1023u) == MACHINES ? host & 1023 : NOWHERE;
 }
 
-/* Lets a packet go up into the machine's network stack. A service that listens on 127.0.0.1 alone also gets the
- * connections to its port: the programs of the nest count as the machine's own. The service sees the true address of
- * its peer. */
-INLINE void deliver_to_machine(struct __sk_buff *skb, const struct packet *p)
+/* The marks by which `nest_out` knows the packets that other programs hand to it. A packet of the nest has none, because it
+ * loses its mark when it leaves the namespace. PERMITTED ones come back from the lobby (output.h). */
+enum { OF_CONTAINER = 1, OF_OTHER_NODE = 2, PERMITTED = 4 };
+
+INLINE int as_from_nest(struct __sk_buff *skb, const struct config *c, __u32 sender)
 {
-  if (skb->pkt_type != 0)
-    skb_change_type(skb, 0); /* PACKET_HOST */
+  skb->mark = sender;
+  return redirect(c->nest_if, BPF_F_INGRESS);
+}
+
+/* The ports of the machine's 127.0.0.1 that are open to containers and other nodes: a bit for each. */
+struct port_set {
+  __u8 bits[8192];
+};
+struct {
+  UINT(type, BPF_MAP_TYPE_ARRAY);
+  UINT(max_entries, 1);
+  TYPE(key, __u32);
+  TYPE(value, struct port_set);
+} localhost_ports SEC(".maps");
+
+INLINE int may_reach_loopback(const struct packet *p, __u32 sender)
+{
+  if (!(sender & (OF_CONTAINER | OF_OTHER_NODE)))
+    return 1;
+  __u32 zero = 0, port = ntohs(p->dport);
+  struct port_set *open = map_lookup(&localhost_ports, &zero);
+  return open && (open->bits[port >> 3 & 8191] >> (port & 7) & 1);
+}
+
+/* The socket that listens at a segment's port on 127.0.0.1 alone, unless another one is there for the segment. The caller
+ * releases it. */
+INLINE struct bpf_sock *loopback_listener(struct __sk_buff *skb, const struct packet *p)
+{
   if (p->kind != PORTS || p->proto != IPPROTO_TCP)
-    return;
+    return 0;
   struct bpf_sock_tuple ends = {};
   ends.ipv4.saddr = *(const __be32 *)p->src;
   ends.ipv4.daddr = *(const __be32 *)p->dst;
   ends.ipv4.sport = p->sport;
   ends.ipv4.dport = p->dport;
   struct bpf_sock *socket = sk_lookup(skb, &ends, sizeof ends.ipv4, BPF_F_CURRENT_NETNS, 0);
-  if (!socket) {
-    ends.ipv4.daddr = htonl(LOOPBACK);
-    socket = sk_lookup(skb, &ends, sizeof ends.ipv4, BPF_F_CURRENT_NETNS, 0);
-    if (!socket)
-      return;
-    sk_assign(skb, socket, 0);
+  if (socket) {
+    sk_release(socket);
+    return 0;
   }
-  sk_release(socket);
+  ends.ipv4.daddr = htonl(LOOPBACK);
+  return sk_lookup(skb, &ends, sizeof ends.ipv4, BPF_F_CURRENT_NETNS, 0);
+}
+
+/* Lets a packet go up into the machine's network stack. A service that listens on 127.0.0.1 alone also gets the
+ * connections of this nest's programs, which count as the machine's own. The service sees the true address of its peer. An
+ * open connection has a socket of its own, so it goes on wherever its program moves. */
+INLINE void deliver_to_machine(struct __sk_buff *skb, const struct packet *p, __u32 sender)
+{
+  struct bpf_sock *listener = loopback_listener(skb, p);
+  if (!listener)
+    return;
+  if (may_reach_loopback(p, sender))
+    sk_assign(skb, listener, 0);
+  sk_release(listener);
 }
 
 /* Whether a connect(2) to the machine's 127.0.0.1 is meant for a program in a nest: only if nothing on the machine

@@ -71,10 +71,10 @@ struct {
 } portals SEC(".maps");
 
 /* What the first fragment of a packet has found, for the later ones. */
-enum { TO_PORTAL, ARRIVING, LEAVING };
+enum { TO_PORTAL, ARRIVING, LEAVING, ASKED };
 struct piece {
   __u8 address[16]; /* the node's address */
-  __u32 number;     /* TO_PORTAL: the portal; ARRIVING: whether it goes up to the machine; LEAVING: the device */
+  __u32 number;     /* TO_PORTAL: the portal; ARRIVING: whether it goes up to the machine; LEAVING: the device; ASKED: its ticket */
   __u32 pad;
 } __attribute__((aligned(8)));
 struct {

@@ -262,7 +262,7 @@ int private_out(struct __sk_buff *skb)
   __be32 own = *(const __be32 *)c->inside4;
   if ((peer && rewrite4(skb, &p, 0, own)) || rewrite4(skb, &p, 1, own))
     return drop(ODD);
-  return redirect(c->nest_if, BPF_F_INGRESS); /* as if from the nest */
+  return as_from_nest(skb, c, OF_CONTAINER);
 }
 
 /* Ingress of the machine's end of a private network's device. It stays there for the life of the device, so it only

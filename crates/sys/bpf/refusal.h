@@ -1,4 +1,4 @@
-/* Tells a program that its machine has no route to an address, so that it need not wait for a timeout. */
+/* Tells a program that it cannot reach an address, so that it need not wait for a timeout. */
 #pragma once
 
 #include "lookup.h"
@@ -15,8 +15,9 @@ INLINE int is_first(const struct packet *p)
   return is_opening(p) || (p->kind != ERROR && p->kind != LATER && p->kind != OTHER && p->proto != IPPROTO_TCP);
 }
 
-/* Turns a packet from the nest into the ICMP error "no route" about it (RFC 792, RFC 4443), and sends that back. */
-INLINE int refuse(struct __sk_buff *skb, const struct config *c, const struct packet *p)
+/* Turns a packet from the nest into the ICMP error "destination unreachable" about it (RFC 792, RFC 4443), and sends that
+ * back. */
+INLINE int refuse_with(struct __sk_buff *skb, const struct config *c, const struct packet *p, __u8 code)
 {
   union {
     struct {
@@ -39,7 +40,7 @@ INLINE int refuse(struct __sk_buff *skb, const struct config *c, const struct pa
     error.four.ip.saddr = *(const __be32 *)p->dst;
     error.four.ip.daddr = *(const __be32 *)p->src;
     error.four.ip.check = fold(csum_diff(0, 0, &error.four.ip, sizeof error.four.ip, 0));
-    error.four.icmp[0] = htons(3 << 8);
+    error.four.icmp[0] = htons(3 << 8 | code);
     error.four.icmp[1] = fold(csum_diff(0, 0, error.four.icmp, 8 + sizeof error.four.about, 0));
   } else {
     enum { LENGTH = 8 + sizeof error.six.about };
@@ -49,7 +50,7 @@ INLINE int refuse(struct __sk_buff *skb, const struct config *c, const struct pa
     error.six.ip = (struct ipv6hdr){.version = 6, .payload_len = htons(LENGTH), .nexthdr = ICMP6, .hop_limit = 64};
     __builtin_memcpy(&error.six.ip.saddr, p->dst, 16);
     __builtin_memcpy(&error.six.ip.daddr, p->src, 16);
-    error.six.icmp[0] = htons(1 << 8);
+    error.six.icmp[0] = htons(1 << 8 | code);
     /* The addresses lie right in front of the message. The rest of the pseudo-header is the seed. */
     error.six.icmp[1] = fold(csum_diff(0, 0, (__u8 *)&error + 8, 32 + LENGTH, htons(LENGTH + ICMP6)));
   }
@@ -58,4 +59,10 @@ INLINE int refuse(struct __sk_buff *skb, const struct config *c, const struct pa
   drop(UNREACHABLE);
   /* `park_in` finds out whether the sender is a container. */
   return p->family == 4 && has_networks() ? redirect(c->park_if, BPF_F_INGRESS) : redirect_peer(c->nest_if, 0);
+}
+
+/* The same with the code "no route". */
+INLINE int refuse(struct __sk_buff *skb, const struct config *c, const struct packet *p)
+{
+  return refuse_with(skb, c, p, 0);
 }

@@ -7,6 +7,7 @@
 #include "forward.h"
 #include "gateway.h"
 #include "machine.h"
+#include "output.h"
 #include "portal.h"
 #include "private.h"
 
@@ -106,15 +107,19 @@ int nest_out(struct __sk_buff *skb)
     return drop(SPOOFED);
   if (skb->pkt_type)
     skb_change_type(skb, 0); /* PACKET_HOST: a container has addressed its packet to another device */
-  if (is_answer(&p) && !is_of_programs(c, &p, p.dst))
+  __u32 sender = skb->mark & (OF_CONTAINER | OF_OTHER_NODE | PERMITTED);
+  skb->mark = 0;
+  if (is_answer(&p) && !is_of_programs(c, &p, p.dst) && !(sender & OF_OTHER_NODE))
     note_answer(skb, &p, c->self);
   if (number_of(c, &p, p.dst)) {
     learn_caller(skb, c, &p, c->self);
     return to_private(skb, NEST);
   }
   __u16 machine = machine_of(&p, p.dst);
+  if (machine != NOWHERE && !may_leave(skb, &p, sender))
+    return to_lobby(skb, sender, TO_MACHINE, machine);
   if (machine == c->self) {
-    deliver_to_machine(skb, &p);
+    deliver_to_machine(skb, &p, sender);
     return NEXT;
   }
   if (machine != NOWHERE)
@@ -126,15 +131,17 @@ int nest_out(struct __sk_buff *skb)
   if (!is_unicast(&p))
     return drop(UNREACHABLE);
   __u16 portal = has_portals() ? portal_for(c, &p) : NOWHERE;
-  if (portal == c->self)
-    return through_portal(skb, c, &p, c->self, NEST);
   /* Without an outside address, no gateway is about to come. */
   if (portal == NOWHERE && is_zero(outside(c, &p)))
     return is_first(&p) ? refuse(skb, c, &p) : drop(UNREACHABLE);
-  if (portal == NOWHERE && c->gateway == c->self)
-    return to_outside(skb, c, &p, c->self);
   if (portal == NOWHERE && c->gateway == NOWHERE)
     return drop(UNREACHABLE);
+  if (!may_leave(skb, &p, sender))
+    return portal == NOWHERE ? to_lobby(skb, sender, BY_GATEWAY, c->gateway) : to_lobby(skb, sender, BY_PORTAL, portal);
+  if (portal == c->self)
+    return through_portal(skb, c, &p, c->self, NEST);
+  if (portal == NOWHERE && c->gateway == c->self)
+    return to_outside(skb, c, &p, c->self);
   if (is_opening(&p))
     learn_source(c, &p, c->self);
   if (portal != NOWHERE && name_portal(skb, &p, 1, portal))
@@ -203,7 +210,7 @@ INLINE int from_node(struct __sk_buff *skb, const struct config *c, struct packe
   if (machine == c->self) {
     if (is_opening(p))
       learn_source(c, p, origin);
-    return redirect(c->nest_if, BPF_F_INGRESS); /* as if from this node's nest: the machine's stack expects it there */
+    return as_from_nest(skb, c, OF_OTHER_NODE); /* the machine's stack expects it at the nest's device */
   }
   if (machine != NOWHERE)
     return drop(UNREACHABLE);

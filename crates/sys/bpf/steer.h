@@ -171,6 +171,7 @@ struct site {
   __u16 spare_first; /* ports that the machine does not give out by itself */
   __u16 spare_count;
   __u16 pad;
+  __u32 lobby_if; /* where first packets wait for the output rules */
 };
 
 struct {

@@ -2,15 +2,18 @@
 //!
 //! The tables know no nodes, only *hops*: numbers with a way to reach each. Programs and tables live as long as
 //! somebody holds a descriptor of them or a device has them attached. New programs can be loaded for old tables. An entry
-//! is always replaced as a whole. The layout of the tables is also written down in bpf/steer.h, bpf/passages.h and
-//! bpf/networks.h.
+//! is always replaced as a whole. The layout of the tables is also written down in bpf/steer.h, bpf/passages.h,
+//! bpf/permits.h and bpf/networks.h.
 
 mod entries;
+pub mod ipsec;
 mod load;
 pub mod networks;
+pub mod output;
 mod portals;
 pub mod probe;
 mod tables;
+pub mod trial;
 
 pub use entries::{Config, Counters, Entry, Hop, NOWHERE, Name, Site, machine};
 pub use load::{Program, Programs, fingerprint};

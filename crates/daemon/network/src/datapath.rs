@@ -25,6 +25,7 @@ mod holds;
 mod injector;
 mod machine;
 mod open;
+pub mod output;
 pub mod outside;
 pub mod park;
 pub mod paths;
@@ -89,6 +90,8 @@ pub(crate) struct Inner {
     tables: Tables,
     /// Locked for every change of the tables, because a change depends on what was there before.
     park: Mutex<Park>,
+    /// Where first packets wait for the machine's output rules.
+    lobby: output::Lobby,
     /// Until when to look for packets that were still on their way into the park when a hold ended.
     strays: Mutex<Option<Instant>>,
     hold_ended: Trigger,

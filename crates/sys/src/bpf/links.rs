@@ -11,6 +11,8 @@ const LINK_CREATE: u32 = 28;
 pub(crate) const NETFILTER: u32 = 45;
 const TCX_INGRESS: u32 = 46;
 const TCX_EGRESS: u32 = 47;
+/// The packets that the sockets of a control group send.
+pub(crate) const EGRESS: u32 = 1;
 pub(crate) const CONNECT4: u32 = 10;
 pub(crate) const CONNECT6: u32 = 11;
 /// Attaches a program in front of all others.

@@ -58,6 +58,8 @@ pub struct Site {
     pub spare_first: u16,
     /// The number of those ports.
     pub spare_count: u16,
+    /// The index of the device where first packets wait for the machine's output rules.
+    pub lobby_if: u32,
 }
 
 /// The way to reach a hop.
@@ -187,6 +189,13 @@ pub(super) fn address(address: IpAddr) -> [u8; 16] {
     }
 }
 
+pub(super) fn parse_address(bytes: &[u8; 16], six: bool) -> IpAddr {
+    match six {
+        true => IpAddr::V6(Ipv6Addr::from(*bytes)),
+        false => IpAddr::V4(Ipv4Addr::new(bytes[0], bytes[1], bytes[2], bytes[3])),
+    }
+}
+
 pub(super) fn family(six: bool) -> u8 {
     if six { 6 } else { 4 }
 }
@@ -215,11 +224,7 @@ pub(super) fn flow_key(name: &Name, peer: SocketAddr) -> Vec<u8> {
 
 pub(super) fn parse_flow(key: &[u8]) -> Option<Name> {
     let port = parse_port(key.get(..4)?)?;
-    let bytes: [u8; 16] = key.get(8..24)?.try_into().ok()?;
-    let peer = match port.six {
-        true => IpAddr::V6(Ipv6Addr::from(bytes)),
-        false => IpAddr::V4(Ipv4Addr::new(bytes[0], bytes[1], bytes[2], bytes[3])),
-    };
+    let peer = parse_address(key.get(8..)?.first_chunk()?, port.six);
     let peer = SocketAddr::new(peer, u16::from_be_bytes([key[4], key[5]]));
     Some(Name {
         peer: Some(peer),

@@ -2,6 +2,7 @@
 
 use super::networks::{self, NetworkTables};
 use super::tables::{NAMES, Tables};
+use crate::bpf::fields::{FIRST_MEMBER, offsets_of};
 use crate::bpf::{self, Instruction, Map};
 use aya_obj::Object;
 use aya_obj::btf::BtfKind;
@@ -16,6 +17,20 @@ static OBJECT: &[u8] = crate::bpf::object!("/steer.bpf.o");
 const PORTALS_PLACE: i32 = 0x0b5e_55ed;
 /// The number that stands for bpf_dynptr_from_skb in bpf/firewall.h.
 const VIEW_PLACE: i32 = 0x7ffd;
+/// In the order of `enum member` in bpf/output.h.
+const MEMBERS: [&str; 11] = [
+    "sk_buff.sk",
+    "sock.sk_socket",
+    "socket.file",
+    "file.f_inode",
+    "inode.i_gid",
+    "sk_buff.dev",
+    "net_device.nd_net",
+    "net.nf.hooks_ipv4",
+    "net.nf.hooks_ipv6",
+    "net.xfrm.policy_count",
+    "net.xfrm.policy_default",
+];
 
 /// A program, by the packets or calls that it sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,11 +63,17 @@ pub enum Program {
     PrivateEdge,
     /// Packets that enter the container's end.
     PrivateEgress,
+    /// First packets on their way into the lobby.
+    LobbyOut,
+    /// Those that come back with a verdict.
+    LobbyIn,
+    /// Packets of the daemon's own sockets that have passed the machine's output rules.
+    CatchTrial,
 }
 
 impl Program {
     /// All programs.
-    pub const ALL: [Program; 14] = [
+    pub const ALL: [Program; 17] = [
         Program::NestEgress,
         Program::NestOut,
         Program::DeviceIn,
@@ -67,11 +88,15 @@ impl Program {
         Program::PrivateOut,
         Program::PrivateEdge,
         Program::PrivateEgress,
+        Program::LobbyOut,
+        Program::LobbyIn,
+        Program::CatchTrial,
     ];
 
     /// Its name in the object, its type, and the type of its attachment.
     fn definition(self) -> (&'static str, u32, u32) {
         const CLASSIFIER: u32 = 3;
+        const CGROUP_PACKET: u32 = 8;
         const SOCKET_ADDRESS: u32 = 18;
         const NETFILTER: u32 = 32;
         match self {
@@ -89,6 +114,9 @@ impl Program {
             Program::PrivateOut => ("private_out", CLASSIFIER, 0),
             Program::PrivateEdge => ("private_edge", CLASSIFIER, 0),
             Program::PrivateEgress => ("private_egress", CLASSIFIER, 0),
+            Program::LobbyOut => ("lobby_out", CLASSIFIER, 0),
+            Program::LobbyIn => ("lobby_in", CLASSIFIER, 0),
+            Program::CatchTrial => ("catch_trial", CGROUP_PACKET, bpf::EGRESS),
         }
     }
 }
@@ -152,6 +180,17 @@ impl<'a> Programs<'a> {
 
     /// Loads one program into the kernel.
     pub fn load(&self, program: Program) -> io::Result<OwnedFd> {
+        // Under `lockdown=confidentiality` no program may read the kernel. Sockets then have no group, and each first packet needs a trial.
+        if program == Program::LobbyOut
+            && let Ok(loaded) = offsets_of(&MEMBERS).and_then(|offsets| self.load_with(program, &offsets))
+        {
+            return Ok(loaded);
+        }
+        self.load_with(program, &[0; MEMBERS.len()])
+    }
+
+    /// `offsets` are those of [`MEMBERS`].
+    fn load_with(&self, program: Program, offsets: &[u32]) -> io::Result<OwnedFd> {
         const CALL: u8 = 0x85;
         const LOAD_DOUBLE: u8 = 0x18;
         const PSEUDO_KERNEL_FUNCTION: u8 = 2;
@@ -168,7 +207,11 @@ impl<'a> Programs<'a> {
                     all[at].registers = PSEUDO_KERNEL_FUNCTION << 4;
                     all[at].immediate = kernel_function("bpf_dynptr_from_skb")? as i32;
                 }
-                _ => {}
+                (_, constant) => {
+                    if let Some(offset) = offsets.get(constant.wrapping_sub(FIRST_MEMBER) as usize) {
+                        all[at].immediate = *offset as i32;
+                    }
+                }
             }
         }
         let loaded = bpf::load(name, kind, hook, &all);

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// The key of the only element of the tables `config_of` and `site_of`.
 const CONFIG_KEY: [u8; 4] = [0; 4];
 
-/// The names of the tables, in the order of [`Tables::fds`]. New ones are added at the end.
-pub(super) const NAMES: [&str; 17] = [
+/// The names of the tables, in the order of [`Tables::fds`]. Those that only portals use come last.
+pub(super) const NAMES: [&str; 22] = [
     "config_of",
     "hops",
     "stations",
@@ -26,10 +26,15 @@ pub(super) const NAMES: [&str; 17] = [
     "site_of",
     "probes",
     "called",
-    "dialled",
     "knocks",
-    "portals",
     "pieces",
+    "permits",
+    "questions",
+    "trials",
+    "localhost_ports",
+    "protected",
+    "dialled",
+    "portals",
     "addresses",
     "routes",
 ];
@@ -48,10 +53,15 @@ pub struct Tables {
     site: Map,
     pub(super) probes: Map,
     called: Map,
-    dialled: Map,
     knocks: Map,
-    pub(super) portals: Map,
     pieces: Map,
+    pub(super) permits: Map,
+    pub(super) questions: Map,
+    pub(super) trials: Map,
+    pub(super) localhost_ports: Map,
+    pub(super) protected: Map,
+    dialled: Map,
+    pub(super) portals: Map,
     pub(super) addresses: Map,
     pub(super) routes: Map,
     /// Those of private networks.
@@ -75,10 +85,15 @@ impl Tables {
             &self.site,
             &self.probes,
             &self.called,
-            &self.dialled,
             &self.knocks,
-            &self.portals,
             &self.pieces,
+            &self.permits,
+            &self.questions,
+            &self.trials,
+            &self.localhost_ports,
+            &self.protected,
+            &self.dialled,
+            &self.portals,
             &self.addresses,
             &self.routes,
         ];
@@ -89,7 +104,7 @@ impl Tables {
     pub const COUNT: usize = NAMES.len();
 
     /// The number of tables in front of those that only portals use.
-    pub const BEFORE_PORTALS: usize = 10;
+    pub const BEFORE_PORTALS: usize = 18;
 
     pub(super) fn from_fds(fds: Vec<OwnedFd>, private: NetworkTables) -> io::Result<Tables> {
         let mut fds = fds.into_iter();
@@ -106,10 +121,15 @@ impl Tables {
             site: next()?,
             probes: next()?,
             called: next()?,
-            dialled: next()?,
             knocks: next()?,
-            portals: next()?,
             pieces: next()?,
+            permits: next()?,
+            questions: next()?,
+            trials: next()?,
+            localhost_ports: next()?,
+            protected: next()?,
+            dialled: next()?,
+            portals: next()?,
             addresses: next()?,
             routes: next()?,
             private,
@@ -122,6 +142,7 @@ impl Tables {
         let mut value = site.link_if.to_ne_bytes().to_vec();
         let numbers = [site.daemon_port, site.spare_first, site.spare_count, 0];
         value.extend(numbers.iter().flat_map(|n| n.to_ne_bytes()));
+        value.extend(site.lobby_if.to_ne_bytes());
         self.site.set(&CONFIG_KEY, &value)
     }
 

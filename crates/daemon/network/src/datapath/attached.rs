@@ -23,7 +23,7 @@ const _: () = assert!(MAX_DEVICES + Tables::COUNT + 16 < dunlin_sys::fdpass::MAX
 /// A record without a fingerprint begins with so many programs, and has so many tables.
 const FIRST_FORM: (usize, usize) = (9, 8);
 
-/// What a datapath was made of. With this record, init keeps the descriptors of the tables, the park, the links on the nest's
+/// What a datapath was made of. With this record, init keeps the descriptors of the tables, the park, the lobby, the links on the nest's
 /// side, and those on the devices of the machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Form {
@@ -60,6 +60,7 @@ pub struct Attached {
     private: Shelf<PrivateTables>,
     form: Form,
     park: OwnedFd,
+    lobby: OwnedFd,
     /// The links on the nest's side. Init gets no record until they are there.
     fixed: Vec<OwnedFd>,
     /// The links on the machine's devices and the tunnel, by the index of the device.
@@ -70,7 +71,7 @@ pub struct Attached {
 
 impl Attached {
     /// No links yet.
-    pub fn nothing(store: Arc<dyn Store>, network: &NetworkConfig, park: OwnedFd) -> Attached {
+    pub fn nothing(store: Arc<dyn Store>, network: &NetworkConfig, park: OwnedFd, lobby: OwnedFd) -> Attached {
         let form = Form {
             layout: steer::LAYOUT,
             fingerprint: Some(steer::fingerprint()),
@@ -82,6 +83,7 @@ impl Attached {
             private: Shelf::of(store),
             form,
             park,
+            lobby,
             fixed: Vec::new(),
             devices: BTreeMap::new(),
             is_unkept: true,
@@ -97,7 +99,7 @@ impl Attached {
             return Ok(None);
         };
         let (programs, tables) = record.fingerprint.map_or(FIRST_FORM, |_| (0, Tables::COUNT));
-        if record.layout != steer::LAYOUT || fds.len() <= programs + tables {
+        if record.layout != steer::LAYOUT || fds.len() < programs + tables + 2 {
             tracing::warn!("the nest's datapath was made by another version and is made anew; what it held is lost");
             shelf.forget(KEY)?;
             return Ok(None);
@@ -105,7 +107,8 @@ impl Attached {
         let mut fds = fds.into_iter().skip(programs);
         let mut tables: Vec<OwnedFd> = fds.by_ref().take(tables).collect();
         let park = fds.next().expect("counted");
-        let mut attached = Attached::nothing(store, network, park);
+        let lobby = fds.next().expect("counted");
+        let mut attached = Attached::nothing(store, network, park, lobby);
         if record.has_portals != network.node_addresses {
             tables.truncate(Tables::BEFORE_PORTALS);
         } else if record.fingerprint == attached.form.fingerprint {
@@ -124,6 +127,11 @@ impl Attached {
         self.park.try_clone()
     }
 
+    /// A descriptor of the lobby.
+    pub fn lobby(&self) -> io::Result<OwnedFd> {
+        self.lobby.try_clone()
+    }
+
     /// Attaches the programs on the nest's side, unless they are there.
     pub fn renew(&mut self, tables: &Tables, names: &Names, nest: BorrowedFd<'_>) -> io::Result<()> {
         if !self.fixed.is_empty() {
@@ -132,9 +140,12 @@ impl Attached {
         self.private.keep(KEY, &PrivateTables, &tables.private.fds())?;
         let programs = Programs::of(tables, self.form.has_portals)?;
         let (nest_if, park_if) = (devices::named(&names.nest)?.index, devices::named(&names.park)?.index);
+        let lobby_if = devices::named(&names.lobby)?.index;
         let attach = |program, device, side| bpf::attach(programs.load(program)?.as_fd(), device, side);
         let mut links = vec![
             attach(Program::ParkIn, park_if, Side::Ingress)?,
+            attach(Program::LobbyIn, lobby_if, Side::Ingress)?,
+            attach(Program::LobbyOut, lobby_if, Side::Egress)?,
             attach(Program::NestOut, nest_if, Side::Ingress)?,
             attach(Program::MachineOut, nest_if, Side::Egress)?,
             namespace::in_network(nest, || {
@@ -145,13 +156,9 @@ impl Attached {
             Ok(connects) => links.extend(connects),
             Err(why) => tracing::warn!("what listens in the nest is not on this machine's localhost: {why}"),
         }
-        if self.form.has_portals {
-            match firewall(&programs) {
-                Ok(hooks) => links.extend(hooks),
-                Err(why) => {
-                    tracing::warn!("no client comes in at this machine, for its firewall cannot be asked: {why}")
-                }
-            }
+        match firewall(&programs) {
+            Ok(hooks) => links.extend(hooks),
+            Err(why) => tracing::warn!("no client comes in at this machine, for its firewall cannot be asked: {why}"),
         }
         self.fixed = links;
         self.keep(tables)
@@ -190,7 +197,7 @@ impl Attached {
     fn keep(&mut self, tables: &Tables) -> io::Result<()> {
         self.form.fixed = self.fixed.len();
         let mut fds = tables.fds();
-        fds.push(self.park.as_fd());
+        fds.extend([self.park.as_fd(), self.lobby.as_fd()]);
         fds.extend(self.fixed.iter().chain(self.devices.values()).map(AsFd::as_fd));
         self.shelf.keep(KEY, &self.form, &fds)?;
         self.is_unkept = false;

@@ -7,7 +7,7 @@
 //! A gateway that is cut off from the other nodes gives the address up when it loses its lease, which is before another one
 //! takes it. One that is relieved while it lives keeps the address until the next has it. Both steer packets meanwhile.
 
-use crate::datapath::{Datapath, Inner, devices, name, outside, paths};
+use crate::datapath::{Datapath, Inner, devices, name, output, outside, paths};
 use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::{Events, What};
@@ -48,10 +48,11 @@ struct HasAddress;
 
 request!(HasAddress, "has outside address", bool);
 
-/// Registers the requests about the gateway and the paths between the nests.
+/// Registers the requests about the gateway, the output rules and the paths between the nests.
 pub fn serve_peers(datapath: &Datapath, handlers: &mut RequestHandlers) {
     if let Some(inner) = &datapath.0 {
         outside::serve_peers(inner, handlers);
+        output::serve_peers(inner, handlers);
         paths::serve_peers(inner, handlers);
         handlers.add(inner, |inner, _, HasAddress| {
             Ok(Datapath(Some(inner.clone()), None).has_outside_address())
@@ -80,6 +81,7 @@ pub fn flows(datapath: &Datapath) -> io::Result<Vec<Endpoint>> {
 }
 
 /// Starts the timer that takes and gives up the outside address, and the one that probes the paths to the other nests.
+/// Also begins to serve the lobby.
 pub fn start(
     config: &NodeConfig,
     datapath: &Datapath,
@@ -88,6 +90,7 @@ pub fn start(
     events: &Arc<Events>,
 ) -> io::Result<()> {
     let Some(inner) = &datapath.0 else { return Ok(()) };
+    output::start(inner, peers)?;
     paths::start(inner, peers)?;
     let timer = Timer::new("gateway").woken_by(&inner.role_changed);
     let (name, inner, nest, events) = (config.name.clone(), inner.clone(), nest.clone(), events.clone());

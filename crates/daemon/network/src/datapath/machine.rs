@@ -78,16 +78,22 @@ impl Inner {
             self.tables.set_routes(&routes)?;
             devices::let_route(&self.names)?;
         }
+        let outside_if = outside_device.map_or(0, |device| device.index);
+        let mut addresses = outside.wanted.addresses.clone();
+        addresses.extend(covered.iter().flat_map(|device| &device.addresses).take(MAX_ADDRESSES));
+        self.lobby.follow(&self.tables, outside_if, &addresses)?;
+        let lobby = all.iter().find(|device| device.name == self.names.lobby);
         let (spare_first, spare_count) = spare_ports(port_range()?);
         self.tables.set_site(&Site {
             link_if: link.index,
             daemon_port: self.config.listen.port(),
             spare_first,
             spare_count,
+            lobby_if: lobby.map_or(0, |device| device.index),
         })?;
         let settings = steer::Config {
             outside: outside.by_family(),
-            outside_if: outside_device.map_or(0, |device| device.index),
+            outside_if,
             tunnel_if: tunnel.map_or(0, |device| device.index),
             gateway: gateways.present(&members).map_or(NOWHERE, |slot| slot.0),
             ..self.settings.clone()

@@ -7,6 +7,7 @@ use crate::datapath::announce::News;
 use crate::datapath::attached::Attached;
 use crate::datapath::away::AwayPorts;
 use crate::datapath::devices::{self, Names};
+use crate::datapath::output::{self, Lobby};
 use crate::datapath::outside::Outside;
 use crate::datapath::park::Park;
 use crate::datapath::wireguard::WireGuard;
@@ -78,6 +79,9 @@ impl Datapath {
         let diag = namespace::in_network(nest, SockDiag::open).map_err(failed("looking into"))?;
         let away = namespace::in_network(nest, AwayPorts::open).map_err(failed("reserving ports of"))?;
         let park = attached.park().map_err(failed("taking up"))?;
+        let lobby = Lobby::new(attached.lobby().map_err(failed("taking up"))?, &tables);
+        let listed = tables.set_localhost_ports(network.localhost_ports.iter().map(|port| port.get()));
+        listed.map_err(failed("configuring"))?;
         let inner = Arc::new(Inner {
             own: Slot(config.slot),
             inside: Inside {
@@ -99,6 +103,7 @@ impl Datapath {
             link: Mutex::new(link),
             tables,
             park: Mutex::new(Park::new(Tap::from_fd(park))),
+            lobby,
             strays: Mutex::default(),
             hold_ended: Trigger::default(),
             path_changed: Trigger::default(),
@@ -159,9 +164,11 @@ fn make(
     devices::join(names, nest, mtu)?;
     let park = Tap::make(&names.park)?.as_fd().try_clone_to_owned()?;
     devices::ready_park(names)?;
+    let lobby = Tap::make(&names.lobby)?.as_fd().try_clone_to_owned()?;
+    devices::ready_tap(&names.lobby, output::WAITING_PACKETS)?;
     devices::configure_nest(nest, network, Slot(config.slot), config.modulus, mtu)?;
     devices::join_machine(names, steer::machine(config.slot), network.inside)?;
-    Ok((tables, Attached::nothing(store, network, park)))
+    Ok((tables, Attached::nothing(store, network, park, lobby)))
 }
 
 /// The settings of the programs that steer packets, without those that follow the machine and the members.
