@@ -4,6 +4,7 @@ mod news;
 
 use dunlin_nest::store::Memory;
 use dunlin_network::datapath::Datapath;
+use dunlin_network::datapath::output::CheckOutput;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::members::Membership;
 use dunlin_proto::endpoint::{Endpoint, Family, Proto};
@@ -118,6 +119,11 @@ impl Rig {
                 .neighbour(machines[other].slot, station)
                 .unwrap();
         }
+        // The daemon of the gateway answers for the second machine's programs.
+        let gateway = machines[0].datapath.clone();
+        let host = machines[0].host.try_clone().unwrap();
+        let ask = move |_, request: &CheckOutput| in_network(host.as_fd(), || Ok(gateway.check_output(request))).ok();
+        in_network(machines[1].host.as_fd(), || machines[1].datapath.serve_lobby(ask)).unwrap();
         Rig { machines, outside }
     }
 
