@@ -1,6 +1,6 @@
 //! A lab whose nodes have one device each, and the programs that talk to its nests from outside.
 
-use crate::support::until;
+use crate::support::{Workshop, until};
 use dunlin_lab::harness::{Run, binary_under_test};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{PathRow, Reply, Request};
@@ -13,6 +13,8 @@ pub const PYTHON: &str = "/usr/bin/python3";
 pub const SOCKETS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/sockets.py");
 pub const TALK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/converse.py");
 pub const BARE_LINK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/bare_link.py");
+pub const REACH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/programs/reach.py");
+const MAKE_IMAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/make-image");
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A lab with the network of `dunlin cluster init`, on a trusted link. Without a name in `gateway`, it has no outside address.
@@ -28,6 +30,15 @@ pub fn lab(name: &str, nodes: u16, gateway: &str) -> Lab {
     let all = usize::from(nodes * (nodes - 1));
     until("all paths are probed", || paths(&lab).len() == all);
     lab
+}
+
+/// Two nodes without `node_addresses`. Only the gateway, n1, has a device to the world.
+pub fn two_devices(name: &str) -> Lab {
+    let options = Options {
+        nodes: 2,
+        ..Options::default()
+    };
+    Lab::up(name, &options)
 }
 
 pub fn paths(lab: &Lab) -> Vec<PathRow> {
@@ -118,6 +129,40 @@ pub fn dial_from_nest(lab: &Lab, node: &str, address: &str, port: &str, proto: &
     let words = [PYTHON, SOCKETS, "dial", address, port, "word", proto, "0", "1000"];
     let ended = lab.node(node).run(&words).wait();
     answer(&ended.stdout, &ended.stderr)
+}
+
+/// Makes the calls of programs/reach.py from a machine, and returns their results in one line.
+#[track_caller]
+pub fn from_machine(lab: &Lab, host: &str, calls: &str) -> String {
+    let words = Vec::from_iter([PYTHON, REACH].into_iter().chain(calls.split(' ')));
+    let output = lab.node(host).exec(&words);
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).trim().replace('\n', " ")
+}
+
+/// Like [`from_machine`], from a nest.
+#[track_caller]
+pub fn from_nest(lab: &Lab, node: &str, calls: &str) -> String {
+    let words = Vec::from_iter([PYTHON, REACH].into_iter().chain(calls.split(' ')));
+    let ended = lab.node(node).run(&words).wait();
+    assert_eq!(ended.stderr, "");
+    ended.stdout.trim().replace('\n', " ")
+}
+
+/// Connects from a container with a private network to each server. Returns a line for each: its greeting, or the error.
+#[track_caller]
+pub fn from_container(lab: &Lab, node: &str, servers: &[(&str, u16)]) -> String {
+    let workshop = Workshop::new(lab.name());
+    let layout = workshop.path("layout");
+    let made = Command::new(MAKE_IMAGE).arg(&layout).arg("shell").output().unwrap();
+    assert!(made.status.success(), "{made:?}");
+    let image = format!("oci:{}:shell", layout.display());
+    let call = |(address, port): &(&str, u16)| format!("echo $(nc {address} {port} 2>&1 </dev/null);");
+    let script = String::from_iter(servers.iter().map(call));
+    let run = ["--node", node, "run", "--rm", "--network", "private", "--image", &image];
+    let output = lab.dunlin(&[&run[..], &["--", "sh", "-c", &script]].concat());
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 fn answer(stdout: &str, stderr: &str) -> Result<String, String> {

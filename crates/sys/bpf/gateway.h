@@ -88,6 +88,20 @@ INLINE int is_for_machine(struct __sk_buff *skb, const struct packet *p, const s
   return (use == LISTENED || is_ping) && !map_lookup(&learned, &k->flow) && !map_lookup(&flows, &k->flow);
 }
 
+/* Turns the first fragment of a datagram into a whole, shorter one. The firewall then decides at once, before the copy of
+ * that fragment is handled. The machine could not use such a datagram, so this is only for an address that it does not use. */
+INLINE long make_whole(struct __sk_buff *skb, const struct packet *p, int bare)
+{
+  __u32 l4 = p->l4 + (bare ? ETH_HLEN : 0);
+  __be16 length_and_sum[2] = {htons(skb->len - l4), 0}, whole = 0, flags;
+  long failed = skb_store(skb, l4 + 4, length_and_sum, 4, BPF_F_RECOMPUTE_CSUM);
+  if (p->family == 6)
+    return failed || l4 != ETH_HLEN + 48 || skb_store(skb, ETH_HLEN + 42, &whole, 2, BPF_F_RECOMPUTE_CSUM);
+  if (failed || skb_load(skb, ETH_HLEN + 6, &flags, 2))
+    return 1;
+  return l3_csum_replace(skb, ETH_HLEN + 10, flags, whole, 2) || skb_store(skb, ETH_HLEN + 6, &whole, 2, 0);
+}
+
 /* Handles a packet that arrives for the outside address. Without portals, that belongs to the programs alone. */
 INLINE int at_outside_address(struct __sk_buff *skb, const struct config *c, struct packet *p, int bare)
 {
@@ -106,9 +120,12 @@ INLINE int at_outside_address(struct __sk_buff *skb, const struct config *c, str
   int is_machines = (has_portals() || p->kind == LATER) && (is_withheld(c, p) || is_for_machine(skb, p, &k));
   int must_knock = !is_machines && is_client(p) && (is_opening(p) || !living(&called, &k));
   /* The firewall sees only whole packets, so it needs the later fragments, too. */
-  note_piece(p, ARRIVING, p->dst, is_machines || must_knock);
-  if (must_knock)
-    return knock(skb, c, &k, bare);
+  int is_cut = !has_portals() && p->first && p->proto == IPPROTO_UDP;
+  note_piece(p, ARRIVING, p->dst, is_machines || (must_knock && !is_cut));
+  if (must_knock) {
+    knock(skb, c, &k, bare);
+    return is_cut && make_whole(skb, p, bare) ? drop(ODD) : NEXT;
+  }
   if (!is_machines)
     return to_second_look(skb, c, bare);
   if (is_client(p))

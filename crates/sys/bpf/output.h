@@ -142,6 +142,8 @@ INLINE __u32 ask(struct __sk_buff *skb, const struct config *c, const struct pac
     sk_release(listener);
     q.way = TO_LOOPBACK;
   }
+  struct entry *placed = map_lookup(&flows, &q.flow);
+  q.epoch = placed && placed->action == FORWARD ? placed->epoch : 0;
   if (map_update(&questions, &ticket, &q, BPF_NOEXIST))
     return 0;
   note_piece(p, ASKED, p->dst, ticket);
@@ -186,6 +188,13 @@ int lobby_out(struct __sk_buff *skb)
   return is_free ? redirect(skb->ifindex, BPF_F_INGRESS) : NEXT;
 }
 
+/* Whether a socket has begun to move while its packet waited. An older entry may be that of an ended connection. */
+INLINE int has_left(const struct config *c, const struct question *q)
+{
+  struct entry *placed = map_lookup(&flows, &q->flow);
+  return placed && (placed->action == HOLD || (placed->hop != c->self && (__u32)placed->epoch != q->epoch));
+}
+
 /* Ingress of the lobby: packets with their verdicts. */
 SEC("classifier")
 int lobby_in(struct __sk_buff *skb)
@@ -203,6 +212,9 @@ int lobby_in(struct __sk_buff *skb)
   skb_change_type(skb, 0); /* PACKET_HOST */
   if (stub.is_refused)
     return is_first(&p) ? refuse_with(skb, c, &p, stub.code) : DROP;
+  /* The nodes would learn from a SYN that its socket is here. That socket sends another one. */
+  if (is_opening(&p) && has_left(c, q))
+    return DROP;
   struct permit *permit = map_lookup(&permits, &q->flow);
   if (permit && permit->socket == q->socket) {
     permit->used_ns = ktime_coarse();

@@ -39,7 +39,8 @@ struct question {
   __u16 payload; /* the offset of a datagram's bytes in the frame; 0: it has none */
   __u8 way;
   __u8 sender;
-  __u8 pad[6];
+  __u16 pad;
+  __u32 epoch; /* the low bits of that of its entry in `flows`, if it had one that was not held */
 };
 
 struct {

@@ -309,7 +309,22 @@ impl Inner {
         let Ok(trials) = &self.lobby.trials else {
             return Verdict::Refuse(Refusal::Prohibited);
         };
-        self.lobby.verdict(attempt, trials.make(attempt, outlet))
+        let mut outcome = trials.make(attempt, outlet);
+        // A socket that is bound to a device misses what the loopback device tells: the rejection of a datagram of IPv4, and a
+        // redirection of IPv6. The packet stays refused, and a free socket finds the reason.
+        let lacks_reason = match outcome {
+            Ok(Outcome::Rejected(Refusal::Prohibited)) => attempt.to.is_ipv4(),
+            Ok(Outcome::Dropped) => attempt.to.is_ipv6(),
+            _ => false,
+        };
+        if lacks_reason
+            && outlet.device != 0
+            && let Ok(reason @ (Outcome::Rejected(_) | Outcome::Diverted)) =
+                trials.make(attempt, Outlet { device: 0, ..outlet })
+        {
+            outcome = Ok(reason);
+        }
+        self.lobby.verdict(attempt, outcome)
     }
 
     fn judge_as_gateway(&self, attempt: &Attempt) -> Verdict {
