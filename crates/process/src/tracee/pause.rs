@@ -15,7 +15,7 @@ use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{FootholdError, syscall_instruction};
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::ptrace::{Options, Running, Stop, TraceError};
+use dunlin_sys::ptrace::{Options, Running, Stop, Stopped, TraceError};
 use dunlin_sys::refuge::{Others, Refuge};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -85,14 +85,25 @@ impl Pause {
     }
 
     fn stop(pid: Pid, host: i32, refuge: Option<Refuge>, release: impl FnOnce()) -> Result<Pause, CaptureError> {
-        let dir = ProcDir::process(host);
-        let claim = waker::claim(host);
+        let _claim = waker::claim(host);
         let mut sleeps = Sleeps::default();
         sleeps.look(host, host);
         let running = Running::seize(host, Options::default())?;
         running.interrupt()?;
         release();
         let (thread, stop) = await_stop(pid, running, Instant::now() + STOP_PATIENCE)?;
+        Pause::settle(thread, stop, refuge, &mut sleeps)
+    }
+
+    /// Takes over a thread that the caller has stopped, after `sleeps` has looked at it. It has no refuge, so it must make no calls.
+    pub fn of_stopped(thread: Stopped, stop: Stop, sleeps: &mut Sleeps) -> Result<Pause, CaptureError> {
+        thread.suspend_filters()?;
+        Pause::settle(thread, stop, None, sleeps)
+    }
+
+    fn settle(thread: Stopped, stop: Stop, refuge: Option<Refuge>, sleeps: &mut Sleeps) -> Result<Pause, CaptureError> {
+        let host = thread.tid();
+        let dir = ProcDir::process(host);
         let mut thread = Borrowed::new(thread)?;
         // Open the memory only now, because the process may have executed another program before it stopped.
         let memory = File::open(dir.path("mem"))?;
@@ -116,7 +127,7 @@ impl Pause {
             refuge,
             is_repeated: repeated.is_some(),
             is_timed: repeated.or(restart::again(&registers)).is_some() && sleep.is_some(),
-            _claim: claim,
+            _claim: waker::claim(host),
         })
     }
 
