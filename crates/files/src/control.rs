@@ -142,6 +142,8 @@ pub enum Order {
     TakeTraces,
     /// [`Order::KeepName`] for each name of a path, with the node that its last lookup has found. A new one could fail.
     KeepPath(FileSet, Vec<u8>),
+    /// The move is given up. The answer comes when the openings that only it has lent are closed, even if the destination has bound them.
+    CloseLent,
 }
 
 /// How many processes [`Fulfilled::Openers`] has at most.

@@ -285,6 +285,11 @@ impl Service {
             Order::AwaitedFile(thread) => *returned = Some(self.server.awaited_by(thread)?),
             Order::DenyOpen(thread) => self.server.deny_open(thread)?,
             Order::Waits(process, within_us) => return waits::of(process, within_us).map(Fulfilled::Number),
+            Order::CloseLent => {
+                for (server, holder) in &visit.holders {
+                    server.table.close_lent(*holder);
+                }
+            }
             Order::Unguard => visit.guards.clear(),
             Order::TakeHome(node, from) => self.server.take_home(node, from)?,
             Order::TakeTraces => return Ok(Fulfilled::Traces(self.server.take_traces())),

@@ -146,12 +146,19 @@ struct Entry<T> {
     user: u32,
     /// How often each holder holds it.
     holds: BTreeMap<u64, u64>,
+    /// Of an opening: the holder that has brought its description, unless another has lent that too.
+    only_lender: Option<u64>,
 }
 
 impl<T> Entry<T> {
     fn new(value: T, user: u32) -> Entry<T> {
         let (value, holds) = (Arc::new(value), BTreeMap::new());
-        Entry { value, user, holds }
+        Entry {
+            value,
+            user,
+            holds,
+            only_lender: None,
+        }
     }
 
     fn hold(&mut self, holder: u64) {
@@ -345,10 +352,31 @@ impl Table {
         let mut inner = lock(&self.inner);
         if let Some((number, entry)) = inner.openings.iter_mut().find(|(_, entry)| is_it(&entry.value)) {
             entry.hold(holder);
+            entry.only_lender.take_if(|lender| *lender != holder);
             return Ok(*number);
         }
         drop(inner);
-        self.add_opening(holder, 0, node, file)
+        let number = self.add_opening(holder, 0, node, file)?;
+        if let Some(entry) = lock(&self.inner).openings.get_mut(&number) {
+            entry.only_lender = Some(holder);
+        }
+        Ok(number)
+    }
+
+    /// Lets go of the openings of a move that is given up. Those that nobody else has lent are closed at once. Their other holder
+    /// is the destination, which may learn of the end only after the program has closed them.
+    pub fn close_lent(&self, lender: u64) {
+        let mut inner = lock(&self.inner);
+        for entry in inner.openings.values_mut() {
+            if entry.only_lender == Some(lender) {
+                entry.holds.clear();
+            }
+        }
+        let numbers = Vec::from_iter(inner.openings.keys().copied());
+        let release = |number| inner.release_opening(lender, number, u64::MAX);
+        let closed = Vec::from_iter(numbers.into_iter().filter_map(release));
+        drop(inner);
+        drop(closed);
     }
 
     /// Holds all these openings once more, or none.

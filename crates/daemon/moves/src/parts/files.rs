@@ -132,6 +132,7 @@ impl SourcePart for AtSource {
     fn abort(&mut self) {
         if let Some(root) = self.root.upgrade() {
             root.end_guard();
+            root.close_lent();
         }
     }
 }

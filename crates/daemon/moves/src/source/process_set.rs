@@ -335,6 +335,8 @@ impl ProcessSet {
         for (pid, _) in &self.members {
             self.mover.ends.forget(*pid);
         }
+        // This closes our copies of the descriptors in flight, which would outlive the close(2) of their receivers.
+        self.met.begin();
         for frozen in self.stopped.drain(..) {
             let pid = frozen.source.pid;
             if let Err(error) = frozen.thaw() {

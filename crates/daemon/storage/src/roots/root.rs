@@ -113,6 +113,14 @@ impl Root {
         Ok(())
     }
 
+    /// Takes back the descriptions that a freeze has lent, before their processes run on here. They would outlive a close(2).
+    pub fn close_lent(&self) {
+        if let Some(link) = self.loans.link.get() {
+            // They are also closed with the link.
+            let _ = link.tell(&Order::CloseLent, None);
+        }
+    }
+
     /// The files that have this device number, unless an earlier service has shown them. Its handles mean other files now.
     fn set_with(&self, device: u64, service: NodeKey) -> Option<FileSet> {
         if let Some(view) = self.roots.view_with(device) {
