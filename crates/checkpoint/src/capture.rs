@@ -3,6 +3,7 @@
 //!
 //! [`Source::prepare`] stops the first thread for a moment, to plant a foothold and to ask the process what /proc does
 //! not tell. Everything else is read while the program runs, or in the [`freeze`].
+//! All threads are [halted](dunlin_process::halts) while a copy of a descriptor is examined.
 //! A program that keeps resizing its mappings has its running threads paused while those are read (`restless.rs`).
 //! - The program can observe none of this.
 //! - After each function, the program runs on. Or it is stopped, and the returned value has all that it needs to run
@@ -161,8 +162,9 @@ impl Source {
         met: &mut Met,
         watch: bool,
     ) -> Result<Source, CaptureError> {
-        Source::try_prepare(host, lineage, nest_filters, around, met, watch)
-            .map_err(|error| error.of_process(&ProcDir::process(host)))
+        let prepare = || Source::try_prepare(host, lineage, nest_filters, around, met, watch);
+        let prepared = around.halts.while_running(prepare);
+        prepared.map_err(|error| error.of_process(&ProcDir::process(host)))
     }
 
     fn try_prepare(
@@ -266,7 +268,10 @@ impl Source {
                 Err(CaptureError::Obstacles(obstacles))
             }
         };
-        let observed = look(met).map_err(|error| give_up(host, &foothold, error))?;
+        let observed = around
+            .halts
+            .scope(|| look(met))
+            .map_err(|error| give_up(host, &foothold, error))?;
         let vdso = observed.listing.iter().find(|(mapping, _)| mapping.name == b"[vdso]");
         let vdso_code = vdso.map(|(mapping, _)| (mapping.start, mapping.end));
 

@@ -139,10 +139,11 @@ impl Look<'_> {
         }
     }
 
-    /// Our own descriptor of the same description. The program may close or replace its own at any time, so everything
-    /// is read through this one, never through the number.
+    /// Our own descriptor of the same description. A program that runs is [halted](crate::halts) for it. It may have closed
+    /// or replaced its own before, so everything is read through this one, never through the number.
     pub fn handle(&self) -> io::Result<BorrowedFd<'_>> {
         if self.handle.get().is_none() {
+            self.around.halts.add(self.host)?;
             let taken = take_descriptor(self.host, self.glimpse.number)?;
             let _ = self.handle.set(taken);
         }

@@ -4,6 +4,7 @@
 //! - [`image`] is the form in which a process travels. It contains the state of each part, and no part uses it.
 //! - [`tracee`] makes a traced process run system calls.
 //! - [`descriptors`] has a file for each kind of descriptor, with both directions.
+//! - [`halts`] keeps a running process still while the daemon has copies of its descriptors.
 //! - [`files`] finds files on the other node, with the rights of the process's user.
 //! - [`confinement`] finds restrictions that a move cannot carry.
 //! - [`memory`] reads the mappings of a process.
@@ -18,6 +19,7 @@ pub mod confinement;
 pub mod descriptors;
 pub mod error;
 pub mod files;
+pub mod halts;
 pub mod hint;
 pub mod image;
 pub mod labels;

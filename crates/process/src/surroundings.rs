@@ -13,6 +13,7 @@ use crate::confinement::sharing;
 use crate::confinement::sharing::Pairs;
 use crate::error::CaptureError;
 use crate::files::{FileRef, NestFiles, proc_fd};
+use crate::halts::Halts;
 use crate::labels;
 use crate::memory::listing::Lister;
 use crate::memory::shared::{self, Memory};
@@ -108,7 +109,11 @@ pub struct Surroundings<'a> {
     pub mappings: space::Findings,
     /// Lists those mappings.
     pub lister: Lister,
+    /// Keeps processes that run from closing the descriptors of which we have copies.
+    pub halts: Halts,
     holders: OnceCell<Holders>,
+    /// Whether any other process has a named pipe open, by its device and inode.
+    open_fifos: RefCell<HashMap<(u64, u64), bool>>,
     memory_readers: OnceCell<Vec<(i32, Pid)>>,
     /// Those of `staying` that are not known to share nothing by clone(2). It is set with `holders`.
     may_share: OnceCell<Vec<i32>>,
@@ -156,7 +161,9 @@ impl<'a> Surroundings<'a> {
             files,
             mappings: Default::default(),
             lister: Lister::default(),
+            halts: Halts::default(),
             holders: OnceCell::new(),
+            open_fifos: RefCell::default(),
             memory_readers: OnceCell::new(),
             may_share: OnceCell::new(),
             newcomers: RefCell::default(),

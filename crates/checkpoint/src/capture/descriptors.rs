@@ -6,6 +6,7 @@
 mod frozen;
 mod mapped;
 mod refresh;
+mod slow_steps;
 
 pub(crate) use mapped::{add_mapped, find_mapped};
 
@@ -13,13 +14,16 @@ use dunlin_process::descriptors::epoll::{self, Watch, Watches};
 use dunlin_process::descriptors::glimpse::{Glimpse, glimpse};
 use dunlin_process::descriptors::kind::Found;
 use dunlin_process::descriptors::met::Met;
-use dunlin_process::descriptors::nameless::add_file;
-use dunlin_process::descriptors::{self, Description, DescriptionKind, Descriptor, FileLock, Files, Look, owner};
+use dunlin_process::descriptors::{
+    self, Description, DescriptionKind, Descriptor, FileLock, Files, Look, Refusal, inotify, owner,
+};
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{FdInfo, Lock, LockKind};
+use rustix::fs::{Mode, OFlags, open};
+use slow_steps::Unread;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::io;
@@ -49,7 +53,12 @@ pub fn read(
     let dir = ProcDir::process(owner.host);
     let mut sets = Vec::new();
     let mut known = BTreeMap::new();
+    let mut unread = Vec::new();
+    if before.is_none() {
+        slow_steps::anticipate(owner, glimpses);
+    }
     for glimpse in glimpses {
+        owner.around.halts.give_turn();
         let key = met.key(owner.host, glimpse)?;
         let look = owner.look(&dir, glimpse);
         let index = match known.get(&key) {
@@ -60,22 +69,29 @@ pub fn read(
                 let of_others = || met.once.captured(key).or_else(|| met.once.served(handle?, &look));
                 let kind = match planned.or_else(of_others) {
                     Some(kind) => Ok(kind.clone()),
-                    // The running program has closed the descriptor meanwhile. The freeze will see the final state.
-                    None if before.is_none() && !look.is_there()? => continue,
-                    None => capture(&look)?.inspect(|kind| {
-                        met.once.add_captured(key, &look, kind);
-                        if let Some(handle) = handle {
-                            met.once.add_served(handle, &look, kind, before.is_some());
-                        }
-                    }),
+                    None => {
+                        let captured = match before {
+                            Some(_) => Some(capture(&look)?),
+                            None => capture_unless_closed(&look)?,
+                        };
+                        // The freeze will see what has become of the descriptor.
+                        let Some(captured) = captured else { continue };
+                        captured.inspect(|kind| {
+                            met.once.add_captured(key, &look, kind);
+                            if let Some(handle) = handle {
+                                met.once.add_served(handle, &look, kind, before.is_some());
+                            }
+                        })
+                    }
                 };
                 // In the freeze, `refresh` reads the nameless files.
-                let kind = match kind {
-                    Ok(kind @ DescriptionKind::Nameless(file)) if before.is_none() => {
-                        add_file(&look, file, &[], &mut files.nameless, &mut met.nameless)?.map(|()| kind)
-                    }
-                    kind => kind,
-                };
+                if let (Ok(DescriptionKind::Nameless(file)), None) = (&kind, before) {
+                    unread.push(Unread {
+                        glimpse,
+                        file: *file,
+                        path: open(look.link()?, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?,
+                    });
+                }
                 match kind {
                     Ok(kind) => files.descriptions.push(Description {
                         key,
@@ -113,6 +129,8 @@ pub fn read(
             close_on_exec: glimpse.info.flags & O_CLOEXEC != 0,
         });
     }
+    owner.around.halts.end();
+    slow_steps::read_contents(owner, unread, &mut files.nameless, met, obstacles)?;
     // Epoll sets come last, because what they watch may be anywhere in the table.
     for (index, glimpse) in sets {
         let look = owner.look(&dir, glimpse);
@@ -192,6 +210,17 @@ pub(super) fn locks(info: &FdInfo) -> Vec<FileLock> {
         })
     };
     info.locks.iter().filter_map(portable).collect()
+}
+
+/// Like [`capture`], for a program that runs. `None` if it has closed the descriptor since its glimpse.
+fn capture_unless_closed(look: &Look<'_>) -> io::Result<Option<Result<DescriptionKind, Refusal>>> {
+    if look.target() != inotify::LINK {
+        return look.is_there()?.then(|| capture(look)).transpose();
+    }
+    // The search for the watched files can take long, and needs no copy of the descriptor.
+    look.around.halts.end();
+    let captured = capture(look);
+    look.is_there()?.then_some(captured).transpose()
 }
 
 /// Captures the description behind a descriptor.

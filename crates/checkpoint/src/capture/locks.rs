@@ -13,6 +13,7 @@ use dunlin_process::hint::Hint;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_process::waiting;
 use dunlin_proto::control::Obstacle;
+use dunlin_sys::holders;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, Waiter};
 use std::io;
@@ -44,36 +45,43 @@ pub(super) fn look(
     let mut listed = None;
     for glimpse in glimpses.iter().filter(|glimpse| !glimpse.info.locks.is_empty()) {
         let look = owner.look(&dir, glimpse);
-        if let Some(description) = files.at(glimpse.number)
-            && look.is_there()?
-        {
-            let checked = check(&look, description, &mut listed)?;
+        if let Some(description) = files.at(glimpse.number) {
+            let checked = check(owner, &look, description, &mut listed)?;
             obstacles.extend(checked.err().map(|refusal| *refusal));
         }
     }
     Ok(())
 }
 
+/// The refusal if a process that stays has the locks of this description, too.
+fn refuse_sharers(look: Look<'_>) -> io::Result<Result<(), Refusal>> {
+    if !look.is_there()? || !look.around.shares_description(look.handle()?)? {
+        return Ok(Ok(()));
+    }
+    look.refuse_shared(
+        "it holds a lock together with a process that stays here",
+        Hint::Tree("move the tree (--tree) of the process that has opened the file"),
+    )
+}
+
 /// `listed` keeps the waiters of /proc/locks, because reading it waits for an RCU grace period.
 fn check(
+    owner: &Owner<'_>,
     look: &Look<'_>,
     description: &Description,
     listed: &mut Option<Vec<Waiter>>,
 ) -> io::Result<Result<(), Refusal>> {
     let is_served = matches!(description.kind, DescriptionKind::Served(_));
-    for lock in look
-        .glimpse
-        .info
-        .locks
-        .iter()
-        .filter(|lock| !is_served || lock.kind == LockKind::Posix)
-    {
-        if lock.kind != LockKind::Posix && look.around.shares_description(look.handle()?)? {
-            return look.refuse_shared(
-                "it holds a lock together with a process that stays here",
-                Hint::Tree("move the tree (--tree) of the process that has opened the file"),
-            );
+    let mut locks = Vec::from_iter(&look.glimpse.info.locks);
+    locks.retain(|lock| !is_served || lock.kind == LockKind::Posix);
+    if locks.iter().any(|lock| lock.kind != LockKind::Posix) {
+        // Only this step needs a copy of the descriptor. It is closed before the others, which can take long.
+        let refuse = || refuse_sharers(owner.look(look.dir, look.glimpse));
+        if let refused @ Err(_) = look.around.halts.scope(refuse)? {
+            return Ok(refused);
         }
+    }
+    for lock in locks {
         let gap = gap(description, lock);
         if gap.is_none() && !lock.write {
             continue;
@@ -116,8 +124,10 @@ fn gap(description: &Description, lock: &Lock) -> Option<&'static str> {
 
 /// Who waits for a lock of the same file, and does not move along.
 fn waiters(look: &Look<'_>, lock: &Lock, listed: &[Waiter]) -> io::Result<Vec<Waiter>> {
-    let stat = rustix::fs::fstat(look.handle()?)?;
-    let file = (stat.st_dev, stat.st_ino);
+    // A running program may have closed the descriptor.
+    let Some(file) = holders::identify(look.dir.path(&format!("fd/{}", look.glimpse.number))) else {
+        return Ok(Vec::new());
+    };
     let of = |host: &i32| waiting::for_locks(*host, file, lock.file);
     let stays = |waiter: &&Waiter| waiter.wanted.file == lock.file && !look.around.moving.contains(&waiter.pid);
     let mut all: Vec<Waiter> = listed.iter().filter(stays).copied().collect();

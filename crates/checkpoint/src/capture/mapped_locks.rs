@@ -6,15 +6,13 @@ use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::description_locks::served::{self, LOCKED_HANDLES, LOCKED_NODES};
-use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::holders::{self, LockedMapping};
+use dunlin_sys::holders::{self, LockedMapping, TableEntry};
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, parse_held};
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use dunlin_sys::procfs::{self, ProcDir};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
 
 /// A read of /proc/locks takes milliseconds. Most programs map no data but from these places.
 const USUAL: [&[u8]; 3] = [b"/usr/", b"/etc/", b"/dev/zero"];
@@ -51,7 +49,7 @@ fn find_native<'a>(
     listing: &'a [(Mapping, VmFlags)],
     around: &Surroundings<'_>,
 ) -> io::Result<Option<&'a Mapping>> {
-    if let found @ Some(_) = find_unshown(host, locked, listing, around) {
+    if let found @ Some(_) = find_unshown(locked, listing, around) {
         return Ok(found);
     }
     let uncertain = BTreeSet::from_iter(locked.iter().filter(|it| !it.is_certain).map(|it| it.start));
@@ -60,25 +58,26 @@ fn find_native<'a>(
 
 /// A locked mapping whose description is in no descriptor table of the move.
 fn find_unshown<'a>(
-    host: i32,
     locked: &[LockedMapping],
     listing: &'a [(Mapping, VmFlags)],
     around: &Surroundings<'_>,
 ) -> Option<&'a Mapping> {
-    let mut seen = BTreeSet::new();
-    locked
+    let shown = LazyCell::new(|| {
+        let entries = tables_of(&around.moving);
+        BTreeSet::from_iter(entries.map(|entry| entry.description_tag()))
+    });
+    let mut unshown = locked
         .iter()
-        .filter(|it| it.is_certain && seen.insert(it.description))
-        .find_map(|locked| {
-            let (mapping, _) = listing.iter().find(|(it, _)| it.start == locked.start)?;
-            let file = holders::identify(
-                ProcDir::process(host).path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end)),
-            )?;
-            let processes = [&[host][..], &around.moving].concat();
-            let mut copies =
-                holders::descriptors_of(processes, file).flat_map(|it| take_descriptor(it.process, it.number));
-            (!copies.any(|it| holders::description_tag(it.as_fd()) == Some(locked.description))).then_some(mapping)
-        })
+        .filter(|locked| locked.is_certain && !shown.contains(&locked.description));
+    let found = unshown.find_map(|locked| listing.iter().find(|(mapping, _)| mapping.start == locked.start));
+    found.map(|(mapping, _)| mapping)
+}
+
+/// The descriptors of these processes. The kernel lists them, so no copy is taken.
+fn tables_of(hosts: &[i32]) -> impl Iterator<Item = TableEntry> + use<> {
+    Vec::from_iter(hosts.iter().copied().filter_map(holders::table))
+        .into_iter()
+        .flatten()
 }
 
 /// The same for views and volumes, whose locks only the file service knows.
@@ -102,17 +101,11 @@ fn find_in_views<'a>(host: i32, listing: &'a [(Mapping, VmFlags)], around: &Surr
         }
         let mut hidden = served::numbers(&link, LOCKED_HANDLES).unwrap_or_default();
         if !hidden.is_empty() {
-            let copies = |processes: Vec<i32>| {
-                holders::descriptors_of(processes, file).flat_map(|it| take_descriptor(it.process, it.number))
-            };
-            let is_mapped = |it: &OwnedFd| {
-                let tag = holders::description_tag(it.as_fd());
-                mapped.iter().flatten().any(|it| Some(it.1) == tag)
-            };
-            let staying = copies(around.openers(file)).filter(|it| !is_mapped(it));
-            let all = copies([&[host][..], &around.moving].concat()).chain(staying);
-            for shown in all.flat_map(|it| served::handle_of(it.as_fd())) {
-                hidden.retain(|it| *it != shown);
+            let is_mapped =
+                |entry: &TableEntry| mapped.iter().flatten().any(|(_, tag)| *tag == entry.description_tag());
+            let staying = tables_of(&around.openers(file)).filter(|entry| !is_mapped(entry));
+            for shown in tables_of(&around.moving).chain(staying).filter_map(|entry| entry.fuse) {
+                hidden.retain(|handle| (shown.device, shown.node, shown.handle) != (file.0, file.1, *handle));
             }
         }
         !hidden.is_empty()

@@ -42,7 +42,7 @@ pub(super) fn read<T>(
     let runs = |tid: &i32| {
         let thread = ProcDir::thread(host, *tid);
         let has_run = matches!(thread.state(), Ok(Some('R' | 'D'))) || !before.contains(&activity(*tid));
-        has_run && disturbed(pid, pid.0, &thread).is_none()
+        has_run && disturbed(pid, pid.0, (host, *tid)).is_none()
     };
     // A thread that cannot be paused may have ended. Otherwise the move is attempted again.
     let deadline = Instant::now() + PAUSE_WITHIN;

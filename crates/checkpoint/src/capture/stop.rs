@@ -1,16 +1,14 @@
 //! Reports what would keep a process from being stopped.
 
 use dunlin_process::error::CaptureError;
+use dunlin_process::halts::receiving_all;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::surroundings::Surroundings;
-use dunlin_process::tracee::writes::{MSG_PEEK, MSG_WAITALL};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::nr;
 use dunlin_sys::procfs::status::Status;
-use dunlin_sys::procfs::{ProcDir, parse_call, special};
+use dunlin_sys::procfs::{ProcDir, special};
 use dunlin_sys::ptrace::escort;
-use std::time::Duration;
 
 /// Reports the obstacles that can be seen without touching the process.
 pub(crate) fn refuse_at_once(
@@ -62,7 +60,7 @@ pub(crate) fn refuse_at_once(
             "use seccomp filters instead of strict mode",
         ));
     }
-    obstacles.extend(disturbed(pid, pid.0, dir));
+    obstacles.extend(disturbed(pid, pid.0, (host, host)));
     obstacles.extend(around.own_namespaces(dir, status)?);
     obstacles.extend(around.labelled(pid, host, dir.threads()?)?);
     obstacles.extend(around.partner(pid, host));
@@ -76,9 +74,9 @@ pub(crate) fn refuse_at_once(
 }
 
 /// Reports why a thread must not be stopped. Call this before the thread is stopped.
-pub(crate) fn disturbed(pid: Pid, number: i32, thread: &ProcDir) -> Option<Obstacle> {
+pub(crate) fn disturbed(pid: Pid, number: i32, (host, tid): (i32, i32)) -> Option<Obstacle> {
     let why = "it waits for the whole of a message (MSG_WAITALL), and a stop would cut that short";
-    receives_all(thread).then(|| {
+    receiving_all(host, &[tid]).contains(&tid).then(|| {
         obstacle(
             pid,
             "thread",
@@ -87,31 +85,4 @@ pub(crate) fn disturbed(pid: Pid, number: i32, thread: &ProcDir) -> Option<Obsta
             "try again when the message has come",
         )
     })
-}
-
-/// Whether a thread waits with `MSG_WAITALL` in a call that the [continuation](dunlin_process::tracee::writes) cannot always finish.
-fn receives_all(thread: &ProcDir) -> bool {
-    match parse_call(&settled_call(thread)) {
-        Some((nr::RECVFROM, [_, _, _, flags, ..])) if flags & MSG_PEEK == 0 => false,
-        Some((nr::RECVFROM | nr::RECVMMSG, [_, _, _, flags, ..]) | (nr::RECVMSG, [_, _, flags, ..])) => {
-            flags & MSG_WAITALL != 0
-        }
-        Some(_) | None => false,
-    }
-}
-
-/// The system call that a thread sleeps in, as /proc shows it. When bytes arrive, the thread wakes up, and /proc shows
-/// "running" until it has looked at them and sleeps again. This takes longer if it waits for a processor. So /proc is
-/// read several times.
-fn settled_call(thread: &ProcDir) -> String {
-    const LOOKS: u32 = 10;
-    const BETWEEN: Duration = Duration::from_micros(100);
-    for _ in 1..LOOKS {
-        let text = thread.text("syscall").unwrap_or_default();
-        if !text.starts_with("running") {
-            return text;
-        }
-        std::thread::sleep(BETWEEN);
-    }
-    thread.text("syscall").unwrap_or_default()
 }

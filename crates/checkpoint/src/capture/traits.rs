@@ -35,7 +35,7 @@ pub(super) fn read_tids(
         // A thread that has ended meanwhile is left out.
         let Ok(status) = thread.status() else { continue };
         let number = status.nest_pid();
-        obstacles.extend(stop::disturbed(pid, number, &thread));
+        obstacles.extend(stop::disturbed(pid, number, (host, tid)));
         if tid != host {
             let what = format_args!("thread {number}");
             // If the thread ends now, reading its namespaces fails, and it is no obstacle.

@@ -137,6 +137,12 @@ impl Glimpse {
     }
 }
 
+/// Whether a link in /proc leads to a unix socket.
+pub fn is_unix_socket(link: &std::path::Path) -> bool {
+    let mut protocol = [0u8; 32];
+    rustix::fs::getxattr(link, "system.sockprotoname", &mut protocol).is_ok() && protocol.starts_with(b"UNIX")
+}
+
 /// Reads all descriptors of a process.
 pub fn glimpse(dir: &ProcDir) -> io::Result<Vec<Glimpse>> {
     glimpse_after(dir, &[], &[])

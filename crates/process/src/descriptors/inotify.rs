@@ -57,21 +57,26 @@ pub struct FileWatch {
     pub file: FileRef,
 }
 
+/// What /proc shows as the link of an instance.
+pub const LINK: &[u8] = b"anon_inode:inotify";
+
 impl Kind for Inotify {
     const CHANGES_UNSEEN: bool = true;
 
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
-        Ok(look.target() == b"anon_inode:inotify" || relayed::original_of(look).is_some())
+        Ok(look.target() == LINK || relayed::original_of(look).is_some())
     }
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         if let Some(original) = relayed::original_of(look) {
             return Ok(relayed::capture_proxy(look, original)?.map(Captured::State));
         }
+        // The search comes before the first copy of the descriptor, for which a running process is halted.
+        let watches = find_watches(look, &special::marks(&look.glimpse.steady)?)?;
         if let Some(refusal) = look.refuse_sharers()? {
             return Ok(Err(refusal));
         }
-        let found = match find_watches(look, &special::marks(&look.glimpse.steady)?)? {
+        let found = match watches {
             Ok(found) if relayed::stays(look, &found.watches) => Ok(relayed::capture_original(look)?),
             Ok(_) if ioctl_fionread(look.handle()?)? > 0 => look.not_now(UNREAD)?,
             Ok(found) => found.made_anew(look)?,

@@ -6,8 +6,8 @@
 use crate::descriptors::socket::{Socket, SocketOption};
 use crate::descriptors::{Look, Refusal};
 use crate::hint::Hint;
-use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::sockdiag::TcpEnd;
+use dunlin_sys::procfs::{ProcDir, socket_inode};
+use dunlin_sys::sockdiag::{CLOSE_WAIT, TcpEnd};
 use dunlin_sys::socket::tcp::{self, State};
 use dunlin_sys::socket::{self, options};
 use rustix::net::{self, AddressFamily, Shutdown, SocketFlags, SocketType, sockopt};
@@ -58,10 +58,19 @@ pub fn has_closed_peer(socket: BorrowedFd<'_>) -> bool {
     tcp::info(socket).is_ok_and(|it| it.state == State::CloseWait) && is_closed() == Some(true)
 }
 
-/// Whether a descriptor of a running process still is this connection, and cannot move without its other end.
-pub fn needs_peer(host: i32, number: i32, planned: &Socket) -> bool {
-    take_descriptor(host, number)
-        .is_ok_and(|fd| ends_of(fd.as_fd()) == planned.local.zip(planned.remote) && !has_closed_peer(fd.as_fd()))
+/// Whether a descriptor of a running process still is this connection, and cannot move without its other end. `diagnosis` is
+/// a socket of sock_diag(7) in its network.
+pub fn needs_peer(diagnosis: BorrowedFd<'_>, (host, number): (i32, i32), planned: &Socket) -> bool {
+    let needs_it = || {
+        let (local, remote) = planned.local.zip(planned.remote)?;
+        let link = ProcDir::process(host).link(&format!("fd/{number}")).ok()?;
+        let own = TcpEnd::find(diagnosis, local, remote).ok()??.socket;
+        let other = TcpEnd::find(diagnosis, remote, local);
+        let is_closed = other.is_ok_and(|other| other.is_none_or(|end| end.socket.inode == 0));
+        let is_it = socket_inode(link.as_os_str().as_encoded_bytes()) == Some(own.inode);
+        Some(is_it && !(own.state == CLOSE_WAIT && is_closed))
+    };
+    needs_it() == Some(true)
 }
 
 /// `None` unless it is connected.

@@ -135,6 +135,11 @@ impl Kind for Nameless {
     }
 }
 
+/// Whether a link in /proc with this target may lead to such a file.
+pub fn may_be_nameless(target: &[u8]) -> bool {
+    target.ends_with(DELETED) || target.starts_with(crate::files::SHM)
+}
+
 /// Identifies the file, or tells why it cannot move.
 pub fn identify(look: &Look<'_>) -> Found<Nameless> {
     let file = look.handle()?;

@@ -89,6 +89,6 @@ fn identify(look: &Look<'_>) -> io::Result<Option<(RunId, u8)>> {
         return Ok(identify(fd));
     }
     let own = End::of(fd, root);
-    let mut same = End::all(look.host, root).filter(|(end, _)| Some(*end) == own);
+    let mut same = End::all(look.host, root, &look.around.halts).filter(|(end, _)| Some(*end) == own);
     Ok(same.find_map(|(_, other)| identify(other.as_fd())))
 }

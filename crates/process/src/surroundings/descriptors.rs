@@ -48,12 +48,12 @@ impl Surroundings<'_> {
     /// The size of a terminal, if a moving process has this end of it open.
     pub(crate) fn terminal_size(&self, end: End) -> Option<PixelSize> {
         let all = self.terminals.get_or_init(|| {
-            let ends = self
-                .moving
-                .iter()
-                .flat_map(|host| End::all(*host, self.files.nests_root()));
-            ends.filter_map(|(end, fd)| Some((end, PixelSize::of(fd).ok()?)))
-                .collect()
+            let sizes_of = |host: &i32| {
+                let ends = End::all(*host, self.files.nests_root(), &self.halts);
+                let sizes = ends.filter_map(|(end, fd)| Some((end, PixelSize::of(fd).ok()?)));
+                self.halts.scope(|| Vec::from_iter(sizes))
+            };
+            self.moving.iter().flat_map(sizes_of).collect()
         });
         all.iter().find(|(other, _)| *other == end).map(|(_, size)| *size)
     }
@@ -74,7 +74,19 @@ impl Surroundings<'_> {
 
     /// Like [`Surroundings::opener`] for a named pipe, and for all processes of the machine.
     pub(crate) fn is_open_by_anybody(&self, fifo: BorrowedFd<'_>) -> io::Result<bool> {
-        is_open_on_machine(fifo, &self.moving, |_| true)
+        let file = Descriptor::own(fifo).ok_or(io::ErrorKind::NotFound)?.file;
+        if let Some(known) = self.open_fifos.borrow().get(&file) {
+            return Ok(*known);
+        }
+        let mut users = self.moving.clone();
+        users.retain(|host| holders::descriptors_of([*host], file).next().is_some());
+        // The count takes a copy of each of their descriptors.
+        let is_open = self.halts.scope(|| {
+            users.iter().try_for_each(|host| self.halts.add(*host))?;
+            is_open_on_machine(fifo, &self.moving, |_| true)
+        })?;
+        self.open_fifos.borrow_mut().insert(file, is_open);
+        Ok(is_open)
     }
 
     /// Reports a process that stays, and has the `mem` file of this one or of a thread open. It would go on reading the old copy.

@@ -1,13 +1,15 @@
 //! Finds and makes pseudo-terminals by their numbers in the nest's /dev/pts.
 
 use super::open_master;
+use crate::halts::Halts;
 use crate::obstacle::{obstacle, passing};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::holders::{self, Descriptor};
+use dunlin_sys::procfs::{ProcDir, special};
 use dunlin_sys::tty::{self, Query};
-use rustix::fs::{AtFlags, fstat, major, minor, statat};
+use rustix::fs::{AtFlags, FileType, fstat, major, minor, statat};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -29,7 +31,7 @@ impl End {
     /// `None` for a device that is no terminal of the devpts below `root`, or has hung up.
     pub fn of(device: BorrowedFd<'_>, root: BorrowedFd<'_>) -> Option<End> {
         let stat = fstat(device).ok()?;
-        let kind = (major(stat.st_rdev), minor(stat.st_rdev));
+        let kind = kind_of(stat.st_rdev);
         let is_of_nest = || statat(root, "dev/pts", AtFlags::empty()).is_ok_and(|it| it.st_dev == stat.st_dev);
         (kind == CONTROLLING || (kind == MASTERS || kind.0 == SLAVES) && is_of_nest()).then_some(())?;
         let number = number_of(tty::ask(device, Query::Device).ok()?.into())?;
@@ -39,20 +41,50 @@ impl End {
         })
     }
 
-    /// The ends that a process has open, each with a descriptor of our own.
-    pub fn all(host: i32, root: BorrowedFd<'_>) -> impl Iterator<Item = (End, OwnedFd)> {
-        let dir = ProcDir::process(host);
-        dir.numbers("fd")
-            .unwrap_or_default()
-            .into_iter()
-            .filter_map(move |number| {
-                dir.link(&format!("fd/{number}"))
-                    .ok()
-                    .filter(|link| link.starts_with("/dev") && !link.starts_with("/dev/shm"))?;
-                let fd = take_descriptor(host, number).ok()?;
-                Some((End::of(fd.as_fd(), root)?, fd))
-            })
+    /// The ends that a process has open, each with a descriptor of our own. It is halted before the first one.
+    pub fn all<'a>(host: i32, root: BorrowedFd<'a>, halts: &'a Halts) -> impl Iterator<Item = (End, OwnedFd)> + 'a {
+        terminals_of(host).filter_map(move |terminal| {
+            halts.add(host).ok()?;
+            let fd = take_descriptor(host, terminal.number).ok()?;
+            Some((End::of(fd.as_fd(), root)?, fd))
+        })
     }
+
+    /// The ends as /proc shows them, which takes no copy. `/dev/tty` counts as the present controlling terminal, and an end that has
+    /// hung up counts too.
+    pub fn shown(host: i32, root: BorrowedFd<'_>) -> impl Iterator<Item = End> {
+        let dir = ProcDir::process(host);
+        terminals_of(host).filter_map(move |terminal| {
+            let is_of_nest =
+                || statat(root, "dev/pts", AtFlags::empty()).is_ok_and(|top| top.st_dev == terminal.file.0);
+            let kind = kind_of(terminal.device);
+            let number = match kind {
+                CONTROLLING => number_of(dir.stat().ok()?.terminal())?,
+                _ if !is_of_nest() => return None,
+                MASTERS => {
+                    let info = dir.text(&format!("fdinfo/{}", terminal.number)).ok()?;
+                    special::value(&info, "tty-index:")?.parse().ok()?
+                }
+                _ => number_of(terminal.device)?,
+            };
+            Some(End {
+                number,
+                is_master: kind == MASTERS,
+            })
+        })
+    }
+}
+
+fn kind_of(device: u64) -> (u32, u32) {
+    (major(device), minor(device))
+}
+
+/// The descriptors of a process that may be ends of pseudo-terminals.
+fn terminals_of(host: i32) -> impl Iterator<Item = Descriptor> {
+    holders::descriptors(host).filter(|descriptor| {
+        let kind = kind_of(descriptor.device);
+        descriptor.kind == FileType::CharacterDevice && ([CONTROLLING, MASTERS].contains(&kind) || kind.0 == SLAVES)
+    })
 }
 
 /// The name of the slave with this device number.

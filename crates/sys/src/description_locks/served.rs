@@ -4,7 +4,7 @@ use crate::fdcalls::ask_words;
 use crate::foothold::take_descriptor;
 use crate::procfs::ProcDir;
 use rustix::buffer::spare_capacity;
-use rustix::fs::{fgetxattr, getxattr};
+use rustix::fs::getxattr;
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -27,21 +27,37 @@ const MAX_BYTES: usize = 64 << 10;
 
 /// The `lock:` lines that the fdinfo of a descriptor lacks. This makes no call unless its `link` is in /dev/shm.
 pub fn lines(dir: &ProcDir, number: i32, link: &Path) -> io::Result<String> {
+    let file = dir.path(&format!("fd/{number}"));
     if !link.as_os_str().as_encoded_bytes().starts_with(b"/dev/shm/")
-        || getxattr(dir.path(&format!("fd/{number}")), IS_LOCKED, &mut [0u8; 0]).is_err()
+        || getxattr(&file, IS_LOCKED, &mut [0u8; 0]).is_err()
     {
         return Ok(String::new());
     }
     let process = dir.status()?.tgid;
-    let found = take_descriptor(process, number).and_then(|file| Ok((handle_of(file.as_fd())?, file)));
-    let (handle, file) = match found {
+    let handle = match handle_in(process, number) {
         // It has O_PATH, or a running program has just closed or replaced it.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EBADF | libc::ENOTTY)) => return Ok(String::new()),
         found => found?,
     };
     let mut text = Vec::with_capacity(MAX_BYTES);
-    fgetxattr(file, format!("{LINES_OF}{handle}.{process}"), spare_capacity(&mut text))?;
+    match getxattr(file, format!("{LINES_OF}{handle}.{process}"), spare_capacity(&mut text)) {
+        // The same has happened since.
+        Err(Errno::NOENT | Errno::NODATA | Errno::OPNOTSUPP) => {}
+        asked => drop(asked?),
+    }
     String::from_utf8(text).map_err(io::Error::other)
+}
+
+/// [`handle_of`] for a descriptor of a process. A copy would keep its locks beyond a close(2), so the kernel is asked first.
+fn handle_in(process: i32, number: i32) -> io::Result<u64> {
+    let listed = crate::holders::table(process)
+        .into_iter()
+        .flatten()
+        .find(|entry| entry.number == number);
+    match listed.and_then(|entry| entry.fuse) {
+        Some(fuse) => Ok(fuse.handle),
+        None => handle_of(take_descriptor(process, number)?.as_fd()),
+    }
 }
 
 /// Reads [`LOCKED_HANDLES`], [`LOCKED_NODES`] or [`MAPPED_NODES`]. Empty for a file that is in no view. `None` if there

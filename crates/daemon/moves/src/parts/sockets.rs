@@ -114,6 +114,9 @@ impl SourcePart for AtSource {
         if self.planned.iter().any(|(.., socket)| socket.listening) {
             self.datapath.load_porter();
         }
+        if outlook.are_running {
+            self.leaving.watch_ports(&self.planned)?;
+        }
         if let Some(cgroup) = self.nest.cgroup().filter(|_| outlook.are_running) {
             // A new child may have the sockets, too.
             self.sealed = Sealed::new(cgroup, &self.planned, hosts, outlook.is_complete);

@@ -18,6 +18,7 @@ use dunlin_peers::failure::log;
 use dunlin_process::descriptors::pty::PtyEnd;
 use dunlin_process::descriptors::{Common, DescriptionKind, Files};
 use dunlin_process::error::CaptureError;
+use dunlin_process::halts::Halts;
 use dunlin_process::image::{Lineage, Plan as ProcessPlan};
 use dunlin_process::terminal::numbers::{End, number_of, open_numbered};
 use dunlin_proto::ids::{MoveId, Pid};
@@ -182,7 +183,8 @@ impl SourcePart for Leaving {
         if !self.may_have_one {
             return;
         }
-        for (end, master) in End::all(host, self.masters.nest.root()).filter(|(end, _)| end.is_master) {
+        let stopped = Halts::default();
+        for (end, master) in End::all(host, self.masters.nest.root(), &stopped).filter(|(end, _)| end.is_master) {
             if let Some(session) = session_of(&master) {
                 log(
                     "keeping a terminal from hanging up",

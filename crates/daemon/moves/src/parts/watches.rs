@@ -17,14 +17,13 @@ use dunlin_process::descriptors::{Common, DescriptionKind, Files};
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::FileRoot;
 use dunlin_process::obstacle::{descriptor, obstacle, passing};
-use dunlin_process::relaying::{Inode, Relaying};
+use dunlin_process::relaying::Relaying;
 use dunlin_process::steps;
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_relays::Relays;
 use dunlin_storage::volumes::Volumes;
-use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::Tasks;
@@ -32,6 +31,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex};
 
 /// A process, and its descriptor of an inotify instance.
@@ -115,10 +115,14 @@ impl Node {
                 if let (DescriptionKind::Inotify(instance), Some(number)) = (&description.kind, number)
                     && instance.watches_volume()
                 {
-                    let own = take_descriptor(source.host, number)?;
-                    let queue = self.relays.local_watches(Inode::of(&own)?.number)?.unwrap_or(own);
+                    // The process runs, so no copy of its descriptor is taken.
                     let process = ProcDir::process(source.host);
-                    witness.add((source.pid, number), (instance, &queue), (&process, root))?;
+                    let inode = rustix::fs::stat(process.path(&format!("fd/{number}")))?.st_ino;
+                    let info = match self.relays.local_watches(inode)? {
+                        Some(local) => ProcDir::own().text(&format!("fdinfo/{}", local.as_raw_fd()))?,
+                        None => process.text(&format!("fdinfo/{number}"))?,
+                    };
+                    witness.add((source.pid, number), (instance, &info), (&process, root))?;
                 }
             }
         }

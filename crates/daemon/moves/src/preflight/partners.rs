@@ -14,7 +14,9 @@ use crate::parts::streams::StreamsPart;
 use crate::{Needs, namespace};
 use dunlin_nest::Nest;
 use dunlin_nest::tasks::{children_of, has_ended, orphans_of, task};
+use dunlin_process::descriptors::glimpse::is_unix_socket;
 use dunlin_process::files::identify;
+use dunlin_process::halts::Halts;
 use dunlin_process::surroundings::OpenFiles;
 use dunlin_proto::ids::{LAST_OWN_PID, Pid, Slot};
 use dunlin_relays::Relays;
@@ -29,9 +31,8 @@ use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::census;
 use dunlin_tasks::surrogates::registry::HiddenTasks;
 use rustix::fs::fstat;
-use rustix::net::AddressFamily;
-use rustix::net::sockopt::socket_domain;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -58,13 +59,25 @@ struct Ties {
 impl Ties {
     /// The other end of a unix connection. The clients of a logger have none.
     fn unix_peer(&self, inode: u64, (host, number): (i32, i32)) -> Option<u64> {
-        // A connection with an abstract name may have a network namespace of its own.
-        let apart = unix::relations(self.diagnosis.as_fd(), inode).err().and_then(|_| {
-            let socket = take_descriptor(host, number)
+        let knows_it = |diagnosis: &OwnedFd| unix::relations(diagnosis.as_fd(), inode).is_ok();
+        let dir = ProcDir::process(host);
+        let of_process = || {
+            in_network(File::open(dir.path("ns/net")).ok()?.as_fd(), unix::diagnosis)
+                .ok()?
                 .ok()
-                .filter(|it| socket_domain(it) == Ok(AddressFamily::UNIX))?;
+        };
+        // A connection with an abstract name may have a network namespace of its own.
+        let of_socket = || {
+            let halts = Halts::of_running();
+            halts.add(host).ok()?;
+            let socket = take_descriptor(host, number).ok()?;
             unix::diagnosis_beside(socket.as_fd()).ok()
-        });
+        };
+        let apart = match knows_it(&self.diagnosis) {
+            true => None,
+            false if !is_unix_socket(&dir.path(&format!("fd/{number}"))) => return None,
+            false => of_process().filter(knows_it).or_else(of_socket),
+        };
         let peer = |inode| {
             unix::relations(apart.as_ref().unwrap_or(&self.diagnosis).as_fd(), inode)
                 .ok()?

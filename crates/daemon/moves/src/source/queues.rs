@@ -7,11 +7,8 @@ use dunlin_checkpoint::capture::Source;
 use dunlin_peers::timers;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::unix::UnixState;
-use dunlin_sys::foothold::Table;
-use dunlin_sys::socket::readiness;
-use rustix::event::PollFlags;
+use dunlin_process::halts::Queues;
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::fd::AsFd;
 use std::time::Duration;
 
 /// How long the readers may take, and how often to look.
@@ -60,11 +57,8 @@ pub(super) fn await_empty(readers: &[Source]) {
     let each = readers
         .iter()
         .flat_map(|it| Queue::Callers.of(it).chain(Queue::Events.of(it)));
-    let all = BTreeMap::from_iter(each);
-    let is_filled = |&(host, number): &(i32, i32)| {
-        let copy = Table::of(host).and_then(|table| table.take(number));
-        let ready = copy.and_then(|copy| readiness(copy.as_fd()));
-        ready.is_ok_and(|ready| ready as u16 & PollFlags::IN.bits() != 0)
-    };
-    timers::wait_until(EMPTY_WITHIN, LOOK_EVERY, || !all.values().any(is_filled));
+    let all = Vec::from_iter(BTreeMap::from_iter(each).into_values());
+    if let Ok(queues) = Queues::watch(&all) {
+        timers::wait_until(EMPTY_WITHIN, LOOK_EVERY, || queues.filled().is_empty());
+    }
 }

@@ -19,6 +19,7 @@ use dunlin_peers::timers;
 use dunlin_process::descriptors::glimpse::in_two;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
 use dunlin_process::descriptors::{DescriptionKind, Files};
+use dunlin_process::halts::Queues;
 use dunlin_process::obstacle;
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
@@ -26,7 +27,7 @@ use dunlin_sys::foothold::Table;
 use dunlin_sys::socket::tcp::{self};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 pub use early::{EarlyLook, EarlyLooks};
@@ -85,6 +86,8 @@ pub fn planned<'a>(owners: impl Iterator<Item = Owner<'a>>) -> (Vec<PlannedSocke
 pub struct Leaving {
     /// The descriptions that the destination has, by key.
     planned: BTreeMap<u64, Socket>,
+    /// The queues of the planned listening sockets, in their order.
+    queues: Option<Queues>,
     holds: Vec<Hold>,
     /// The endpoints of the sockets, and the entries that are held for them. They differ in a private network.
     own: BTreeSet<Endpoint>,
@@ -112,6 +115,16 @@ impl Leaving {
         }
     }
 
+    /// Prepares [`Leaving::hold_ports`]. It halts the processes for a moment, so no connection may be held yet.
+    pub fn watch_ports(&mut self, planned: &[PlannedSocket]) -> io::Result<()> {
+        let listening = planned.iter().filter(|(.., socket)| socket.listening);
+        let descriptors = Vec::from_iter(listening.map(|(_, _, host, number, _)| (*host, *number)));
+        self.queues = (!descriptors.is_empty())
+            .then(|| Queues::watch(&descriptors))
+            .transpose()?;
+        Ok(())
+    }
+
     /// Holds the packets of the planned listening sockets, so that no new connections come in. Call it while the
     /// program still runs.
     ///
@@ -133,16 +146,13 @@ impl Leaving {
             .iter()
             .filter_map(|(.., socket)| Some(socket.local?.port()))
             .collect();
-        let copy = |(_, _, host, number, socket): &&PlannedSocket| {
-            Some((Table::of(*host).ok()?.take(*number).ok()?, socket.local?.port()))
-        };
-        let watched = Vec::from_iter(listening.iter().filter_map(copy));
+        let queues = self.queues.take();
         timers::wait_until(ACCEPT_WITHIN, ACCEPT_EVERY, || {
-            let must_accept = |(fd, port): &(OwnedFd, u16)| {
-                tcp::info(fd.as_fd()).is_ok_and(|info| info.waiting > 0)
-                    && (!self.callers.can_be_taken() || self.callers.over_loopback(*port).unwrap_or(false))
-            };
-            !watched.iter().any(must_accept) && !matches!(self.callers.half_way(&ports, |_| false), Ok(Some(_)))
+            let filled = queues.iter().flat_map(Queues::filled);
+            let must_accept = filled.filter_map(|index| listening.get(index)?.4.local).any(|address| {
+                !self.callers.can_be_taken() || self.callers.over_loopback(address.port()).unwrap_or(false)
+            });
+            !must_accept && !matches!(self.callers.half_way(&ports, |_| false), Ok(Some(_)))
         });
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use crate::roots::VolumeMount;
 use dunlin_files::local::watched_by;
+use dunlin_process::descriptors::glimpse::is_unix_socket;
 use dunlin_process::files::proc_fd;
 use dunlin_process::files::sandbox::{mount_of, mounts_of};
 use dunlin_process::namespaces::has_own_users;
@@ -280,6 +281,8 @@ impl<'a> Search<'a> {
 
     /// A socket that callers can find in the volume, with the number of its file. An accepted one only shows its listener's name.
     fn named(&self, socket: &Descriptor) -> Option<(OwnedFd, u64)> {
+        // A copy can outlive the close(2) of a running program, so none is taken in vain.
+        is_unix_socket(&socket.link()).then_some(())?;
         let socket = take_descriptor(socket.process, socket.number).ok()?;
         let link = file_of(socket.as_fd()).ok()?;
         let (device, inode) = holders::identify(proc_fd(&link))?;

@@ -2,9 +2,9 @@
 //!
 //! Their own queues do not: Linux cannot show an event without removing it, and a move itself opens and reads their files.
 
-use super::{Inotify, own_marks, search};
+use super::{Inotify, search};
 use crate::files::{FileRef, FileRoot, proc_fd};
-use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::{ProcDir, special};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::{Errno, ioctl_fionread, read};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,18 +45,18 @@ impl<T: Copy> Witness<T> {
             .extend(of_volumes.filter_map(|it| Some(it.as_path().file_name()?.into())));
     }
 
-    /// Repeats the watches that an instance of this process has in volumes. `queue` is what has them in this kernel.
+    /// Repeats the watches that an instance of this process has in volumes. `info` is the fdinfo of what has them in this kernel.
     pub fn add(
         &mut self,
         name: T,
-        (instance, queue): (&Inotify, &OwnedFd),
+        (instance, info): (&Inotify, &str),
         (process, file_root): (&ProcDir, Option<&dyn FileRoot>),
     ) -> io::Result<()> {
         let is_elsewhere = |number| {
             let planned = instance.watches.binary_search_by_key(&number, |it| it.number);
             planned.is_ok_and(|at| instance.watches[at].file.volume.is_none())
         };
-        let mut marks = own_marks(queue)?;
+        let mut marks = special::marks(info)?;
         marks.retain(|it| it.mask & CHANGES.bits() != 0 && !is_elsewhere(it.number));
         // The freeze refuses a watch whose file is not found.
         search::each(process, file_root, &marks, |mark, file| {

@@ -4,12 +4,11 @@ use super::{Member, Partners, Ties, callers, hard, holders_of, tied_to_user};
 use dunlin_cluster::groups::{Facts, Tie};
 use dunlin_nest::tasks::{has_ended, task};
 use dunlin_proto::ids::{LAST_OWN_PID, Pid};
-use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::descriptors;
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::processes::census;
-use rustix::fs::FileType;
+use rustix::fs::{FileType, Mode, OFlags, open};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -108,7 +107,10 @@ impl<'a> NodeFacts<'a> {
         let mut linked = BTreeSet::from_iter(by_memory.chain(by_files).filter_map(|pid| partners.find(pid)));
         // Each node can have the streams of a run.
         let is_stream = |host, number| {
-            take_descriptor(host, number).is_ok_and(|fd| partners.streams.identify(fd.as_fd()).is_some())
+            // With O_PATH, the pipe gets no further reader or writer.
+            let link = ProcDir::process(host).path(&format!("fd/{number}"));
+            let pipe = open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+            pipe.is_ok_and(|pipe| partners.streams.identify(pipe.as_fd()).is_some())
         };
         let mut all = members.iter().flat_map(|it| descriptors(it.1));
         if !all.any(|it| it.kind == FileType::Socket || it.kind == FileType::Fifo && !is_stream(it.process, it.number))

@@ -4,7 +4,6 @@
 
 use super::{Member, Object, Partners};
 use dunlin_process::terminal::numbers::{End, number_of};
-use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::{self, Descriptor, descriptors};
 use dunlin_sys::inspect::same_description;
 use dunlin_sys::procfs::ProcDir;
@@ -12,8 +11,8 @@ use dunlin_sys::procfs::fdinfo::FdInfo;
 use dunlin_tasks::processes::census;
 use dunlin_tasks::processes::newcomers::is_young_child_of;
 use rustix::fs::{AtFlags, FileType, OFlags, statat};
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use std::os::fd::AsFd;
 
 /// By the end of their links in /proc.
 const INDIVISIBLE: [(&str, &str); 4] = [
@@ -59,7 +58,7 @@ pub(super) fn ties(partners: &Partners, members: &[Member]) -> BTreeMap<Member, 
         let ties = |holder| match holder {
             Holder::Sharer(other, its) => same_description((other, host), (its, number)).unwrap_or(false),
             Holder::Reader => access(host, number)[0],
-            Holder::Of(end) => End::all(host, partners.nest.root()).any(|it| it.0 == end),
+            Holder::Of(end) => End::shown(host, partners.nest.root()).any(|shown| shown == end),
         };
         found.extend(wanted[&file].iter().find(|it| ties(it.0)).map(|it| (process, it.1)));
     }
@@ -71,12 +70,14 @@ pub(super) fn ties(partners: &Partners, members: &[Member]) -> BTreeMap<Member, 
 fn of_process(partners: &Partners, host: i32) -> Vec<(Object, Holder, &'static str)> {
     let (dir, root) = (ProcDir::process(host), partners.nest.root());
     let (mut all, mut pipes) = (Vec::new(), BTreeMap::<Object, [bool; 2]>::new());
+    let table = LazyCell::new(|| holders::table(host).unwrap_or_default());
     for Descriptor { number, file, kind, .. } in descriptors(host).filter(|it| it.kind != FileType::Socket) {
         let link = dir.link(&format!("fd/{number}")).unwrap_or_default();
         let name = link.to_str().and_then(|it| it.strip_prefix("anon_inode:"));
         if let Some((_, what)) = INDIVISIBLE.iter().find(|it| Some(it.0) == name) {
-            // One reference is ours.
-            let is_alone = take_descriptor(host, number).is_ok_and(|fd| holders::references(fd.as_fd()) == Some(2));
+            let is_alone = table
+                .iter()
+                .any(|entry| entry.number == number && entry.references == 1);
             all.extend((!is_alone).then_some((file, Holder::Sharer(host, number), *what)));
         } else if kind == FileType::Fifo && link.is_absolute() {
             let (ways, more) = (pipes.entry(file).or_default(), access(host, number));
@@ -85,7 +86,7 @@ fn of_process(partners: &Partners, host: i32) -> Vec<(Object, Holder, &'static s
     }
     let both_ways = pipes.into_iter().filter(|it| it.1 == [true; 2]);
     all.extend(both_ways.map(|(file, _)| (file, Holder::Reader, "a named pipe")));
-    for (End { number, is_master }, _) in End::all(host, root) {
+    for End { number, is_master } in End::shown(host, root) {
         // Any other slave can be relayed.
         if is_master || dir.stat().is_ok_and(|it| number_of(it.terminal()) == Some(number)) {
             let slave = is_master.then(|| (format!("dev/pts/{number}"), false));

@@ -5,6 +5,7 @@
 
 use dunlin_process::descriptors::internet::{has_options, is_tcp};
 use dunlin_process::descriptors::socket::Socket;
+use dunlin_process::halts::Halts;
 use dunlin_process::tracee::pause::Pause;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
@@ -49,19 +50,13 @@ impl Sealed {
             // A socket belongs to the group of its maker. That is this daemon for one that came by a move.
             let own = dunlin_sys::cgroup::own().ok_or(io::ErrorKind::NotFound)?;
             let (seals, narrow_calls) = (Seals::new(&[cgroup, &own])?, NarrowCalls::watch()?);
-            // Each copy is closed at once, because it would keep a connection open after the program's close(2).
-            connections.retain(|key, (host, number, _)| {
-                take_descriptor(*host, *number)
-                    .and_then(|fd| seals.seal(fd.as_fd(), *key))
-                    .unwrap_or(false)
-            });
+            retain(&mut connections, |fd, key, _| seals.seal(fd, key).unwrap_or(false));
             if !is_unshared() {
                 return Err(io::Error::other("a child that stays may have them"));
             }
             hosts.iter().copied().try_for_each(await_calls)?;
-            connections.retain(|key, (host, number, socket)| {
-                take_descriptor(*host, *number)
-                    .is_ok_and(|fd| seals.is_intact(fd.as_fd(), *key) && has_options(fd.as_fd(), socket))
+            retain(&mut connections, |fd, key, socket| {
+                seals.is_intact(fd, key) && has_options(fd, socket)
             });
             Ok((seals, narrow_calls))
         };
@@ -91,6 +86,17 @@ impl Sealed {
     pub(super) fn is_intact(&self, key: u64, socket: BorrowedFd<'_>) -> bool {
         self.keys.contains(&key) && self.seals.as_ref().is_some_and(|seals| seals.is_intact(socket, key))
     }
+}
+
+/// Keeps the connections of running processes that pass a test. Each comes by its key, with the PID on the machine and the
+/// number of a descriptor.
+fn retain(connections: &mut BTreeMap<u64, (i32, i32, &Socket)>, test: impl Fn(BorrowedFd<'_>, u64, &Socket) -> bool) {
+    let halts = Halts::of_running();
+    connections.retain(|key, (host, number, socket)| {
+        halts.give_turn();
+        let copy = halts.add(*host).and_then(|()| take_descriptor(*host, *number));
+        copy.is_ok_and(|copy| test(copy.as_fd(), *key, socket))
+    });
 }
 
 /// Waits until the threads of a process have ended the calls of setsockopt(2) that they may be in. A thread that runs is
