@@ -197,11 +197,11 @@ impl Preflight {
             let each = each.flat_map(|(pid, sockets)| sockets.map(move |(_, number, _, socket)| (pid, number, socket)));
             let deadline = Instant::now() + CONNECTION_ENDS_WITHIN;
             obstacles.extend(internet::parted(each, |pid, number, socket| {
-                let is_free = || {
-                    process_set
-                        .iter()
-                        .any(|it| it.0 == pid && !loopback::needs_peer(it.1, number, socket))
+                let member = process_set.iter().find(|(member, _)| *member == pid);
+                let (Some((_, host)), Ok(diagnosis)) = (member, around.diagnosis()) else {
+                    return false;
                 };
+                let is_free = || !loopback::needs_peer(diagnosis, (*host, number), socket);
                 timers::wait_until(
                     deadline.saturating_duration_since(Instant::now()),
                     Duration::from_millis(1),
