@@ -238,9 +238,10 @@ impl Blank {
         dunlin_process::descriptors::unix::call::connect_all(&dunlin_process::descriptors::unix_sockets(tables), kit)?;
         descriptors::correct_all(blanks, essences.iter().map(|it| it.files.as_ref()), kit)?;
         descriptors::connect_at_last(blanks, kit)?;
-        blanks
-            .iter()
-            .try_for_each(|blank| locks::take_unshared(&blank.tracee, blank.files()))
+        blanks.iter().try_for_each(|blank| {
+            locks::take_unshared(&blank.tracee, blank.files())?;
+            locks::try_shared(&blank.tracee, blank.files())
+        })
     }
 
     /// Prepares that other programs find what the processes have: files in /dev/shm and unix sockets. Their names are in

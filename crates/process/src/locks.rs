@@ -8,14 +8,16 @@
 //! 3. The original [releases](Holder::release) it.
 //! 4. The copy [takes](Holder::take) it as it was, and runs.
 //!
-//! No writer gets in between. A reader can, so a waiting reader is an obstacle of the capture.
+//! No writer gets in between. A reader can, so a waiting reader is an obstacle of the capture. Nothing holds up the
+//! clients of a shared file system, so only shared locks move there.
 //!
 //! A file service does give record locks to another owner, if both use the file through a view. So the copy first tries
 //! to take its locks as they are.
 
 use crate::descriptors::file::{Named, NamedKind};
-use crate::descriptors::{DescriptionKind, FileLock, Files, LockKind};
+use crate::descriptors::{Description, DescriptionKind, FileLock, Files, LockKind};
 use crate::error::{During, RestoreError};
+use crate::files::FileRef;
 use crate::obstacle::obstacle;
 use crate::tracee::Tracee;
 use dunlin_proto::ids::Pid;
@@ -58,30 +60,66 @@ pub fn of(files: &Files) -> Locks {
     all
 }
 
-/// Has a blank take the locks of files that each node has for itself, before the commit. The original holds another
-/// file's, so whoever prevents one is a third process.
-pub fn take_unshared(tracee: &Tracee, files: &Files) -> Result<(), RestoreError> {
-    let unshared = |number: i32| match &files.at(number)?.kind {
+/// The file of a description that the destination opens by its name, and can lock.
+fn named(description: &Description) -> Option<&FileRef> {
+    match &description.kind {
         DescriptionKind::Named(Named {
             file,
             kind: NamedKind::Regular | NamedKind::Directory,
-        }) if file.handle.is_none() => Some(String::from_utf8_lossy(&file.path)),
+        }) => Some(file),
         _ => None,
+    }
+}
+
+/// Whether the destination opens the same file again, by its own mount of a shared file system.
+pub fn is_on_shared_files(description: &Description) -> bool {
+    named(description).is_some_and(|file| file.handle.is_some())
+}
+
+/// Has a blank take the locks of files that each node has for itself, before the commit. The original holds another
+/// file's, so whoever prevents one is a third process.
+pub fn take_unshared(tracee: &Tracee, files: &Files) -> Result<(), RestoreError> {
+    take_named(tracee, files, |file| file.handle.is_none())
+}
+
+/// Finds out before the commit whether a blank can have its locks on shared file systems. It does not keep them, because they
+/// would be in the way of the original after an abort.
+pub fn try_shared(tracee: &Tracee, files: &Files) -> Result<(), RestoreError> {
+    let is_shared = |file: &FileRef| file.handle.is_some();
+    let Some(all) = holder_of_named(tracee, files, is_shared) else {
+        return Ok(());
     };
+    let taken = take_named(tracee, files, is_shared);
+    all.release().during(tracee.pid, "releasing locks of files")?;
+    taken
+}
+
+fn holder_of_named<'a>(tracee: &'a Tracee, files: &Files, is_meant: fn(&FileRef) -> bool) -> Option<Holder<'a>> {
     let mut locks = of(files);
-    locks.retain(|(number, _)| unshared(*number).is_some());
-    let Some(mut holder) = Holder::new(tracee.pid, &tracee.leader, &tracee.foothold, locks) else {
+    locks.retain(|(number, _)| files.at(*number).and_then(named).is_some_and(is_meant));
+    Holder::new(tracee.pid, &tracee.leader, &tracee.foothold, locks)
+}
+
+fn take_named(tracee: &Tracee, files: &Files, is_meant: fn(&FileRef) -> bool) -> Result<(), RestoreError> {
+    let Some(mut holder) = holder_of_named(tracee, files, is_meant) else {
         return Ok(());
     };
     holder.take().during(tracee.pid, "taking locks of files")?;
-    let Some(path) = holder.missing().into_iter().find_map(unshared) else {
+    let Some(file) = holder.missing().into_iter().find_map(|number| named(files.at(number)?)) else {
         return Ok(());
     };
-    let why = "another process holds its lock on the destination";
-    let hint = "end that process, or choose another node";
-    Err(RestoreError::Obstacles(vec![obstacle(
-        tracee.pid, "file", path, why, hint,
-    )]))
+    let (why, hint) = match holder.failure {
+        Some(error) => (
+            format!("the destination cannot lock it: {error}"),
+            "see whether its mount there supports locks, or choose another node",
+        ),
+        None => (
+            "another process holds its lock on the destination".into(),
+            "end that process, or choose another node",
+        ),
+    };
+    let found = obstacle(tracee.pid, "file", file.as_path().display(), why, hint);
+    Err(RestoreError::Obstacles(vec![found]))
 }
 
 /// A parked process with the locks that it has, or is to get.
@@ -90,6 +128,8 @@ pub struct Holder<'a> {
     thread: &'a Stopped,
     foothold: &'a Foothold,
     locks: Locks,
+    /// Why the last attempt has not got a lock, unless only other processes were in the way.
+    pub failure: Option<Errno>,
 }
 
 #[derive(Clone, Copy)]
@@ -107,6 +147,7 @@ impl<'a> Holder<'a> {
             thread,
             foothold,
             locks,
+            failure: None,
         })
     }
 
@@ -137,21 +178,15 @@ impl<'a> Holder<'a> {
         self.set(|_| Mode::Unlocked).map(drop)
     }
 
-    /// Tries once to take the missing locks in their own modes. Those that another process prevents stay missing.
+    /// Tries once to take the missing locks in their own modes. Those that it does not get stay missing.
     pub fn take(&mut self) -> Result<(), ScriptError> {
         let results = self.set(|lock| if lock.write { Mode::Exclusive } else { Mode::Shared })?;
-        for (lock, result) in std::mem::take(&mut self.locks).into_iter().zip(results) {
-            match result {
-                EAGAIN | EACCES => self.locks.push(lock),
-                refused if refused < 0 => {
-                    // This may mean that there is no lock server. Not to run at all would be worse for the process.
-                    let error = Errno(-refused as i32);
-                    tracing::error!(pid = %self.pid, descriptor = lock.0, %error,
-                        "a lock of a file could not be taken again; the process runs on without it");
-                }
-                _ => {}
-            }
-        }
+        let mut errors = results
+            .iter()
+            .filter(|result| **result < 0 && ![EAGAIN, EACCES].contains(result));
+        self.failure = errors.next().map(|result| Errno(-*result as i32));
+        let mut results = results.into_iter();
+        self.locks.retain(|_| results.next().is_none_or(|result| result < 0));
         // A failed conversion of flock(2) drops the shared lock.
         self.share()
     }

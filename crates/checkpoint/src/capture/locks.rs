@@ -1,15 +1,15 @@
 //! Finds the file locks that a move would give to somebody else. [`dunlin_process::locks`] hands the others over.
 //!
-//! /proc/locks lists who waits for a lock of a local file system. It lists no waiter on NFS, so the system calls of the
+//! /proc/locks lists who waits for a lock of a local file system. It lists no waiter in a view, so the system calls of the
 //! nest's processes are read, too.
 
 use crate::capture::Source;
 use crate::capture::descriptors::Owner;
-use dunlin_process::descriptors::file::{Named, NamedKind};
 use dunlin_process::descriptors::glimpse::Glimpse;
 use dunlin_process::descriptors::{Description, DescriptionKind, Files, Look, Refusal};
-use dunlin_process::files::FileHandle;
 use dunlin_process::hint::Hint;
+use dunlin_process::locks::is_on_shared_files;
+use dunlin_process::obstacle::passing;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_process::waiting;
 use dunlin_proto::control::Obstacle;
@@ -81,6 +81,14 @@ fn check(
             return Ok(refused);
         }
     }
+    if is_on_shared_files(description) && locks.iter().any(|lock| lock.write) {
+        // Many programs hold such a lock only for a moment.
+        let refused = look.refuse(
+            "it has an exclusive lock on a shared file system, which another process could get in the move",
+            "keep the file in a volume (--volume), or try again when the program has released the lock",
+        )?;
+        return Ok(refused.map_err(|refusal| Box::new(passing(*refusal))));
+    }
     for lock in locks {
         let gap = gap(description, lock);
         if gap.is_none() && !lock.write {
@@ -104,21 +112,15 @@ fn check(
 
 /// Why the original and its copy cannot share this lock during the move, if they cannot.
 fn gap(description: &Description, lock: &Lock) -> Option<&'static str> {
-    let (is_shared, is_nfs) = match &description.kind {
-        DescriptionKind::Named(Named {
-            file,
-            kind: NamedKind::Regular | NamedKind::Directory,
-        }) => (
-            file.handle.is_some(),
-            file.handle.as_ref().is_some_and(FileHandle::is_nfs),
-        ),
-        kind => (matches!(kind, DescriptionKind::Served(_)), false),
-    };
-    if !is_shared {
+    if is_on_shared_files(description) {
+        // The lock is a shared one.
+        return None;
+    }
+    if !matches!(description.kind, DescriptionKind::Served(_)) {
         return Some("the file is not on a shared file system");
     }
-    // NFS makes a record lock of flock(2), and a shared record lock needs the right to read.
-    let is_record = lock.kind != LockKind::Flock || is_nfs;
+    // A shared record lock needs the right to read.
+    let is_record = lock.kind != LockKind::Flock;
     (is_record && description.flags & O_ACCMODE == O_WRONLY).then_some("the file is open for writing only")
 }
 

@@ -28,10 +28,10 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long one side holds on for the other, whose daemon may have to be restarted.
+/// How long the source holds on for the destination, whose daemon may have to be restarted.
 const PEER_PATIENCE: Duration = Duration::from_secs(120);
-/// How long the copies wait for a third process that has taken a lock in between.
-const THIRD_PATIENCE: Duration = Duration::from_secs(10);
+/// After this time, the log says that copies are waiting for a lock.
+const REPORT_AFTER: Duration = Duration::from_secs(10);
 /// How long copies that have all their locks wait for the word that the originals have none.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(10);
 /// How long the answer to one request may take.
@@ -224,7 +224,8 @@ fn locker(pid: Pid, host: i32, choose: impl FnOnce(&Abandoned) -> std::io::Resul
 }
 
 impl Takers {
-    /// The destination's part. Returns when only the copies have the locks, or at the deadlines.
+    /// The destination's part. Returns when the copies have their locks or are killed, however long that takes. A program
+    /// that ran without its lock could damage the file.
     fn take(&self, by: MoveId, mut copies: Vec<Holder<'_>>, mut release_patience: Duration) {
         let (sender, steps) = channel();
         lock(&self.committed).insert(by, sender);
@@ -232,8 +233,9 @@ impl Takers {
             return;
         }
         let began = Instant::now();
-        let (mut deadline, mut wait) = (began + PEER_PATIENCE, SHORTEST_PAUSE);
-        while !copies.is_empty() && Instant::now() < deadline || began.elapsed() < release_patience {
+        let mut wait = SHORTEST_PAUSE;
+        let mut is_reported = false;
+        while !copies.is_empty() || began.elapsed() < release_patience {
             match steps.recv_timeout(wait) {
                 Ok((LockStep::Kept, done)) => {
                     try_to_take(&mut copies);
@@ -249,7 +251,6 @@ impl Takers {
                     continue;
                 }
                 Ok((LockStep::Released, done)) => {
-                    deadline = deadline.min(Instant::now() + THIRD_PATIENCE);
                     release_patience = Duration::ZERO;
                     let _ = done.send(());
                 }
@@ -257,10 +258,12 @@ impl Takers {
             }
             try_to_take(&mut copies);
             wait = pause(began);
-        }
-        for holder in copies {
-            tracing::error!(pid = %holder.pid(), descriptors = ?holder.missing(),
-                "another process keeps a lock that a moved process had; it runs on with a shared lock at most");
+            if began.elapsed() > REPORT_AFTER && !std::mem::replace(&mut is_reported, true) {
+                for holder in &copies {
+                    tracing::error!(pid = %holder.pid(), descriptors = ?holder.missing(), error = ?holder.failure,
+                        "a moved process does not run until it has its lock again; hint: end the process that has it");
+                }
+            }
         }
     }
 
