@@ -238,6 +238,7 @@ impl Source {
             let owner = descriptors::Owner { pid, host, around };
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
+            obstacles.extend(dunlin_process::descriptors::without_counts(pid, &files));
             obstacles.extend(mapped_locks::look((pid, host), &listing, around)?);
             add_mapped(&owner, carried, &[], &mut files.nameless, met, &mut obstacles)?;
             obstacles.extend(relatives::beside_sandbox(around, pid, &dir, &files));

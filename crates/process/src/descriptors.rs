@@ -46,6 +46,7 @@ pub mod timer;
 pub mod unix;
 pub mod watches;
 
+pub use holders::{COUNTS_HINT, without_counts};
 pub use kinds::DescriptionKind;
 pub use recapture::{Recapture, Unlent};
 pub use table::{AsPlanned, Description, Descriptor, FileLock, Files, LockKind};

@@ -14,10 +14,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// A read of /proc/locks takes milliseconds. Most programs map no data but from these places.
-const USUAL: [&[u8]; 3] = [b"/usr/", b"/etc/", b"/dev/zero"];
-
-/// For the plan.
+/// For the plan, and for the freeze of a process that has closed a file or mapped another since.
 pub(super) fn look(
     (pid, host): (Pid, i32),
     listing: &[(Mapping, VmFlags)],
@@ -25,20 +22,9 @@ pub(super) fn look(
 ) -> io::Result<Option<Obstacle>> {
     let found = match holders::locked_mappings(host) {
         Some(locked) => find_native(host, &locked, listing, around)?,
-        None => search(host, data_mappings(listing), around)?,
+        None => search(host, files_of(listing, |_| true), around)?,
     };
     let found = found.or_else(|| find_in_views(host, listing, around));
-    Ok(found.map(|mapping| refused(pid, mapping)))
-}
-
-/// For the freeze of a process that has closed a file or mapped another since the plan.
-pub(super) fn look_again(
-    (pid, host): (Pid, i32),
-    listing: &[(Mapping, VmFlags)],
-    around: &Surroundings<'_>,
-) -> io::Result<Option<Obstacle>> {
-    let locked = holders::locked_mappings(host).unwrap_or_default();
-    let found = find_native(host, &locked, listing, around)?.or_else(|| find_in_views(host, listing, around));
     Ok(found.map(|mapping| refused(pid, mapping)))
 }
 
@@ -109,14 +95,6 @@ fn find_in_views<'a>(host: i32, listing: &'a [(Mapping, VmFlags)], around: &Surr
             }
         }
         !hidden.is_empty()
-    })
-}
-
-/// One mapping of each file that is neither code nor in a [usual](USUAL) place.
-fn data_mappings(listing: &[(Mapping, VmFlags)]) -> impl Iterator<Item = &Mapping> {
-    let code = BTreeSet::from_iter(listing.iter().filter(|it| it.0.execute).map(|it| it.0.inode));
-    files_of(listing, move |it| {
-        !code.contains(&it.inode) && !USUAL.iter().any(|top| it.name.starts_with(top))
     })
 }
 

@@ -89,7 +89,8 @@ impl Readers {
     /// Whether only dunlin can read the object. `kept` is a description of it that the daemon and init have.
     pub fn are_only_ours(&mut self, relays: &Relays, kept: BorrowedFd<'_>) -> bool {
         let (Some(references), Some(own)) = (holders::references(kept), Descriptor::own(kept)) else {
-            return self.are_gone(relays);
+            // A search would miss a descriptor in flight, whose receiver would get the same bytes as the proxy.
+            return false;
         };
         if references == 2 && holders::descriptions(kept, Access::Read).is_some_and(|all| all <= 1) {
             return true;

@@ -4,8 +4,8 @@
 //! with it a second copy of its content. Stopped threads are in no system call, so each of their references is a descriptor.
 
 use crate::descriptors::{DescriptionKind, Files};
-use crate::obstacle;
 use crate::surroundings::Surroundings;
+use crate::{locks, obstacle};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
@@ -17,6 +17,9 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::AsFd;
+
+/// What to do about a move that needs the counts.
+pub const COUNTS_HINT: &str = "use a kernel on which `dunlin doctor` finds the counts";
 
 /// A description of the stopped processes.
 struct Copied {
@@ -33,7 +36,11 @@ impl Surroundings<'_> {
         &self,
         stopped: impl Iterator<Item = (Pid, i32, &'a Files)>,
     ) -> io::Result<Option<Obstacle>> {
-        let (copied, mut ends) = list(stopped);
+        let stopped = Vec::from_iter(stopped);
+        if let found @ Some(_) = stopped.iter().find_map(|(pid, _, files)| without_counts(*pid, files)) {
+            return Ok(found);
+        }
+        let (copied, mut ends) = list(stopped.into_iter());
         let allowed = LazyCell::new(|| {
             let processes = self
                 .moving
@@ -49,9 +56,7 @@ impl Surroundings<'_> {
         } in copied.into_values()
         {
             let copy = take_descriptor(host, number)?;
-            let Some(references) = holders::references(copy.as_fd()) else {
-                break;
-            };
+            let references = holders::references(copy.as_fd()).ok_or(io::ErrorKind::Unsupported)?;
             let has_other_ends = |ends| holders::descriptions(copy.as_fd(), Access::Any) != Some(ends);
             if references == descriptors + 1 && !pipe.and_then(|it| ends.remove(&it)).is_some_and(has_other_ends) {
                 continue;
@@ -84,6 +89,31 @@ impl Surroundings<'_> {
         }
         Ok(None)
     }
+}
+
+/// The obstacle of a process whose move needs the kernel's counts, if this node cannot read them.
+pub fn without_counts(pid: Pid, files: &Files) -> Option<Obstacle> {
+    let error = holders::prepare().err()?;
+    let (number, what) = first_in_need(files)?;
+    let why = format!(
+        "this node cannot tell whether anybody else has it, without the kernel's counts of open files: {error}"
+    );
+    Some(obstacle::descriptor(pid, number, what, &why, COUNTS_HINT))
+}
+
+/// The first descriptor that an unseen holder would be parted from: it would keep a copy of the content, or lose the lock.
+fn first_in_need(files: &Files) -> Option<(i32, &'static str)> {
+    let copied = files.table.iter().find_map(|descriptor| {
+        let what = match &files.descriptions[descriptor.description as usize].kind {
+            DescriptionKind::Pipe(_) => "a pipe",
+            DescriptionKind::Fifo(end) if !end.is_rooted() => "a named pipe",
+            DescriptionKind::Event(_) => "an eventfd",
+            DescriptionKind::Timer(_) => "a timerfd",
+            _ => return None,
+        };
+        Some((descriptor.number, what))
+    });
+    copied.or_else(|| Some((locks::of(files).first()?.0, "a locked file")))
 }
 
 /// The descriptions by key, and the sum of the readers and writers of each pipe.

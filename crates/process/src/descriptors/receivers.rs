@@ -70,6 +70,9 @@ impl Surroundings<'_> {
         stopped: &[(Pid, i32, &'a Files)],
         mapped: impl Iterator<Item = &'a FileRef>,
     ) -> Option<HashMap<u64, Parted<'a>>> {
+        if holders::prepare().is_err() {
+            return Some(all_parted(stopped));
+        }
         let (mut parted, mut own) = (HashMap::new(), Vec::new());
         for &(pid, host, files) in stopped {
             for entry in holders::table(host).unwrap_or_default() {
@@ -103,6 +106,24 @@ impl Surroundings<'_> {
         });
         Some(parted)
     }
+}
+
+/// Without the kernel's counts, each description may have another holder.
+fn all_parted<'a>(stopped: &[(Pid, i32, &'a Files)]) -> HashMap<u64, Parted<'a>> {
+    let mut all = HashMap::new();
+    for &(pid, host, files) in stopped {
+        for descriptor in &files.table {
+            let description = &files.descriptions[descriptor.description as usize];
+            if is_parted(description) {
+                all.entry(description.key).or_insert(Parted {
+                    first: (pid, host, descriptor.number),
+                    kind: &description.kind,
+                    unexplained: 1,
+                });
+            }
+        }
+    }
+    all
 }
 
 fn explain(parted: &mut HashMap<u64, Parted<'_>>, descriptors: impl IntoIterator<Item = u64>) {

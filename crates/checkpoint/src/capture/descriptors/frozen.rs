@@ -79,7 +79,7 @@ impl Source {
                     .iter()
                     .any(|it| it.link.is_absolute() && is_gone(it) && is_mapped(it))
         {
-            obstacles.extend(mapped_locks::look_again((self.pid, self.host), &self.listing, around)?);
+            obstacles.extend(mapped_locks::look((self.pid, self.host), &self.listing, around)?);
         }
         let owner = descriptors::Owner {
             pid: self.pid,

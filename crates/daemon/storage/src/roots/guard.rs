@@ -3,13 +3,14 @@
 use super::Root;
 use dunlin_files::control::{Fulfilled, GuardedLock, MOST_OPENERS, Order};
 use dunlin_files::wire::RangeLock;
-use dunlin_process::descriptors::{DescriptionKind, Files, LockKind};
+use dunlin_process::descriptors::{COUNTS_HINT, DescriptionKind, Files, LockKind};
 use dunlin_process::files::FileRoot;
 use dunlin_process::hint::Hint;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::{locks, waiting};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::holders;
 use rustix::fs::OFlags;
 use std::collections::BTreeMap;
 use std::io;
@@ -33,6 +34,17 @@ impl Root {
                         None => self.view().is_none() && self.is_own(served.shared_at.or(self.node())),
                     }
                 {
+                    if holders::prepare().is_err() {
+                        let why =
+                            "its node cannot tell who else has it open, without the kernel's counts of open files";
+                        return Ok(Some(obstacle(
+                            *pid,
+                            "file",
+                            served.file.as_path().display(),
+                            why,
+                            COUNTS_HINT,
+                        )));
+                    }
                     let lock = RangeLock {
                         write: Some(true),
                         start: held.start,
