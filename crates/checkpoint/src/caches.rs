@@ -50,7 +50,7 @@ pub struct WriteBack {
 impl WriteBack {
     /// Writes back while the processes run.
     pub fn begin(root: BorrowedFd<'_>, all: &[Holding<'_>]) -> Result<WriteBack, Box<Obstacle>> {
-        let mut mounts = Mounts::of(root, all)?;
+        let mounts = Mounts::of(root, all)?;
         let written = if mounts.is_empty() { None } else { written_bytes(all) };
         mounts.before_freeze(root, all, whole::write_back)?;
         Ok(WriteBack { mounts, written })
@@ -125,7 +125,7 @@ impl Refresh {
             // The program may have removed the file by now. The freeze decides.
             let _ = refresh(file);
         }
-        let mut mounts = Mounts::of(root, all)?;
+        let mounts = Mounts::of(root, all)?;
         mounts.before_freeze(root, all, whole::forget_names)?;
         Ok(Refresh { mounts })
     }

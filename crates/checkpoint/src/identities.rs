@@ -17,6 +17,7 @@ pub(crate) use translation::{Arriving, Translation};
 use dunlin_process::files::{FileRef, NestFiles};
 use dunlin_process::image::ProcessImage;
 use dunlin_process::numbering::FileNumbering;
+use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::stat_shim::{SWITCHED_OFF, table};
 use dunlin_sys::vmcopy;
@@ -54,9 +55,11 @@ pub(crate) fn read(
     })
 }
 
-/// What a user should know before a move.
-pub(crate) fn note(numbering: &FileNumbering) -> Option<&'static str> {
-    numbering.calls.iter().any(|it| !it.1.missed.is_empty()).then_some(
-        "one of its stat(2) calls cannot be patched; that call will give other device numbers than before the move",
-    )
+/// The obstacle if the source has found a call that cannot be patched. It searches only the files that other nodes show under
+/// other numbers.
+pub(crate) fn unpatched(image: &ProcessImage, numbering: &FileNumbering) -> Option<Obstacle> {
+    let (start, _) = numbering.calls.iter().find(|(_, sites)| !sites.missed.is_empty())?;
+    let (code, _) = calls::code(&image.space).find(|(code, _)| code.start == *start)?;
+    let why = format!("a stat(2) call in {} cannot be patched", code.path.display());
+    Some(calls::unpatched(image.lineage.pid, &why))
 }

@@ -34,9 +34,9 @@ impl Mounts {
         self.0.is_empty()
     }
 
-    /// A mount on which the processes hold nothing is left out if it fails, so that a dead server stops no other move.
+    /// Fails for a mount on which the processes hold nothing too, because they may open its files by name.
     pub(super) fn before_freeze(
-        &mut self,
+        &self,
         root: BorrowedFd<'_>,
         all: &[Holding<'_>],
         work: Work,
@@ -50,22 +50,16 @@ impl Mounts {
             false => (mount, OTHER_PATIENCE),
         };
         let results = on_each(root, &self.0.iter().map(patience).collect::<Vec<_>>(), work);
-        for (mount, result) in std::mem::take(&mut self.0).into_iter().zip(results) {
-            match result {
-                Ok(()) => self.0.push(mount),
-                Err(error) if is_in_use(&mount) => return Err(failed(all, mount.points[0].display(), &error)),
-                Err(error) => {
-                    tracing::warn!(mount = %mount.points[0].display(), %error,
-                        "a move leaves out an NFS mount: files that the program opens there may be out of date");
-                }
-            }
-        }
-        Ok(())
+        self.check(all, results)
     }
 
     pub(super) fn in_freeze(&self, root: BorrowedFd<'_>, all: &[Holding<'_>], work: Work) -> Result<(), Box<Obstacle>> {
         let mounts: Vec<_> = self.0.iter().map(|mount| (mount, FREEZE_PATIENCE)).collect();
-        let mut results = self.0.iter().zip(on_each(root, &mounts, work));
+        self.check(all, on_each(root, &mounts, work))
+    }
+
+    fn check(&self, all: &[Holding<'_>], results: Vec<io::Result<()>>) -> Result<(), Box<Obstacle>> {
+        let mut results = self.0.iter().zip(results);
         results.try_for_each(|(mount, result)| result.map_err(|error| failed(all, mount.points[0].display(), &error)))
     }
 }
@@ -73,7 +67,7 @@ impl Mounts {
 fn failed(all: &[Holding<'_>], what: impl Display, error: &io::Error) -> Box<Obstacle> {
     let pid = all.first().map_or(Pid(0), |process| process.pid);
     let why = format!("this node's cache of it cannot be brought in line with the NFS server: {error}");
-    let hint = "see whether the server answers, and whether another program writes much to it";
+    let hint = "see whether the server answers, and whether another program writes much to it; unmount a dead one";
     let found = obstacle(pid, "file", what, why, hint);
     Box::new(match error.kind() {
         io::ErrorKind::TimedOut => passing(found),

@@ -40,7 +40,7 @@ impl Source {
         let labels = self.plan.labels.as_deref().unwrap_or_default();
         obstacles.extend(labels::changed(self.pid, what, labels, &there.labels));
         obstacles.extend(self.aim_vdso(there)?);
-        notes.extend(crate::identities::note(&self.plan.numbering));
+        obstacles.extend(crate::identities::unpatched(&self.plan.image, &self.plan.numbering));
         self.plan.origin.cpu = (there.hides || seen.features != there.features).then_some(seen);
         let is_unlike = self.plan.origin.vdso.is_some()
             || there.xsave != xsave::here()

@@ -3,7 +3,10 @@
 use super::subject::is_code;
 use dunlin_process::files::{FileRef, reopen};
 use dunlin_process::image::ProcessImage;
+use dunlin_process::obstacle::obstacle;
 use dunlin_process::space::{MappingKind, Space};
+use dunlin_proto::control::Obstacle;
+use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, maps};
 use dunlin_sys::rights::Rights;
@@ -71,6 +74,17 @@ pub(super) fn code(space: &Space) -> impl Iterator<Item = (Code<'_>, &FileRef)> 
             file,
         ))
     })
+}
+
+/// The obstacle of a process with a call that its shim would not get.
+pub(super) fn unpatched(pid: Pid, why: &str) -> Obstacle {
+    obstacle(
+        pid,
+        "file",
+        format_args!("process {pid}"),
+        format!("it would see other device numbers of its files, because {why}"),
+        "keep it on this node, or start it with --no-stat-shim if it does not compare those numbers",
+    )
 }
 
 /// The search in one process. It reads the files, because the memory may have patches already.

@@ -124,13 +124,16 @@ impl Translation {
             next.rules.drain(..next.rules.len() - MAX_RULES);
             installation.flaw = Some("it has too many files open".into());
         }
+        if let Some(why) = installation.flaw.as_deref().filter(|_| !next.rules.is_empty()) {
+            refuse(why, "close the database, or keep the program on this node")?;
+            return Err(RestoreError::Obstacles(vec![super::calls::unpatched(pid, why)]));
+        }
         let unfound = installation
             .table
             .is_none()
             .then_some("no stat(2) call is found in its code");
         if let Some(why) = installation.flaw.as_deref().or(unfound) {
             refuse(why, "close the database, or keep the program on this node")?;
-            tracing::warn!(%pid, "the process can see other numbers of its files, because {why}");
         }
         if let Some(at) = installation.table {
             let bytes = table::write(&next);
