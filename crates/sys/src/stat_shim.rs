@@ -11,7 +11,6 @@ pub mod table;
 pub mod tags;
 #[cfg(test)]
 mod tests;
-pub mod walkers;
 
 use crate::PAGE;
 use rustix::fs::Statx;

@@ -6,8 +6,6 @@ use crate::client::handles::Wanted;
 use dunlin_files::wire::{EntryName, FileAnswer, FileCall, NodeAttributes, ROOT};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
-use dunlin_sys::stall::unless_stalled;
-use dunlin_sys::stat_shim::walkers::stays_on_one_file_system;
 use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 use std::collections::{BTreeMap, HashSet};
@@ -76,35 +74,38 @@ impl View {
             );
             return Err(Errno::BUSY);
         }
-        self.check_boundary(caller, wanted.node)
+        match wanted.is_directory {
+            true => self.check_boundary(caller, wanted.node),
+            false => Ok(()),
+        }
     }
 
+    /// A directory at which another file system begins is listed only where it has a device number of its own. Any program may
+    /// rely on that number to stay on one file system.
     fn check_boundary(&self, caller: Caller, node: u64) -> Result<()> {
         let (known, thread) = (&self.boundaries.unmounted, caller.thread);
-        if !lock(&known.boundaries).contains(&node) {
+        // The daemon opens a directory that a moving process has open already.
+        if !lock(&known.boundaries).contains(&node) || self.boundaries.daemon.is_ours(caller.process()) {
             return Ok(());
         }
-        let Some(line) = line_of_walker(caller) else {
-            return Ok(());
-        };
         let FileAnswer::Bytes(path) = self.ask(FileCall::Locate(node))? else {
             return Err(Errno::IO);
         };
         let path = Path::new(OsStr::from_bytes(&path));
-        if is_operand(caller, &line, path) || has_own_device(caller, path) {
+        if has_own_device(caller, path) {
             return Ok(());
         }
         tracing::warn!(
             thread,
             ?path,
-            "a program that stays on one file system cannot see that another begins here"
+            "a program cannot list a file system that has no mount on this node; hint: mount it on its own node, or run the program there"
         );
         Err(Errno::XDEV)
     }
 
     /// The same for rmdir(2). rm(1) tries that on a directory that it cannot open, and Btrfs removes an empty subvolume.
     pub(in crate::client) fn check_removal(&self, caller: Caller, at: &EntryName) -> Result<()> {
-        if lock(&self.boundaries.unmounted.boundaries).is_empty() || line_of_walker(caller).is_none() {
+        if lock(&self.boundaries.unmounted.boundaries).is_empty() {
             return Ok(());
         }
         match self.ask(FileCall::Lookup(at.clone())).inspect(|it| self.undo(it)) {
@@ -117,21 +118,6 @@ impl View {
     fn is_alive(&self, handle: u64) -> bool {
         self.ask(FileCall::Lease(self.opening(handle), None)).is_ok()
     }
-}
-
-/// The command line of a caller that stays on one file system.
-fn line_of_walker(caller: Caller) -> Option<Vec<u8>> {
-    unless_stalled(caller.thread as i32, move || caller.dir().bytes("cmdline").ok())?
-        .filter(|it| stays_on_one_file_system(it))
-}
-
-/// Whether the caller was told to begin in a directory.
-fn is_operand(caller: Caller, line: &[u8], path: &Path) -> bool {
-    let cwd = caller.dir().link("cwd").unwrap_or_default();
-    cwd == path
-        || line
-            .split(|byte| matches!(byte, 0 | b'='))
-            .any(|word| cwd.join(OsStr::from_bytes(word)) == path)
 }
 
 fn has_own_device(caller: Caller, path: &Path) -> bool {
