@@ -48,7 +48,6 @@ pub mod parted_offset;
 pub mod peergroups;
 pub mod pidfd;
 pub mod pipe_size;
-pub mod placeholder;
 pub mod poll;
 pub mod probe;
 pub mod procfs;

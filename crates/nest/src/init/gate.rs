@@ -196,7 +196,7 @@ impl Gate {
         let path = shm::read_path(call.tid as i32, call.args[1]);
         let is_missing = |name| {
             let path = Path::new(shm::DIRECTORY).join(OsStr::from_bytes(name));
-            path.symlink_metadata().is_err() || dunlin_sys::placeholder::is_at(&path)
+            path.symlink_metadata().is_err()
         };
         shm::name_in(&path)
             .filter(|name| i64::from(call.nr) != nr::LINK || !shm::is_random(name))
