@@ -9,7 +9,6 @@ use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 
 const BEFORE: u64 = libc::FAN_OPEN_PERM | libc::FAN_ACCESS_PERM;
 const AFTER: u64 = libc::FAN_ACCESS | libc::FAN_MODIFY;
@@ -47,18 +46,10 @@ pub struct FileAccess {
 impl AccessWatch {
     /// A group that watches no file yet.
     pub fn new() -> io::Result<AccessWatch> {
-        AccessWatch::with(libc::FAN_CLASS_CONTENT | libc::FAN_UNLIMITED_MARKS)
-    }
-
-    fn with(class: u32) -> io::Result<AccessWatch> {
+        let class = libc::FAN_CLASS_CONTENT | libc::FAN_UNLIMITED_MARKS;
         // A full queue would let threads pass.
         let flags = class | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_UNLIMITED_QUEUE | libc::FAN_REPORT_TID;
-        let access = if class == libc::FAN_CLASS_NOTIF {
-            libc::O_RDWR
-        } else {
-            libc::O_RDONLY
-        };
-        let opened = (access | libc::O_CLOEXEC | libc::O_NONBLOCK) as u32;
+        let opened = (libc::O_RDONLY | libc::O_CLOEXEC | libc::O_NONBLOCK) as u32;
         // SAFETY: a call on plain integers.
         let fd = check(unsafe { libc::fanotify_init(flags, opened) }.into())?;
         // SAFETY: the kernel has just returned this descriptor.
@@ -168,30 +159,5 @@ fn change(is_watched: bool) -> u32 {
 impl AsFd for AccessWatch {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
-    }
-}
-
-/// Opens descriptions that cause no events in any group. The kernel makes those only for events.
-#[derive(Debug)]
-pub struct QuietOpener(AccessWatch);
-
-impl QuietOpener {
-    /// Takes one of the user's fanotify groups.
-    pub fn new() -> io::Result<QuietOpener> {
-        AccessWatch::with(libc::FAN_CLASS_NOTIF).map(QuietOpener)
-    }
-
-    /// Opens a file again, for reading and writing.
-    pub fn reopen(&mut self, file: &File) -> io::Result<File> {
-        let identity = |file: &File| file.metadata().map(|meta| (meta.dev(), meta.ino()));
-        let wanted = identity(file)?;
-        self.0.mark(libc::FAN_MARK_ADD, libc::FAN_OPEN, file)?;
-        let opened = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()));
-        self.0.mark(libc::FAN_MARK_REMOVE, libc::FAN_OPEN, file)?;
-        let files = std::iter::from_fn(|| self.0.take()).map(|access| access.file);
-        let quiet = files
-            .filter(|file| identity(file).is_ok_and(|found| found == wanted))
-            .last();
-        opened.and(quiet.ok_or_else(|| io::Error::other("fanotify has not opened the file")))
     }
 }

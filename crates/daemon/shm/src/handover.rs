@@ -87,12 +87,12 @@ pub fn give_all(sharing: &Arc<SharedMemory>, to: Slot, deadline: Option<Instant>
     result
 }
 
-/// The entries of /dev/shm that this node has, except placeholders and what other nodes have copied. A directory that
+/// The entries of /dev/shm that this node has, except what other nodes have copied. A directory that
 /// cannot be read counts too, without a memory.
 pub fn belongings(sharing: &SharedMemory) -> Vec<(Vec<u8>, Option<Memory>)> {
     let is_own = |entry: &StoreEntry| match &sharing.union {
         Some(union) => !union.is_copied(entry),
-        None => shm::is_name(&entry.name) && !sharing.shm.is_placeholder(&entry.name),
+        None => shm::is_name(&entry.name),
     };
     let each = |found| match found {
         Ok(entry) => is_own(&entry).then(|| (entry.name, Some(sharing.shm.memory(entry.inode)))),

@@ -4,7 +4,7 @@
 //! A node tells the manager each time that it is about to use a segment. So the manager never ends a segment because of
 //! answers that a move has overtaken.
 
-use super::nest_shm::{Name, describe, plain_facts};
+use super::nest_shm::{Name, describe};
 use super::records::Stage;
 use super::table::FOR_MOVE;
 use super::union::{NameLock, Silence, Subject};
@@ -13,7 +13,6 @@ use super::{ANSWER_WITHIN, SharedMemory, deaths};
 use dunlin_cluster::segment::Access;
 use dunlin_files::shm::store;
 use dunlin_files::shm::wire::{EntryFacts, Label};
-use dunlin_nest::shm;
 use dunlin_peers::failure::failure;
 use dunlin_peers::{Request, RequestHandlers, request};
 use dunlin_proto::control::FailureKind;
@@ -62,29 +61,20 @@ struct Shape {
 
 impl Shape {
     fn paths(&self) -> Vec<&[u8]> {
-        match &self.file {
-            Some((_, paths)) => paths.iter().map(Vec::as_slice).collect(),
-            None => self.name.iter().filter_map(Name::path).collect(),
-        }
+        let paths = self.file.iter().flat_map(|(_, paths)| paths);
+        paths.map(Vec::as_slice).collect()
     }
 
-    /// `None` unless it is a file in /dev/shm.
+    /// `None` unless it is a file of the shm service.
     fn facts(&self) -> Option<EntryFacts> {
-        match (&self.file, &self.name) {
-            (Some((facts, _)), _) => Some(facts.clone()),
-            (None, Some(Name::File { owner, mode, .. })) => Some(plain_facts(*owner, *mode, self.bytes, store::now())),
-            (None, _) => None,
-        }
+        self.file.as_ref().map(|(facts, _)| facts.clone())
     }
 
-    /// Whether a node without the shm service would show another file.
+    /// Whether a node without the shm service would show another file, or let its programs write past the segment.
     fn needs_service(&self) -> bool {
         self.file.as_ref().is_some_and(|(facts, paths)| {
             let has_acl = facts.access.extended.keys().any(|name| name.starts_with(b"system."));
-            has_acl
-                || facts.extent.length != self.bytes
-                || paths.len() > 1
-                || !paths.iter().all(|path| shm::is_name(path))
+            has_acl || facts.extent.length != self.bytes || !paths.is_empty()
         })
     }
 }
@@ -251,7 +241,7 @@ impl SharedMemory {
         let is_unused = |stub: &&OwnedFd| self.shm.memory_of(stub).is_ok_and(|memory| !self.has(memory));
         let made = match facts {
             Some(facts) => self.shm.make_served(&facts, shape.bytes, stub.filter(is_unused)),
-            None => self.names.memory_for(name.as_ref(), shape.bytes),
+            None => self.shm.make(name.as_ref(), shape.bytes),
         };
         let made = made.map_err(|error| not_made(name.as_ref(), &error));
         let begun = made.and_then(|opened| {
@@ -260,10 +250,7 @@ impl SharedMemory {
             }
             let memory = opened.memory;
             self.begin(segment, manager, opened, name, Stage::Joining)
-                .or_else(|error| {
-                    self.names.discard_placeholder(memory)?;
-                    self.shm.remove(memory).and(Err(error))
-                })
+                .or_else(|error| self.shm.remove(memory).and(Err(error)))
         });
         self.end_forwarding().and(begun)
     }
@@ -281,12 +268,7 @@ impl SharedMemory {
         if let Some(facts) = shape.facts().filter(|_| self.shm.is_served()) {
             store::set_label(&file, &Label::Segment(facts.extent))?;
         }
-        // A placeholder has its name.
-        let is_named = !self.shm.is_served() && rustix::fs::fstat(&file)?.st_nlink > 0;
-        for path in shape.paths().into_iter().filter(|_| !is_named) {
-            if !self.shm.is_served() {
-                self.names.free_name(path)?;
-            }
+        for path in shape.paths() {
             self.shm
                 .publish(path, &file)
                 .map_err(|error| not_made(shape.name.as_ref(), &error))?;

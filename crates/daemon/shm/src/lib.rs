@@ -7,7 +7,7 @@
 //!
 //! [`SharedMemory`] owns the segments. It uses [`Names`], which finds the memory of other nodes, and [`Programs`], which attaches
 //! processes. Neither uses `SharedMemory`. The calls of the shm service are [`served`] from the [`Union`] of all stores. A nest
-//! without that service has placeholders instead, whose calls wait at the [`gate`].
+//! without that service is *native*. It shares no file of /dev/shm that has a name, because it does not see write(2).
 //!
 //! Init has copies of all descriptors. If this daemon dies, programs wait at the next page that is elsewhere, and the
 //! next daemon goes on.
@@ -15,7 +15,6 @@
 mod deaths;
 mod departure;
 mod forecast;
-mod gate;
 mod handover;
 mod joining;
 mod lifecycle;
@@ -53,7 +52,6 @@ use dunlin_tasks::Tasks;
 use dunlin_tasks::home::introductions::Introductions;
 use dunlin_tasks::processes::Attached;
 use dunlin_transport::Channel;
-use gate::Gate;
 use names::Names;
 use nest_shm::NestShm;
 use programs::Programs;
@@ -86,7 +84,6 @@ pub struct SharedMemory {
     shm: Arc<NestShm>,
     table: Arc<Table>,
     programs: Arc<Programs>,
-    gate: Arc<Gate>,
     names: Arc<Names>,
     /// `None` in a nest without the shm service.
     union: Option<Arc<Union>>,
@@ -172,8 +169,7 @@ impl SharedMemory {
             Arc::<Table>::default(),
         );
         let programs = Arc::new(Programs::new(tasks, engine.clone(), shm.clone(), table.clone(), alarm));
-        let gate = Arc::new(Gate::restore(&nest, programs.clone(), !shm.is_served())?);
-        let names = Arc::new(Names::restore(tasks, shm.clone(), table.clone(), gate.clone())?);
+        let names = Arc::new(Names::new(peers.clone(), table.clone()));
         let union = || Union::new(peers.clone(), shm.clone(), names.clone(), table.clone(), engine.clone());
         Ok(Arc::new(SharedMemory {
             union: shm.is_served().then(union).map(Arc::new),
@@ -186,7 +182,6 @@ impl SharedMemory {
             shm,
             table,
             programs,
-            gate,
             adopting: Turns::new(),
             upkeep: Trigger::default(),
             tickets: Default::default(),
@@ -199,8 +194,6 @@ impl SharedMemory {
         self.serve_upkeep(handlers);
         handover::serve(self, handlers);
         handlers.add(self, |sharing, _, wanted| Ok(sharing.offer(&wanted)));
-        self.names.serve_listings(handlers);
-        self.names.serve_changes(handlers);
         self.programs.serve_mutexes(handlers);
         if let Some(union) = &self.union {
             union.serve_peers(handlers);
@@ -215,8 +208,7 @@ impl SharedMemory {
             .repeat(Timer::new("segment heirs"), self, |it| deaths::follow(it))?;
         let upkeep = Timer::new("segment upkeep").woken_by(&self.upkeep);
         self.table.repeat(upkeep, self, SharedMemory::tidy)?;
-        self.union.iter().try_for_each(Union::follow)?;
-        self.names.follow()
+        self.union.iter().try_for_each(Union::follow)
     }
 
     /// The segment that memory of this node is: its id, the node that manages it, and its length in bytes.

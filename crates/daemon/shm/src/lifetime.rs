@@ -41,12 +41,6 @@ impl SharedMemory {
             }
         }
         self.programs.restore()?;
-        let weak = Arc::downgrade(self);
-        self.gate.start(move |waiter| {
-            if let Some(sharing) = weak.upgrade() {
-                sharing.serve_waiter(waiter);
-            }
-        })?;
         if self.shm.is_served() {
             super::served::listen(self, state_dir)?;
         }
@@ -73,7 +67,7 @@ impl SharedMemory {
     pub fn share(&self, candidate: &Candidate) -> Result<SegmentId, CaptureError> {
         let (memory, (host, place)) = (candidate.memory, candidate.mapped);
         let open = || match &candidate.name {
-            Some(name) => self.gate.watch(self.shm.open(memory, name)?),
+            Some(name) => self.shm.open(memory, name),
             None => Ok(Opened {
                 memory,
                 file: self.shm.open_mapped(host, &place)?,
@@ -239,7 +233,6 @@ impl SharedMemory {
         journal: Journal,
         attachment: Option<Attachment>,
     ) -> io::Result<()> {
-        self.names.release_placeholder(record.memory, memory.file())?;
         self.engine.add(record.segment, memory, journal)?;
         if record.stage == Stage::Adopting {
             self.engine.with_manager(record.segment, Manager::pause);
@@ -270,7 +263,7 @@ impl SharedMemory {
     }
 
     /// Stops to serve a segment in the stage `Ending`. If all its pages are here, it is ordinary memory from now on.
-    /// Otherwise nobody here uses it, and it loses its name or becomes a placeholder.
+    /// Otherwise nobody here uses it, and it loses its name.
     /// After an error, this must be called again.
     pub(super) fn end(&self, segment: SegmentId) -> io::Result<()> {
         let turn = self.table.get(segment).map(|it| self.adopting.take(it.memory));
@@ -297,8 +290,8 @@ impl SharedMemory {
         match is_whole {
             true if self.shm.serves(record.memory) => store::make_private(&self.file_of(segment)?)?,
             false if self.shm.serves(record.memory) => self.shm.drop_replica(&self.file_of(segment)?)?,
-            true => self.gate.unwatch(&self.file_of(segment)?),
-            false => self.names.leave_placeholder(record.memory, self.file_of(segment)?)?,
+            true => {}
+            false => self.shm.remove(record.memory)?,
         }
         tracing::debug!(%segment, "a segment has ended");
         self.engine.remove(segment);

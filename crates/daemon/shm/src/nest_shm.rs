@@ -7,10 +7,8 @@ mod mounting;
 mod service;
 
 use dunlin_files::shm::store::{self, Store, StoreEntry};
-use dunlin_files::shm::wire::{EntryAccess, EntryFacts, FileExtent};
-use dunlin_files::wire::FileTime;
 use dunlin_nest::{Nest, shm};
-use dunlin_process::files::{FileId, NestFiles, proc_fd};
+use dunlin_process::files::{FileId, proc_fd};
 use dunlin_process::memory::shared::Memory;
 use dunlin_sys::ipc::{ObjectKind, listing::ListedObject};
 use dunlin_sys::mutex::lock;
@@ -19,7 +17,7 @@ use dunlin_sys::procfs::{ProcDir, status::Ids};
 use dunlin_sys::rights::Rights;
 use dunlin_sys::sysv::{self, Attachment};
 use mounting::Service;
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, linkat, openat};
+use rustix::fs::{AtFlags, FileType, linkat};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,31 +98,6 @@ pub(super) fn below(path: &[u8]) -> Option<&[u8]> {
     path.strip_prefix(shm::DIRECTORY.as_bytes())
 }
 
-/// The facts of a native node's file.
-pub(super) fn plain_facts(owner: (u32, u32), mode: u32, length: u64, modified: FileTime) -> EntryFacts {
-    let (mode, extended) = (FileType::RegularFile.as_raw_mode() | mode & 0o777, BTreeMap::new());
-    EntryFacts {
-        access: EntryAccess { mode, owner, extended },
-        links: 1,
-        extent: FileExtent {
-            length,
-            modified,
-            ..FileExtent::default()
-        },
-        target: Vec::new(),
-        identity: Vec::new(),
-    }
-}
-
-fn rights_of((user, group): (u32, u32)) -> Rights {
-    Rights {
-        user,
-        group,
-        groups: Vec::new(),
-        capabilities: 0,
-    }
-}
-
 /// Memory that this daemon has open for reading and writing.
 pub(super) struct Opened {
     pub(super) memory: Memory,
@@ -190,17 +163,6 @@ impl NestShm {
         proc_fd(&self.store.0).join(OsStr::from_bytes(name))
     }
 
-    /// Whether the file with this name is a placeholder.
-    pub(super) fn is_placeholder(&self, name: &[u8]) -> bool {
-        shm::is_name(name) && dunlin_sys::placeholder::is_at(&self.path(name))
-    }
-
-    /// Renames a file with the rights of its owner.
-    pub(super) fn rename(&self, from: &[u8], to: &[u8], owner: (u32, u32)) -> io::Result<()> {
-        let rename = || rustix::fs::renameat(&self.store.0, from, &self.store.0, to);
-        Ok(rights_of(owner).lend(rename)??)
-    }
-
     /// The regular file with this name in /dev/shm.
     pub(super) fn file(&self, name: &[u8]) -> Option<(Memory, Name)> {
         let name = Some(name).filter(|name| self.is_served() || shm::is_name(name))?;
@@ -219,10 +181,9 @@ impl NestShm {
         is_regular.then_some((self.memory(stat.st_ino), name))
     }
 
-    /// All memory with a name, except placeholders.
+    /// All memory with a name.
     pub(super) fn all(&self) -> io::Result<Vec<(Memory, Name)>> {
-        let entries = self.entries().filter(|entry| !self.is_placeholder(&entry.name));
-        let files = entries.filter_map(|entry| self.file(&entry.name));
+        let files = self.entries().filter_map(|entry| self.file(&entry.name));
         let objects = in_ipc(self.ipc.as_fd(), || ListedObject::all(ObjectKind::Memory, None))?;
         let objects = objects.iter().map(|object| Memory::SystemV(object.id));
         Ok(files
@@ -301,21 +262,14 @@ impl NestShm {
         })
     }
 
-    /// Makes the memory of a replica. A file gets its name later, by [`NestShm::publish`].
+    /// Makes the memory of a replica that is no file of the shm service.
     pub(super) fn make(&self, name: Option<&Name>, bytes: u64) -> io::Result<Opened> {
         let (memory, file) = match name {
             None => {
                 let file = dunlin_sys::shared::make(bytes)?;
                 (Memory::Anonymous(file.metadata()?.ino()), file)
             }
-            Some(Name::File { owner, mode, .. }) => {
-                let how = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-                let file = File::from(openat(&self.store.0, ".", how, Mode::empty())?);
-                file.set_len(bytes)?;
-                std::os::unix::fs::fchown(&file, Some(owner.0), Some(owner.1))?;
-                rustix::fs::fchmod(&file, Mode::from_raw_mode(mode & 0o777))?;
-                (Memory::of_file(&file.metadata()?), file)
-            }
+            Some(Name::File { .. }) => return Err(io::ErrorKind::Unsupported.into()),
             Some(name @ Name::SystemV(segment)) => {
                 sysv::make(self.ipc.as_fd(), segment)?;
                 let opened = self.open(Memory::SystemV(segment.id), name);
@@ -353,13 +307,10 @@ impl NestShm {
 
     /// Removes the name of memory on this node, if it has one. Its processes keep the memory.
     pub(super) fn remove(&self, memory: Memory) -> io::Result<()> {
-        match (self.name_of(memory), memory) {
-            (Some(Name::SystemV(segment)), _) => sysv::remove(self.ipc.as_fd(), segment.id),
-            (Some(Name::File { name, .. }), _) if self.is_served() => self.unlink(&name),
-            (Some(Name::File { name, owner, .. }), Memory::File(FileId(device, inode))) => {
-                NestFiles::new(self.nest.root(), &[]).remove(&path_of(&name), (device, inode), &rights_of(owner))
-            }
-            _ => Ok(()),
+        match self.name_of(memory) {
+            Some(Name::SystemV(segment)) => sysv::remove(self.ipc.as_fd(), segment.id),
+            Some(Name::File { name, .. }) => self.unlink(&name),
+            None => Ok(()),
         }
     }
 

@@ -10,7 +10,6 @@ use super::nest_shm::{NestShm, describe};
 use super::table::Table;
 use dunlin_nest::tasks::descendants_of;
 use dunlin_pager::segments::{Segments, Window};
-use dunlin_peers::events::{Program, What};
 use dunlin_process::files::FileId;
 use dunlin_process::memory::marks::Marker;
 use dunlin_process::memory::shared::{self, Memory, Place};
@@ -244,32 +243,6 @@ impl Programs {
         let mut traced = self.all();
         traced.retain(|(_, host)| is_traced(host));
         self.may_map(traced.clone(), |place| place.memory == memory && place.is_shared) || is_open_in(&traced, memory)
-    }
-
-    /// Records that a task has read or written a segment past the gate, once for each segment.
-    pub fn report_access(&self, host: i32, memory: Memory) {
-        let Some(record) = self.table.of_memory(memory) else {
-            return;
-        };
-        if self
-            .table
-            .with(record.segment, |row| std::mem::replace(&mut row.is_reported, true))
-            != Some(false)
-        {
-            return;
-        }
-        let program = || {
-            let dir = ProcDir::process(ProcDir::process(host).status().ok()?.tgid);
-            let status = dir.status().ok()?;
-            Some(Program {
-                pid: Pid(*status.ns_pids.get(1)?),
-                uid: status.uids[0],
-                name: dir.text("comm").unwrap_or_default().trim_end().to_owned(),
-            })
-        };
-        self.tasks
-            .events
-            .record(&What::Incoherent(program(), describe(record.name.as_ref())));
     }
 }
 

@@ -56,12 +56,3 @@ impl Record for SpaceRecord {
     const KIND: &'static str = "segment-space";
     const VERSION: u16 = 2;
 }
-
-/// The gate of this node. Its descriptor is the fanotify group.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct GateRecord {}
-
-impl Record for GateRecord {
-    const KIND: &'static str = "shm-gate";
-    const VERSION: u16 = 1;
-}

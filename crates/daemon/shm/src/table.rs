@@ -32,8 +32,6 @@ pub(super) struct Row {
     pub(super) is_closing: bool,
     /// The other nodes use it without this one, because they have called this one dead.
     pub(super) is_isolated: bool,
-    /// An event has told of a call through a descriptor.
-    pub(super) is_reported: bool,
     /// Each read or write of the shm service has a reference.
     pub(super) calls: Arc<()>,
 }
@@ -66,7 +64,6 @@ impl Table {
             reboots_until: now,
             is_closing: false,
             is_isolated: false,
-            is_reported: false,
             calls: Arc::default(),
         };
         self.0.lock().insert(row.record.segment, row);

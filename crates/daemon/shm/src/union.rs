@@ -24,7 +24,7 @@ use dunlin_peers::{PeerError, Peers, Request, RequestHandlers};
 use dunlin_proto::ids::Slot;
 use dunlin_tasks::calls::search::Rounds;
 use rustix::io::{Errno, Result};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -269,10 +269,9 @@ impl Union {
         Ok(all)
     }
 
-    /// The names in a directory of all nodes, each with its type.
+    /// The names in a directory of all nodes with the service, each with its type.
     pub fn list(&self, path: &[u8]) -> Result<BTreeMap<Vec<u8>, u32>> {
         let (mut all, mut after) = (self.entries(path, false)?, Some(Vec::new()));
-        let mut natives = BTreeSet::new();
         let deadline = Instant::now() + LIST_WITHIN;
         while let Some(from) = after.take() {
             if Instant::now() > deadline {
@@ -285,7 +284,6 @@ impl Union {
                 },
                 Silence::Endured,
             )?;
-            natives.extend(round.natives);
             for (_, page) in round.replies {
                 let page = page.map_err(received)?;
                 let last = page.keys().next_back().filter(|_| page.len() >= findings::PAGE_ENTRIES);
@@ -293,12 +291,6 @@ impl Union {
                 all.extend(page.into_iter().filter(|(name, _)| shm::is_name(name)));
             }
         }
-        all.extend(
-            self.names
-                .listed_by(&natives)
-                .filter(|_| path.is_empty())
-                .map(|(name, it)| (name, it.access.mode)),
-        );
         Ok(all)
     }
 }

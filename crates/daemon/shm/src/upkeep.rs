@@ -139,7 +139,7 @@ impl SharedMemory {
         if stage == Stage::Adopting && self.programs.have_mapped(memory) {
             return SegmentUsers::Mappings;
         }
-        match self.gate.is_wanted(memory) || self.is_open(state.id) || self.programs.have_file(memory) {
+        match self.is_open(state.id) || self.programs.have_file(memory) {
             true => SegmentUsers::Descriptors,
             false => SegmentUsers::Nobody,
         }

@@ -10,7 +10,6 @@
 
 use crate::files::identity::NFS;
 use crate::files::{NestFiles, Renaming, is_on_nfs, proc_fd, relative};
-use dunlin_sys::placeholder;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, linkat, openat2, renameat_with, unlinkat};
 use rustix::io::Errno;
@@ -130,11 +129,9 @@ impl NestFiles<'_> {
         self.identity(Path::new(OsStr::from_bytes(path))).is_some()
     }
 
-    /// Whether anything exists under this path, apart from a placeholder of this owner.
-    pub(crate) fn is_taken(&self, path: &[u8], owner: u32) -> bool {
-        let is_owned = |file: &OwnedFd| rustix::fs::fstat(file).is_ok_and(|stat| stat.st_uid == owner);
-        self.locate(path)
-            .is_some_and(|file| !(placeholder::is(&file) && is_owned(&file)))
+    /// Whether anything exists under this path. A symbolic link is not followed.
+    pub(crate) fn is_taken(&self, path: &[u8]) -> bool {
+        self.locate(path).is_some()
     }
 
     /// A descriptor with O_PATH of what has this path.
@@ -144,30 +141,18 @@ impl NestFiles<'_> {
         openat2(self.root, relative(path), how, Mode::empty(), resolve).ok()
     }
 
-    /// Gives a hidden file its own name. A placeholder of that name gives way.
+    /// Gives a hidden file its own name.
     pub fn carry_out(&self, renaming: &Renaming) -> io::Result<()> {
         let rights = &renaming.rights;
         let ((old, from), (new, to)) = (
             self.place_for(&renaming.from, rights)?,
             self.place_for(&renaming.to, rights)?,
         );
-        let rename = |replaces| {
-            rights.lend(|| match replaces {
-                true => renameat_with(&old, from, &new, to, RenameFlags::empty()),
-                false => rename_to_free(&old, from, &new, to),
-            })
+        let rename = || match renaming.replaces {
+            true => renameat_with(&old, from, &new, to, RenameFlags::empty()),
+            false => rename_to_free(&old, from, &new, to),
         };
-        match rename(renaming.replaces)? {
-            Err(Errno::EXIST) => match self.locate(&renaming.to).filter(placeholder::is) {
-                Some(file) => {
-                    placeholder::set(&file, placeholder::State::Void)?;
-                    Ok(rename(true)??)
-                }
-                // The placeholder may just have been removed.
-                None => Ok(rename(renaming.replaces)??),
-            },
-            renamed => Ok(renamed?),
-        }
+        Ok(rights.lend(rename)??)
     }
 
     /// Removes a hidden file that has not got its own name.

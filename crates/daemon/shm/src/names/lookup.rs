@@ -44,7 +44,7 @@ pub enum FoundMemory {
     Unknown,
     /// The memory is being created, or cannot be shared at the moment.
     Busy,
-    /// It exists, and the process may not both read and write it.
+    /// It exists, and the process may not both read and write it, or one of the two nests is native.
     Denied,
     /// It is this segment, with this manager.
     Segment(SegmentId, Slot),
@@ -66,7 +66,7 @@ impl Names {
         join: impl Fn(SegmentId, Slot) -> io::Result<()>,
     ) -> Result<Option<SegmentId>, Errno> {
         let name = match &wanted.key {
-            MemoryKey::File(name) => Some(name).inspect(|name| self.pass_on_changes(Some(name.as_slice()))),
+            MemoryKey::File(name) => Some(name),
             MemoryKey::SystemV(_) => None,
         };
         let rules = wanted.rights.as_ref().map_or(Rules::NEW_MEMORY, |_| Rules::MEMORY);
@@ -91,11 +91,7 @@ impl Names {
                 Some(FoundMemory::Unknown) | None => (node, Answer::Silent),
                 Some(FoundMemory::Busy | FoundMemory::Denied | FoundMemory::Segment(..)) => (node, Answer::Busy),
             };
-            // A silent node may be the one that has the original.
-            let is_silent = replies.iter().any(|(_, found)| found.is_none());
-            let is_in_doubt = || is_silent && name.is_some_and(|name| self.shm.is_placeholder(name));
             match rounds.decide(&replies.iter().map(answer).collect::<Vec<_>>()) {
-                Some(Verdict::Absent | Verdict::Create) if is_in_doubt() => return Err(Errno::ACCESS),
                 Some(Verdict::Absent | Verdict::Create) => return Ok(None),
                 Some(Verdict::TimedOut) => return Err(Errno::BUSY),
                 None => {}

@@ -173,19 +173,14 @@ impl Programs {
     }
 
     /// Checks that memory can become a segment for a program of another node that opens it. Most programs never close the
-    /// descriptor of shm_open(3). So a descriptor is in the way only if its process has not mapped the memory, and only
-    /// without the shm service.
+    /// descriptor of shm_open(3). So a descriptor is not in the way.
     pub fn may_offer(&self, opened: &Opened, name: &Name) -> Result<(), String> {
         let (memory, file) = (opened.memory, &opened.file);
         let (all, unread) = self.holdings();
         if let Some(unread) = unread {
             return Err(unread.to_string());
         }
-        let find = |one: &Holdings| match one.maps(memory) {
-            true => one.mapping(memory, Some(name)),
-            false if self.shm.serves(memory) => None,
-            false => one.descriptor(memory),
-        };
+        let find = |one: &Holdings| one.mapping(memory, Some(name));
         let why = all.iter().find_map(find).map(|found| summary(&[found]));
         why.or_else(|| unfit(file, Some(name)).filter(|_| !self.shm.serves(memory)))
             .or_else(|| unknown_library(&all, memory))
@@ -211,15 +206,17 @@ impl Programs {
     }
 }
 
-/// Why another node cannot have a replica of a file.
+/// Why another node cannot have a replica of a file that the shm service does not serve.
 fn unfit(file: &File, name: Option<&Name>) -> Option<String> {
     let meta = file.metadata().ok()?;
-    let why = if meta.len() == 0 {
+    let why = if matches!(name, Some(Name::File { .. })) {
+        "its node has a native nest (Linux before 6.9, or native_shm), where write(2) would miss the pages on other nodes"
+    } else if meta.len() == 0 {
         "it has no size yet"
     } else if fcntl_get_seals(file).is_ok_and(|seals| seals.intersects(SealFlags::WRITE | SealFlags::FUTURE_WRITE)) {
         "it is sealed against writing, so its pages cannot be taken out"
     } else if meta.nlink() > u64::from(name.is_some()) {
-        "it has several names, or lies in a directory below /dev/shm"
+        "it lies in a directory below /dev/shm"
     } else {
         fgetxattr(file, "system.posix_acl_access", &mut [0u8; 0][..]).ok()?;
         "it has an access control list"

@@ -6,7 +6,6 @@ use crate::union::copies::CopyShm;
 use crate::union::{NameLock, Silence, Subject, Survey};
 use dunlin_files::shm::store;
 use dunlin_files::shm::wire::{EntryEdit, ShmAnswer, StoreName};
-use dunlin_nest::shm;
 use rustix::fs::{FileType, RenameFlags};
 use rustix::io::{Errno, Result};
 use std::os::fd::OwnedFd;
@@ -14,21 +13,16 @@ use std::os::fd::OwnedFd;
 impl<'a> Served<'a> {
     pub(super) fn look_up(&self, path: Vec<u8>) -> Result<ShmAnswer> {
         let survey = self.union.find(&path)?;
-        let listed = || {
-            let natives = survey.natives.iter().copied().collect();
-            self.sharing
-                .names
-                .listed_by(&natives)
-                .find(|(name, _)| *name == path)
-                .map(|(_, facts)| facts)
-        };
-        match survey.facts().cloned().or_else(listed) {
+        match survey.facts().cloned() {
             _ if self.sharing.shm.store.open(&path).is_ok() => {}
             _ if survey.is_absent() => return Err(Errno::NOENT),
             Some(facts) if facts.kind() == FileType::RegularFile => return Ok(ShmAnswer::Elsewhere(path, facts)),
             Some(_) => self.union.fetch(&path)?,
-            // A native node tells of a new file only by sharing it.
-            None => self.join(path, None)?,
+            None => {
+                tracing::warn!(path = %path.escape_ascii(),
+                    "a program cannot use a file in /dev/shm of a native nest; hint: run its users on one node");
+                return Err(Errno::BUSY);
+            }
         }
         Ok(ShmAnswer::Again)
     }
@@ -69,10 +63,8 @@ impl<'a> Served<'a> {
             () if source.is_absent() => return Err(Errno::NOENT),
             () if how.contains(RenameFlags::NOREPLACE) && !target.is_absent() => return Err(Errno::EXIST),
             () if inodes(&source).iter().any(|it| inodes(&target).contains(it)) => return Ok(()),
-            () if source.is_native && (exchanges || target.is_native || !shm::is_name(&new)) => {
-                return Err(Errno::XDEV);
-            }
-            () if exchanges && (target.is_native || !source.holders.keys().eq(target.holders.keys())) => {
+            () if source.is_native || target.is_native => return Err(Errno::BUSY),
+            () if exchanges && !source.holders.keys().eq(target.holders.keys()) => {
                 return Err(Errno::INVAL);
             }
             () if exchanges => {}
@@ -141,22 +133,11 @@ impl<'a> Served<'a> {
     }
 
     fn change_name(&self, path: Vec<u8>, survey: &Survey, change: &ShmChange) -> Result<()> {
-        let to = match change {
-            ShmChange::Rename(to, _) => Some(&to[..]),
-            _ => None,
-        };
-        // Upkeep removes the name of a segment that a native node has not listed yet.
-        let is_told = survey.is_native && self.sharing.names.change_listed(&survey.natives, &path, to);
-        if survey.is_native && !is_told && (to.is_some() || survey.holders.is_empty()) {
+        if survey.is_native && survey.holders.is_empty() {
             return Err(Errno::BUSY);
         }
-        match self
-            .union
+        self.union
             .change(&Subject::Path(path), &survey.holders, change, &self.rights()?)
-        {
-            Err(Errno::NOENT) if is_told => Ok(()),
-            changed => changed,
-        }
     }
 }
 

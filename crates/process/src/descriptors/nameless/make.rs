@@ -225,7 +225,7 @@ fn make_in_shm(
     nest: &NestFiles<'_>,
     tag: &str,
 ) -> io::Result<(File, Vec<u8>)> {
-    if nest.is_taken(path, file.owner.0) {
+    if nest.is_taken(path) {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
     if !could_have_made(rights, file) {

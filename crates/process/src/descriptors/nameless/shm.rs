@@ -20,7 +20,7 @@ impl NamelessFile {
 
     /// The obstacle that the node already has a file of this name.
     pub fn taken(&self, pid: Pid, nest: &NestFiles<'_>) -> Option<Obstacle> {
-        let is_taken = matches!(&self.origin, Origin::Shm(path) if nest.is_taken(path, self.owner.0));
+        let is_taken = matches!(&self.origin, Origin::Shm(path) if nest.is_taken(path));
         is_taken.then(|| *refusal(pid, self, &io::ErrorKind::AlreadyExists.into()))
     }
 }
