@@ -9,15 +9,8 @@ use dunlin_lab::harness::{request, spec};
 use dunlin_lab::{Lab, Options};
 use dunlin_proto::control::{MoveRequest, RunSpec, WaitFor};
 use dunlin_proto::ids::Pid;
-use std::process::Command;
 
 const VOLUME: &str = "/srv/data";
-
-/// Runs a command to prepare a database.
-fn prepare(command: &mut Command) {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {output:?}");
-}
 
 /// Runs a client on the outside host, and returns its output.
 fn client(lab: &Lab, argv: &[&str]) -> String {
@@ -219,15 +212,15 @@ fn postgresql_is_drained_with_a_busy_client_on_loopback() {
 
 #[test]
 fn mariadb_moves_under_load() {
-    let (lab, workshop) = (Lab::up("mariadb", &Options::default()), Workshop::new("mariadb"));
-    let data = workshop.subdir("data");
-    prepare(Command::new("chown").arg("mysql").arg(&data));
-    let data = data.to_str().unwrap();
-    prepare(Command::new("mariadb-install-db").args([
-        "--user=mysql",
-        "--auth-root-authentication-method=normal",
-        &format!("--datadir={data}"),
-    ]));
+    let lab = Lab::up("mariadb", &Options::default());
+    // Its locks would keep it from moving on a shared file system.
+    let data = "/var/tmp/mariadb";
+    let install = format!(
+        "install -d -o mysql {data}; \
+         mariadb-install-db --user=mysql --auth-root-authentication-method=normal --datadir={data} >/dev/null; echo made"
+    );
+    let made = lab.node("n1").run(&["sh", "-ec", &install]).wait();
+    assert_eq!(made.stdout, "made\n", "{}", made.stderr);
     let socket = format!("{data}/socket");
     let server = lab.node("n1").run_detached(&[
         "/usr/sbin/mariadbd",
@@ -264,8 +257,7 @@ fn mariadb_moves_under_load() {
         client(&lab, &argv.into_iter().chain(load).collect::<Vec<_>>())
     });
     assert!(said.contains("Benchmark"), "{said}");
-    let node = lab.process(server).unwrap().node;
-    assert_eq!(ask(&node, "select 2").stdout.trim(), "2");
+    assert_eq!(ask("n1", "select 2").stdout.trim(), "2");
     lab.kill(server, 15);
     lab.until("mariadb has ended", |rows| rows.is_empty());
 }

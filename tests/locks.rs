@@ -29,7 +29,7 @@ pub fn teach(agent: &mut Agent) {
     }
 }
 
-/// A program on n1 that holds an exclusive lock of each kind, and another program on a node.
+/// A program on n1 that holds a shared lock of each kind on a shared file system, and another program on a node.
 fn holder_and_other(lab: &Lab, workshop: &Workshop, node: &str) -> (Agent, Agent) {
     // A short file could stay open on n1, and its lock would not be handed over.
     for name in KINDS.into_iter().chain(["log"]) {
@@ -41,7 +41,7 @@ fn holder_and_other(lab: &Lab, workshop: &Workshop, node: &str) -> (Agent, Agent
     teach(&mut holder);
     teach(&mut other);
     for kind in KINDS {
-        assert_eq!(holder.ask(&format!("lock('{kind}', 'EX')")), "None");
+        assert_eq!(holder.ask(&format!("lock('{kind}', 'SH')")), "None");
     }
     (holder, other)
 }
@@ -67,6 +67,13 @@ pub fn still_holds(holder: &mut Agent, other: &mut Agent, when: &str) {
     }
 }
 
+/// Checks that the holder runs, and that no waiting writer has got a lock.
+#[track_caller]
+fn keeps_writers_out(holder: &mut Agent, writer: &mut Agent, when: &str) {
+    assert_eq!(holder.ask("1"), "1");
+    assert_eq!(writer.ask("got"), "[]", "{when}");
+}
+
 #[track_caller]
 fn is_refused(lab: &Lab, pid: Pid, words: &str) {
     let Err(NotMoved::Refused(obstacles)) = lab.move_as(request(pid, "n2")) else {
@@ -87,7 +94,7 @@ fn writers_wait_on_while_the_holder_moves() {
     }
     for node in ["n2", "n3", "n1"].into_iter().cycle().take(10) {
         lab.move_process(holder.pid, node);
-        still_holds(&mut holder, &mut other, node);
+        keeps_writers_out(&mut holder, &mut other, node);
     }
     holder.ask("[lock(kind, 'UN') for kind in files]");
     lab.until("the writers have the locks", |_| other.ask("len(got)") == "3");
@@ -121,24 +128,20 @@ fn a_lock_that_another_process_would_get_is_refused() {
     let (lab, workshop) = (Lab::up("locks-stay", &Options::default()), Workshop::new("locks-stay"));
     let (mut holder, mut other) = holder_and_other(&lab, &workshop, "n1");
     // This description has no offset that the two could share.
-    holder.ask("log = open('log', 'a'); fcntl.flock(log, fcntl.LOCK_EX)");
+    holder.ask("log = open('log', 'a'); fcntl.flock(log, fcntl.LOCK_SH)");
     let mut child = holder.fork("child");
     is_refused(&lab, child.pid, "a lock together with a process that stays");
     child.send("os._exit(0)");
     holder.ask("os.wait()");
-    for (index, kind) in KINDS.into_iter().enumerate() {
-        wait_for(&lab, &workshop, &mut other, kind, "SH");
-        is_refused(&lab, holder.pid, "it waits for a shared lock");
-        assert_eq!(other.ask("len(got)"), index.to_string());
-        holder.ask(&format!("lock('{kind}', 'UN')"));
-        lab.until("the reader has the lock", |_| {
-            other.ask("len(got)") != index.to_string()
-        });
+    holder.ask("log.close()");
+    for kind in KINDS {
+        assert_eq!(holder.ask(&format!("lock('{kind}', 'EX')")), "None");
+        is_refused(&lab, holder.pid, "an exclusive lock on a shared file system");
+        let read = other.ask(&format!("lock('{kind}', 'SH')"));
+        assert!(read.starts_with("BlockingIOError"), "{kind}: {read}");
+        assert_eq!(holder.ask(&format!("lock('{kind}', 'SH')")), "None");
     }
-    other.ask("lock('process', 'UN')");
-    holder.ask("files['process'] = os.open('process', os.O_WRONLY); lock('process', 'EX')");
-    wait_for(&lab, &workshop, &mut other, "process", "EX");
-    is_refused(&lab, holder.pid, "open for writing only");
+    lab.move_process(holder.pid, "n2");
 }
 
 #[test]
@@ -174,24 +177,6 @@ fn a_lock_of_a_nodes_own_file_moves_only_if_nobody_else_wants_it() {
     });
 }
 
-#[test]
-fn a_reader_that_gets_in_between_does_not_stop_the_program_for_good() {
-    let (lab, workshop) = (Lab::up("locks-late", &Options::default()), Workshop::new("locks-late"));
-    let (mut holder, mut other) = holder_and_other(&lab, &workshop, "n3");
-    let poll =
-        r"while not got:\n try: lock('process', 'SH'); got.append('process')\n except OSError: time.sleep(0.0005)";
-    other.ask(&format!(
-        "threading.Thread(target=exec, args=(\"{poll}\", globals())).start()"
-    ));
-    let mut nodes = ["n2", "n1"].into_iter().cycle();
-    lab.until("the reader has got in", |_| {
-        lab.move_process(holder.pid, nodes.next().unwrap());
-        other.ask("got") != "[]"
-    });
-    assert_eq!(holder.ask("1"), "1");
-    assert!(other.ask("lock('process', 'EX')").starts_with("BlockingIOError"));
-}
-
 /// Kills a daemon at every `stride`-th step of a move, while writers wait.
 fn killed(name: &str, of_source: bool, stride: u64) {
     let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
@@ -201,7 +186,7 @@ fn killed(name: &str, of_source: bool, stride: u64) {
     }
     kill_in_moves(&lab, holder.pid, of_source, stride, |when, make_move| {
         make_move();
-        still_holds(&mut holder, &mut other, when);
+        keeps_writers_out(&mut holder, &mut other, when);
     });
 }
 

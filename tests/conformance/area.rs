@@ -22,13 +22,7 @@ pub fn holds(area: &str) {
     if programs.is_empty() {
         return;
     }
-    let workshop = Workshop::new(&format!("conformance-{area}"));
-    build(&workshop, &programs);
-    let options = Options {
-        files: Files::Own(vec![workshop.path("").components().collect()]),
-        ..Options::default()
-    };
-    let lab = Lab::up(&format!("conformance-{area}"), &options);
+    let (lab, workshop) = set_up(area, &programs);
     let journeys = programs
         .iter()
         .flat_map(|p| Way::ALL.into_iter().filter(|w| w.suits(p)).map(move |w| (p, w)));
@@ -60,6 +54,18 @@ pub fn holds(area: &str) {
         failures.len(),
         failures.join("\n")
     );
+}
+
+/// A lab whose nodes share only the workshop, which has these programs.
+pub fn set_up(name: &str, programs: &[Program]) -> (Lab, Workshop) {
+    let workshop = Workshop::new(&format!("conformance-{name}"));
+    build(&workshop, programs);
+    let options = Options {
+        files: Files::Own(vec![workshop.path("").components().collect()]),
+        ..Options::default()
+    };
+    let lab = Lab::up(&format!("conformance-{name}"), &options);
+    (lab, workshop)
 }
 
 fn failures(programs: &[Program], results: &[(&Program, Way, Result<Outcome, String>)]) -> Vec<String> {

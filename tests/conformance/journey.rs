@@ -6,6 +6,7 @@ use crate::support::Workshop;
 use dunlin_lab::Lab;
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_proto::control::{MoveMode, MoveRequest, Obstacle, Reply, Request};
+use dunlin_proto::ids::Pid;
 use std::path::Path;
 
 /// The nodes that a program moves to, with home last.
@@ -29,6 +30,16 @@ impl Extent {
             Ok("all") => Extent::All,
             Ok(other) => panic!("DUNLIN_JOURNEYS is {other:?}; hint: set it to short or all, or not at all"),
             Err(_) => Extent::Usual,
+        }
+    }
+
+    /// How often a program is [looked at](look) before its journey. `DUNLIN_LOOKS` sets that too.
+    fn looks(self, way: Way) -> usize {
+        match (std::env::var("DUNLIN_LOOKS"), self, way) {
+            (Ok(count), ..) => count.parse().expect("DUNLIN_LOOKS is a number"),
+            (_, Extent::All, _) => 8,
+            (_, Extent::Usual, Way::Plain) => 2,
+            (_, Extent::Short | Extent::Usual, _) => 0,
         }
     }
 
@@ -96,22 +107,31 @@ pub enum Outcome {
     Absent(String),
 }
 
-/// Makes one journey. The error tells what was wrong and where.
-pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Result<Outcome, String> {
+/// Starts a program on n1 for a journey.
+pub fn start<'a>(lab: &'a Lab, workshop: &Workshop, program: &Program, way: Way) -> Checked<'a> {
     let path = workshop.path("programs").join(program.name.trim_end_matches(".c"));
     let argv = way.command(program, path.to_str().expect("a plain path").to_owned());
     let directory = format!("{}.{way:?}", program.name.replace('/', "."));
-    let cwd = match way == Way::UserPrecopy || program.only_shared {
+    let cwd = match way == Way::UserPrecopy && !program.only_own || program.only_shared {
         true => workshop.path(&directory),
         false => Path::new("/var/tmp").join(directory),
     };
-    let mut checked = Checked::start(lab, workshop, cwd, &argv);
+    Checked::start(lab, workshop, cwd, &argv)
+}
+
+/// Makes one journey. The error tells what was wrong and where.
+pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Result<Outcome, String> {
+    let mut checked = start(lab, workshop, program, way);
     if let Err(why) = checked.says_ok(2) {
         return match checked.absent() {
             Some(what) if program.needs.is_some() => Ok(Outcome::Absent(what.to_owned())),
             _ => Err(format!("before any move: {why}")),
         };
     }
+    for turn in 0..Extent::asked().looks(way) {
+        look(lab, checked.pid, turn)?;
+    }
+    checked.catch_up().map_err(|why| format!("while it was looked at: {why}"))?;
     match &program.expect {
         Expectation::Moves | Expectation::StartsAnew | Expectation::Forbidden => {
             for to in Extent::asked().legs(way) {
@@ -164,4 +184,21 @@ fn is_refused(lab: &Lab, program: &Program, way: Way, words: &str, checked: &Che
 fn in_words(obstacles: &[Obstacle]) -> String {
     let each = obstacles.iter().map(|o| format!("{} {}: {}", o.kind, o.object, o.why));
     each.collect::<Vec<_>>().join("; ")
+}
+
+/// Looks at a process of n1 in the way whose turn it is. The verdict does not matter.
+pub fn look(lab: &Lab, pid: Pid, turn: usize) -> Result<(), String> {
+    const WAYS: [&[&str]; 4] = [&[], &["--trial"], &["--tree"], &["--tree", "--trial"]];
+    let pid = pid.to_string();
+    let words = [&["can-move", &pid, "n2"], WAYS[turn % WAYS.len()]].concat();
+    answers(lab, &words)
+}
+
+/// Fails unless a command ends with a yes or a no.
+pub fn answers(lab: &Lab, words: &[&str]) -> Result<(), String> {
+    let output = lab.dunlin(words);
+    match output.status.code() {
+        Some(0 | 4) => Ok(()),
+        _ => Err(format!("{words:?}: {output:?}")),
+    }
 }

@@ -6,6 +6,7 @@
 
 mod area;
 mod journey;
+mod looks;
 mod output;
 mod page;
 mod program;
@@ -23,7 +24,7 @@ macro_rules! areas {
     };
 }
 
-areas! { blocked credentials events files ipc isolation limits locks memory pipes processes runtimes signals sockets special terminals threads time }
+areas! { blocked closing credentials events files ipc isolation limits locks memory pipes processes runtimes signals sockets special terminals threads time }
 
 #[test]
 fn every_area_has_a_test() {

@@ -66,6 +66,7 @@ fn result(program: &Program) -> String {
     };
     let result = match program.only_shared {
         true => format!("{result}, on a shared file system; see [files.md](files.md) for the file root"),
+        false if program.only_own => format!("{result}, in the file root"),
         false => result,
     };
     match &program.known {

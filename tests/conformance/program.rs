@@ -74,6 +74,8 @@ pub struct Program {
     pub only_alone: bool,
     /// The expectation holds only for a working directory on a shared file system.
     pub only_shared: bool,
+    /// It holds only for a working directory on the node's own disk.
+    pub only_own: bool,
     /// Its text has a word by which programs make processes.
     pub may_have_children: bool,
     /// Only root can set up this state.
@@ -111,6 +113,7 @@ impl Program {
             only_as_tree: false,
             only_alone: false,
             only_shared: false,
+            only_own: false,
             may_have_children: MAKES_TASKS.iter().any(|word| text.contains(word)),
             only_root: false,
             needs: None,
@@ -132,6 +135,7 @@ impl Program {
                 ("with", "tree") => program.only_as_tree = true,
                 ("with", "nobody") => program.only_alone = true,
                 ("with", "shared files") => program.only_shared = true,
+                ("with", "own files") => program.only_own = true,
                 ("as", "root") => program.only_root = true,
                 ("needs", what) => program.needs = Some(what.into()),
                 ("known", fault) => program.known = Some(fault.into()),

@@ -77,12 +77,11 @@ fn subvolumes_keep_their_numbers_and_are_not_entered_unnoticed() {
 
     // A new program has no shim.
     let mut says = |line: &str| agent.ask(&format!("os.popen('cd ../..; {line} 2>&1').read()"));
-    assert_eq!(says("find top/b -xdev -type f"), "'top/b/file\\n'");
-    assert_eq!(says("find top -type f | wc -l"), "'3\\n'");
+    assert_eq!(says("ls top/b/file"), "'top/b/file\\n'");
     for line in [
         "du -sx top",
         "tar --one-file-system -cf all top",
-        "tar --one-file -cf all top",
+        "find top",
         "rm -rf --one-file-system top",
     ] {
         let said = says(line);

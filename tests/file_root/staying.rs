@@ -41,7 +41,7 @@ fn an_opener_at_home_waits_for_the_moved_holder_of_a_lease() {
 }
 
 #[test]
-fn a_shared_lock_file_admits_nobody_in_moves_and_leaves_a_drained_node() {
+fn a_shared_lock_file_admits_nobody_in_moves_and_keeps_its_program_from_leaving_the_files() {
     let it = Apart::new("lock-stays");
     let (mut holder, path) = (it.agent("holder"), it.workshop.file("lock", ""));
 
@@ -65,11 +65,12 @@ fn a_shared_lock_file_admits_nobody_in_moves_and_leaves_a_drained_node() {
             std::thread::sleep(std::time::Duration::from_micros(100));
         }
     });
-    must(&it.lab, &["drain", "n1", "--leave-files"]);
-    must(&it.lab, &["lab", "off", "n1"]);
+    let refusal = format!("{:?}", it.lab.can_move_without_files(holder.pid, "n2"));
+    assert!(refusal.contains("exclusive lock on a shared file system"), "{refusal}");
     assert!(!is_free());
     does(&mut holder, &["fcntl.flock(file, fcntl.LOCK_UN)"]);
     assert!(is_free());
+    must(&it.lab, &["drain", "n1", "--leave-files"]);
 }
 
 #[test]

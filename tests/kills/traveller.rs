@@ -332,22 +332,15 @@ fn blocked_signals(lab: &Lab, node: &str, pid: Pid) -> Vec<String> {
     masks.collect()
 }
 
-/// The placeholder of the family's file in /dev/shm does not count while it has its name. Nor does the stage of the log, a
-/// pipe with O_RDWR that the run gets when its caller is gone.
+/// The stage of the log does not count: a pipe with O_RDWR that the run gets when its caller is gone.
 fn descriptors_of_init(lab: &Lab, node: &str) -> usize {
     use std::os::unix::fs::MetadataExt;
     let init = init_of(lab, node);
-    let identity = |path: &str| {
-        std::fs::metadata(format!("/proc/{init}/{path}"))
-            .ok()
-            .map(|meta| (meta.dev(), meta.ino()))
-    };
-    let (numbers, note) = (numbers_in(&format!("/proc/{init}/fd")), identity("root/dev/shm/note"));
-    let has_note = note.is_some() && numbers.iter().any(|number| identity(&format!("fd/{number}")) == note);
+    let numbers = numbers_in(&format!("/proc/{init}/fd"));
     let has_stage = numbers.iter().any(|number| {
         let link = format!("/proc/{init}/fd/{number}");
         std::fs::read_link(&link).is_ok_and(|it| it.to_string_lossy().starts_with("pipe:"))
             && std::fs::symlink_metadata(&link).is_ok_and(|it| it.mode() & 0o600 == 0o600)
     });
-    numbers.len() - usize::from(has_note) - usize::from(has_stage)
+    numbers.len() - usize::from(has_stage)
 }

@@ -1,6 +1,6 @@
-//! The placeholders of nodes without the shm service, files that move as a copy, and the names of semaphores.
+//! Nodes without the shm service, files that move as a copy, and the names of semaphores.
 
-use super::{SIGKILL, printed, run, set_up, set_up_native, sharer};
+use super::{printed, run, set_up, set_up_native, sharer};
 use crate::support::agent::Agent;
 use dunlin_lab::Lab;
 
@@ -18,142 +18,42 @@ pub(super) fn agents(lab: &Lab, workshop: &crate::support::Workshop) -> [Agent; 
     })
 }
 
-#[track_caller]
-fn lists(lab: &Lab, agent: &mut Agent, names: &str) {
-    lab.until(names, |_| agent.ask("sorted(os.listdir('/dev/shm'))") == names);
-}
-
 #[test]
-fn a_file_is_listed_renamed_and_removed_on_every_node() {
-    let (lab, workshop) = set_up_native("files-listed", ALL);
-    let [mut one, mut two, mut three] = agents(&lab, &workshop);
-    run(&mut one, "sh('echo text | tee a b c; chown 7:8 a; chmod 640 a')");
-    lab.until("the attributes", |_| {
-        two.ask("sh('stat -c %s,%u,%g,%a,%b a')") == "'5,7,8,640,0'"
-    });
-    lists(&lab, &mut two, "['a', 'b', 'c']");
-    assert_eq!(two.ask("libc.shm_unlink(b'/a'), libc.shm_open(b'/a', 0, 0)"), "(0, -1)");
-    assert_eq!(one.ask("sh('echo *')"), "'b c'");
-
-    // The next daemon finds out what was done without one.
-    lab.signal_daemon("n2", SIGKILL);
-    run(
-        &mut two,
-        "os.unlink('/dev/shm/b'); os.rename('/dev/shm/c', '/dev/shm/d')",
-    );
-    lab.start_daemon("n2");
-    for agent in [&mut one, &mut two, &mut three] {
-        lists(&lab, agent, "['d']");
+fn the_users_of_a_file_in_a_native_nest_are_not_parted() {
+    let (lab, workshop) = set_up_native("files-together", ALL);
+    let [mut parent, mut two, _] = agents(&lab, &workshop);
+    run(&mut parent, "m = shm_create('/a', 9000); m[0] = 1");
+    let mut child = parent.fork("child");
+    for command in ["can-move", "move"] {
+        let refusal = printed(&lab, &[command, &child.pid.to_string(), "n2"]);
+        assert!(refusal.contains("/dev/shm/a") && refusal.contains("native nest"), "{refusal}");
     }
-    assert_eq!(one.ask("sh('cat d; rm d')"), "'text'");
-    assert_eq!(two.ask("shm_create('/d', 1)[0], libc.shm_unlink(b'/d')"), "(0, 0)");
-    lists(&lab, &mut three, "[]");
-}
-
-#[test]
-fn a_file_that_nobody_maps_is_read_and_written_on_every_node() {
-    let (lab, workshop) = set_up_native("files-written", ALL);
-    let [mut one, mut two, mut three] = agents(&lab, &workshop);
-    run(&mut one, "sh('seq 100000 > a')");
-    lists(&lab, &mut two, "['a']");
-    lists(&lab, &mut three, "['a']");
-    assert_eq!(two.ask("sh('echo 100001 >> a')"), "''");
-    let copy = workshop.path("copy").display().to_string();
-    assert_eq!(
-        three.ask(&format!("sh('cp a {copy}; seq 100001 | cmp - {copy}')")),
-        "''"
-    );
-    lists(&lab, &mut one, "['a']");
-    assert_eq!(one.ask("sh('seq 100001 | cmp - a')"), "''");
-    assert!(!printed(&lab, &["events"]).contains("through a descriptor"));
-}
-
-#[test]
-fn a_placeholder_is_never_read_as_zeros() {
-    let (lab, workshop) = set_up_native("files-waits", ALL);
-    let [mut one, mut two, _] = agents(&lab, &workshop);
-    run(&mut one, "sh('echo text | tee a b')");
-    lists(&lab, &mut two, "['a', 'b']");
-    let refusal = two.ask("sh('setpriv --reuid 7 cat a')");
-    assert!(refusal.contains("not permitted"), "{refusal}");
-    assert_eq!(
-        two.ask("bytes(mapped(os.open('/dev/shm/b', 0), flags=2))"),
-        r"b'text\n'"
-    );
-
-    lab.signal_daemon("n2", SIGKILL);
-    run(
-        &mut two,
-        "cat = subprocess.Popen(['cat', '/dev/shm/a'], stdout=-1, env={})",
-    );
-    run(
-        &mut two,
-        "while 'notify' not in open(f'/proc/{cat.pid}/wchan').read(): assert cat.poll() is None",
-    );
-    lab.start_daemon("n2");
-    assert_eq!(two.ask("cat.stdout.read()"), r"b'text\n'");
-}
-
-#[test]
-fn reads_see_what_another_node_writes_to_its_mapping() {
-    let (lab, workshop) = set_up_native("files-read", ALL);
-    let [mut one, mut two, mut three] = agents(&lab, &workshop);
-    run(&mut one, "n = 8 << 12; m = shm_create('/a', n); m[:] = b'x' * n");
-    lists(&lab, &mut two, "['a']");
-    lists(&lab, &mut three, "['a']");
-    run(
-        &mut two,
-        "m = mapped(os.open('/dev/shm/a', os.O_RDWR)); m[5000] = ord('y')",
-    );
-    for agent in [&mut one, &mut two, &mut three] {
-        run(agent, "fd = os.open('/dev/shm/a', 0)");
+    for flags in ["os.O_RDWR", "os.O_RDWR | os.O_CREAT"] {
+        let refusal = two.ask(&format!("shm_open('/a', {flags})"));
+        assert!(refusal.contains("busy"), "{flags}: {refusal}");
     }
-    for (byte, read) in [
-        (1, "os.pread(fd, 1, 5000)[0]"),
-        (2, "os.read(fd, 5001)[-1]"),
-        (3, "os.preadv(fd, [b := bytearray(1)], 5000) and b[0]"),
-    ] {
-        run(&mut two, &format!("m[5000] = {byte}"));
-        assert_eq!([one.ask(read), three.ask(read)], [byte; 2].map(|byte| byte.to_string()));
-    }
+    assert!(two.ask("shm_create('/a', 1)").starts_with("FileExistsError"));
 
-    // The writer takes each page away again as soon as it can.
-    one.send("while m[1] != 1: m[::4096] = b'z' * 8");
-    let zeros = "sum(os.pread(fd, 1 << 20, 0).count(0) for _ in range(40))";
-    three.send(zeros);
-    assert_eq!([two.ask(zeros), three.answer()], ["0", "0"]);
-    run(&mut two, "m[1] = 1");
-    assert_eq!(one.answer(), "done");
-    assert!(three.ask("open('/dev/shm/a', 'w')").starts_with("PermissionError"));
-    assert!(!printed(&lab, &["events"]).contains("through a descriptor"));
+    lab.move_tree(parent.pid, "n2");
+    run(&mut two, "os.pwrite(shm_open('/a'), b'2', 1)");
+    assert_eq!(child.ask("bytes(m[:2])"), r"b'\x012'");
+
+    // Nobody can open a file without a name.
+    run(&mut parent, "os.unlink('/dev/shm/a')");
+    lab.move_process(child.pid, "n3");
+    run(&mut child, "m[0] = 3");
+    assert_eq!(parent.ask("m[0]"), "3");
 }
 
 #[test]
-fn a_file_that_moves_takes_the_place_of_its_placeholder() {
-    let (lab, workshop) = set_up_native("files-moved", ALL);
-    let [mut one, mut two, mut three] = agents(&lab, &workshop);
-    run(&mut one, "f = open('/dev/shm/a', 'wb', 0); f.write(b'one')");
-    lists(&lab, &mut two, "['a']");
-    lab.move_process(one.pid, "n2");
-    run(&mut one, "f.write(b' two'); f.close()");
-    assert_eq!(two.ask("sh('cat a')"), "'one two'");
-    lab.until("the new size", |_| three.ask("sh('stat -c %s a')") == "'7'");
-    assert_eq!(three.ask("sh('cat a')"), "'one two'");
-}
-
-#[test]
-fn nodes_that_create_a_semaphore_at_once_get_the_same_one() {
+fn one_of_two_nodes_creates_a_semaphore() {
     let (lab, workshop) = set_up_native("files-semaphores", &["n2"]);
     let [mut one, mut two, _] = agents(&lab, &workshop);
-    for count in [
-        "sum(libc.sem_open(b'/a%d' % n, os.O_CREAT | os.O_EXCL, 0o600, 1) != 0 for n in range(20))",
-        "sum(libc.sem_trywait(c_void_p(libc.sem_open(b'/b%d' % n, os.O_CREAT, 0o600, 1))) == 0 for n in range(20))",
-    ] {
-        one.send(count);
-        two.send(count);
-        let counts = [one.answer(), two.answer()].map(|count| count.parse::<u32>().unwrap());
-        assert_eq!(counts[0] + counts[1], 20, "{count}");
-    }
+    let count = "sum(libc.sem_open(b'/a%d' % n, os.O_CREAT | os.O_EXCL, 0o600, 1) != 0 for n in range(20))";
+    one.send(count);
+    two.send(count);
+    let counts = [one.answer(), two.answer()].map(|count| count.parse::<u32>().unwrap());
+    assert_eq!(counts[0] + counts[1], 20);
 }
 
 #[test]
@@ -180,30 +80,21 @@ fn a_large_file_moves_with_its_descriptor() {
 }
 
 #[test]
-fn nodes_with_and_without_the_service_use_each_others_files() {
+fn nodes_with_and_without_the_service_share_no_file() {
     let (lab, workshop) = set_up_native("files-mixed", &["n2"]);
     let [mut one, mut two, _] = agents(&lab, &workshop);
-    run(&mut one, "sh('echo served >a')");
-    run(&mut two, "sh('echo native | tee b c d')");
-    lists(&lab, &mut one, "['a', 'b', 'c', 'd']");
-    lists(&lab, &mut two, "['a', 'b', 'c', 'd']");
-    assert_eq!(two.ask("sh('cat a')"), "'served'");
-    // The shell would not tell the error of a write.
-    let append = r"sh('rm c; mv d e'), open('/dev/shm/b', 'ab', 0).write(b'more\n'), sh('cat b')";
-    assert_eq!(one.ask(append), r"('', 5, 'native\nmore')");
-    lists(&lab, &mut two, "['a', 'b', 'e']");
+    run(&mut two, "sh('echo native >b')");
+    for call in ["open('/dev/shm/b', 'ab')", "os.unlink('/dev/shm/b')"] {
+        assert!(one.ask(call).contains("busy"), "{call}");
+    }
+    assert_eq!(two.ask("sh('cat b')"), "'native'");
 
-    run(&mut two, "m = shm_create('/m', 9000); m[0] = 1");
-    assert!(one.ask("shm_create('/m', 1)").starts_with("FileExistsError"));
-    run(&mut one, "fd = shm_open('/m'); os.pwrite(fd, b'2', 1)");
-    assert_eq!([one.ask("os.read(fd, 2)"), two.ask("bytes(m[:2])")], [r"b'\x012'"; 2]);
-    assert!(one.ask("os.ftruncate(fd, 9001)").contains("busy"));
-    let refusal = printed(&lab, &["move", &one.pid.to_string(), "n2"]);
-    assert!(refusal.contains("the destination has no shm service"), "{refusal}");
-    run(&mut two, "os.write(shm_open('/m'), b'x')");
-    lab.until("a warning", |_| {
-        printed(&lab, &["events"]).contains("/dev/shm/m through a descriptor")
-    });
+    run(&mut one, "m = shm_create('/a', 9000)");
+    assert!(two.ask("shm_open('/a')").contains("busy"));
+    let child = one.fork("child").pid;
+    let refusal = printed(&lab, &["move", &child.to_string(), "n2"]);
+    assert!(refusal.contains("needs a node with the shm service"), "{refusal}");
+    lab.move_process(child, "n3");
 }
 
 /// A copy in another directory could not become a segment.

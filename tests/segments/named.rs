@@ -159,10 +159,12 @@ fn no_user_gets_more_rights_to_memory_than_on_one_machine() {
 fn what_paging_cannot_serve_is_an_obstacle() {
     let (lab, workshop) = super::set_up_native("named-refused", &["n1"]);
     let mut parent = sharer(&lab, "n1", &workshop, "parent");
-    run(&mut parent, "m = shm_create('/one', 9000)");
-    let child = parent.fork("child").pid;
+    run(&mut parent, "fd = os.memfd_create('one'); m = mapped(os.dup(fd), 9000)");
+    let mut child = parent.fork("child");
+    run(&mut child, "os.close(fd)");
+    let child = child.pid;
     for (open, named) in [
-        ("shm_open('/one')", "(/dev/shm/one)"),
+        ("fd", "memfd:one"),
         ("os.open('/dev/shm/other', os.O_CREAT | os.O_DIRECT)", "O_DIRECT"),
     ] {
         run(&mut parent, &format!("fd = {open}"));
@@ -173,7 +175,7 @@ fn what_paging_cannot_serve_is_an_obstacle() {
         run(&mut parent, "os.close(fd)");
     }
     lab.move_process(child, "n2");
-    run(&mut parent, "vast = shm_create('/vast', 1 << 45)");
+    run(&mut parent, "vast = mapped(os.memfd_create('vast'), 1 << 45)");
     let refusal = printed(&lab, &["move", &parent.fork("last").pid.to_string(), "n2"]);
     assert!(refusal.contains("this node shares at most"), "{refusal}");
 }

@@ -1,6 +1,7 @@
 # fcntl(2) that waits for a lock which its parent holds (F_SETLKW).
 #
 # expect: moves
+# with: own files
 # with: tree
 import fcntl, os, time
 from state import same, turn

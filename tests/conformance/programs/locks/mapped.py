@@ -1,7 +1,7 @@
 # Locks of a file that is mapped through the same descriptor, as etcd has it.
 #
 # expect: moves
-# with: shared files
+# with: own files
 import fcntl
 import mmap
 import os

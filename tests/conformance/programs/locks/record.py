@@ -1,6 +1,7 @@
 # A lock of fcntl(2) on a part of a file.
 #
 # expect: moves
+# with: own files
 import fcntl, os
 from state import same, turn
 

@@ -1,7 +1,7 @@
 # A SQLite database with a transaction under way, in write-ahead mode.
 #
 # expect: moves
-# with: shared files
+# with: own files
 import sqlite3
 from state import same, turn
 
