@@ -120,7 +120,7 @@ fn passthrough() -> Row {
     let need = useful(
         "FUSE passthrough",
         "/dev/shm is one directory for the cluster",
-        "a file in /dev/shm that several nodes use can lose a write(2)",
+        "the users of a file in /dev/shm cannot be on several nodes",
         "Linux 6.9 or later with CONFIG_FUSE_PASSTHROUGH",
     );
     need.row(
@@ -134,7 +134,7 @@ fn holders() -> Row {
     let need = useful(
         "counts of open files",
         "a move learns from the kernel whether anybody else has a file, pipe or lock",
-        "moves search /proc, which is slower and misses descriptors in flight",
+        "a program does not move with a pipe, an eventfd, a timerfd or a record lock",
         "a kernel with CONFIG_DEBUG_INFO_BTF and CONFIG_BPF_EVENTS, and without lockdown=confidentiality",
     );
     need.row(

@@ -8,7 +8,7 @@ use super::disk::Node;
 use super::left::{LeftFile, LeftList};
 use super::messages::{CheckFiles, EntryKind, FileEntry, PathRefusal, path_of};
 use dunlin_process::files::{content, proc_fd, reopen};
-use dunlin_sys::holders::{Access, Answer, Inquiry};
+use dunlin_sys::holders::{self, Access, Answer, Inquiry};
 use dunlin_sys::rights::Rights;
 use rustix::fs::{self, AtFlags, FileType, OFlags};
 use rustix::io::Errno;
@@ -62,13 +62,21 @@ pub(super) fn check(
 
 /// Whether a process besides these has a file open for writing. They are given by their PIDs on the machine.
 pub(super) fn has_writer(node: &Node, exempt: &[i32]) -> bool {
-    let inquiry = Inquiry::new([(node.stat.st_dev, node.stat.st_ino)], Access::Write, exempt);
-    match inquiry.ask(node.fd.as_fd(), Vec::new(), &|| 0) {
-        Answer::None => false,
-        // The kernel also counts the description behind a mapping of an exempt process.
-        Answer::Found(holders) => !holders.is_empty() || exempt.is_empty(),
-        Answer::Unknown => true,
+    let file = (node.stat.st_dev, node.stat.st_ino);
+    // An inquiry takes copies of the descriptors of those that it exempts, and these processes may run.
+    let found = match Inquiry::new([file], Access::Write, &[]).ask(node.fd.as_fd(), Vec::new(), &|| 0) {
+        Answer::None => return false,
+        Answer::Found(found) => found,
+        Answer::Unknown => return true,
+    };
+    if exempt.is_empty() || found.iter().any(|holder| !exempt.contains(&holder.process)) {
+        return true;
     }
+    // The inquiry may have ended before it has looked at all mappings.
+    let is_other = |process: &i32| !exempt.contains(process) && *process != std::process::id() as i32;
+    let maps_it = |process: i32| holders::mapping(process, Access::Write, move |mapped| mapped == file) != Answer::None;
+    holders::is_mapped(node.fd.as_fd()) != Some(false)
+        && dunlin_sys::procfs::pids().map_or(true, |all| all.filter(is_other).any(maps_it))
 }
 
 /// Whether a name is as the run has left it.
