@@ -106,7 +106,13 @@ impl SockDiag {
     }
 
     /// `extensions` are the attributes that the kernel should add.
-    fn list_with(&mut self, protocol: u8, six: bool, states: &[u8], extensions: ExtensionFlags) -> io::Result<Vec<InetSocket>> {
+    fn list_with(
+        &mut self,
+        protocol: u8,
+        six: bool,
+        states: &[u8],
+        extensions: ExtensionFlags,
+    ) -> io::Result<Vec<InetSocket>> {
         let mask = states.iter().fold(0u32, |mask, state| mask | 1 << state);
         let request = SockDiagMessage::InetRequest(InetRequest {
             family: if six { AF_INET6 } else { AF_INET },

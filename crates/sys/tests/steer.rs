@@ -6,7 +6,7 @@ use std::time::Duration;
 
 #[test]
 fn programs_pass_the_verifier_and_tables_return_what_was_set() {
-    let tables = steer::Tables::complete(Vec::new(), Vec::new(), true).unwrap();
+    let tables = steer::Tables::complete(Vec::new(), true).unwrap();
     for has_portals in [false, true] {
         let programs = steer::Programs::of(&tables, has_portals).unwrap();
         for program in steer::Program::ALL {
@@ -14,7 +14,7 @@ fn programs_pass_the_verifier_and_tables_return_what_was_set() {
         }
     }
     let fds = tables.fds().into_iter().map(|fd| fd.try_clone_to_owned().unwrap());
-    let same_tables = steer::Tables::complete(fds.collect(), Vec::new(), true).unwrap();
+    let same_tables = steer::Tables::complete(fds.collect(), true).unwrap();
     let port = Name {
         proto: 6,
         six: true,

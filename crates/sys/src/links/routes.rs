@@ -81,7 +81,10 @@ pub fn make_local(address: IpAddr) -> io::Result<()> {
     route.header.protocol = RouteProtocol::Boot;
     route.header.scope = RouteScope::Host;
     route.header.kind = RouteType::Local;
-    route.attributes = vec![RouteAttribute::Destination(address.into()), RouteAttribute::Oif(LOOPBACK)];
+    route.attributes = vec![
+        RouteAttribute::Destination(address.into()),
+        RouteAttribute::Oif(LOOPBACK),
+    ];
     let request = RouteNetlinkMessage::NewRoute(route);
     netlink::order(netlink::open(None)?.as_fd(), request, NLM_F_CREATE | NLM_F_REPLACE)
 }

@@ -48,7 +48,9 @@ impl TcpEnd {
             let Some(reading) = connection(diagnosis, local, remote)? else {
                 return Ok(None);
             };
-            let counts = reading.info.and_then(|info| Some((info.state?, info.received, info.acknowledged)));
+            let counts = reading
+                .info
+                .and_then(|info| Some((info.state?, info.received, info.acknowledged)));
             if before.replace(counts) == Some(counts) {
                 let totals = counts.map(|(state, received, acknowledged)| TcpTotals {
                     read: received.saturating_sub(reading.unread.into()),

@@ -96,7 +96,9 @@ fn report(diagnosis: BorrowedFd<'_>, inode: u32) -> io::Result<Vec<u8>> {
         }
         Ok(())
     });
-    found.filter(|_| listed.is_ok()).ok_or_else(|| io::Error::other("the kernel does not list it (packet_diag)"))
+    found
+        .filter(|_| listed.is_ok())
+        .ok_or_else(|| io::Error::other("the kernel does not list it (packet_diag)"))
 }
 
 fn word(bytes: &[u8], at: usize) -> io::Result<u32> {

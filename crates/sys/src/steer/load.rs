@@ -1,6 +1,5 @@
 //! Makes the tables, and loads programs for them.
 
-use super::networks::{self, NetworkTables};
 use super::tables::{NAMES, Tables};
 use crate::bpf::fields::{FIRST_MEMBER, offsets_of};
 use crate::bpf::{self, Instruction, Map};
@@ -131,9 +130,9 @@ pub fn fingerprint() -> u64 {
 
 impl Tables {
     /// Takes the first tables in the order of [`Tables::fds`], and makes the others. Without portals, their tables have
-    /// no room. `private` has all of [`NetworkTables::fds`], or none.
-    pub fn complete(mut fds: Vec<OwnedFd>, mut private: Vec<OwnedFd>, has_portals: bool) -> io::Result<Tables> {
-        if fds.len() < Tables::COUNT || private.is_empty() {
+    /// no room.
+    pub fn complete(mut fds: Vec<OwnedFd>, has_portals: bool) -> io::Result<Tables> {
+        if fds.len() < Tables::COUNT {
             let object = Object::parse(OBJECT).map_err(io::Error::other)?;
             let make = |name: &str, is_used: bool| {
                 let map = &object.maps[name];
@@ -145,11 +144,8 @@ impl Tables {
             for (at, name) in NAMES.iter().enumerate().skip(fds.len()) {
                 fds.push(make(name, has_portals || at < Tables::BEFORE_PORTALS)?);
             }
-            for name in networks::NAMES.iter().skip(private.len()) {
-                private.push(make(name, true)?);
-            }
         }
-        Tables::from_fds(fds, NetworkTables::from_fds(private)?)
+        Tables::from_fds(fds)
     }
 }
 
@@ -168,7 +164,6 @@ impl<'a> Programs<'a> {
         let mut object = Object::parse(OBJECT).map_err(io::Error::other)?;
         let maps = std::mem::take(&mut object.maps);
         let named = NAMES.into_iter().zip(tables.fds());
-        let named = named.chain(networks::NAMES.into_iter().zip(tables.private.fds()));
         let named = named.map(|(name, fd)| (name, fd.as_raw_fd(), &maps[name]));
         object.relocate_maps(named, &HashSet::new()).map_err(io::Error::other)?;
         Ok(Programs {

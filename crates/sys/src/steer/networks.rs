@@ -13,9 +13,6 @@ pub const MAC: [u8; 6] = [0x02, 0x64, 0x75, 0x6e, 0x6c, 0x70];
 /// The number whose address a published port sees in place of the inside address.
 pub const STAND_IN: u8 = 1;
 
-/// The names of the tables, in the order of [`NetworkTables::fds`].
-pub(super) const NAMES: [&str; 5] = ["networks", "published", "masks", "orphans", "stages"];
-
 /// The address of the private network with this number.
 pub fn address(inside: Ipv4Addr, number: u8) -> Ipv4Addr {
     let [a, b, c, _] = inside.octets();
@@ -80,7 +77,7 @@ pub struct Orphan {
     pub used: Duration,
 }
 
-/// Init keeps these apart from the other tables, because release 0.2.0 counts those.
+/// The tables of private networks.
 #[derive(Debug)]
 pub struct NetworkTables {
     networks: Map,
@@ -92,8 +89,7 @@ pub struct NetworkTables {
 
 impl NetworkTables {
     /// Takes the descriptors in the order of [`NetworkTables::fds`].
-    pub fn from_fds(fds: Vec<OwnedFd>) -> io::Result<NetworkTables> {
-        let mut fds = fds.into_iter();
+    pub(super) fn from_fds(fds: &mut impl Iterator<Item = OwnedFd>) -> io::Result<NetworkTables> {
         let mut next = || Map::from_fd(fds.next().ok_or(io::ErrorKind::InvalidData)?);
         Ok(NetworkTables {
             networks: next()?,
@@ -105,7 +101,7 @@ impl NetworkTables {
     }
 
     /// The descriptors.
-    pub fn fds(&self) -> [BorrowedFd<'_>; NAMES.len()] {
+    pub(super) fn fds(&self) -> [BorrowedFd<'_>; 5] {
         [
             &self.networks,
             &self.published,

@@ -14,7 +14,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const CONFIG_KEY: [u8; 4] = [0; 4];
 
 /// The names of the tables, in the order of [`Tables::fds`]. Those that only portals use come last.
-pub(super) const NAMES: [&str; 22] = [
+pub(super) const NAMES: [&str; 27] = [
+    "networks",
+    "published",
+    "masks",
+    "orphans",
+    "stages",
     "config_of",
     "hops",
     "stations",
@@ -97,17 +102,18 @@ impl Tables {
             &self.addresses,
             &self.routes,
         ];
-        all.into_iter().map(AsFd::as_fd).collect()
+        self.private.fds().into_iter().chain(all.map(AsFd::as_fd)).collect()
     }
 
     /// The number of tables.
     pub const COUNT: usize = NAMES.len();
 
     /// The number of tables in front of those that only portals use.
-    pub const BEFORE_PORTALS: usize = 18;
+    pub const BEFORE_PORTALS: usize = 23;
 
-    pub(super) fn from_fds(fds: Vec<OwnedFd>, private: NetworkTables) -> io::Result<Tables> {
+    pub(super) fn from_fds(fds: Vec<OwnedFd>) -> io::Result<Tables> {
         let mut fds = fds.into_iter();
+        let private = NetworkTables::from_fds(&mut fds)?;
         let mut next = || Map::from_fd(fds.next().ok_or(io::ErrorKind::InvalidData)?);
         Ok(Tables {
             config: next()?,

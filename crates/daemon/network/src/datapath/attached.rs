@@ -20,8 +20,6 @@ const KEY: &str = "kernel";
 /// How many devices of the machine can have a program. A record holds a limited number of descriptors.
 pub const MAX_DEVICES: usize = 200;
 const _: () = assert!(MAX_DEVICES + Tables::COUNT + 16 < dunlin_sys::fdpass::MAX_FDS);
-/// A record without a fingerprint begins with so many programs, and has so many tables.
-const FIRST_FORM: (usize, usize) = (9, 8);
 
 /// What a datapath was made of. With this record, init keeps the descriptors of the tables, the park, the lobby, the links on the nest's
 /// side, and those on the devices of the machine.
@@ -30,13 +28,10 @@ struct Form {
     /// The version of the tables' layout.
     layout: u32,
     /// Which build's programs are attached.
-    #[serde(default)]
-    fingerprint: Option<u64>,
+    fingerprint: u64,
     /// Whether they use the addresses of the machine.
-    #[serde(default)]
     has_portals: bool,
     /// The number of links on the nest's side.
-    #[serde(default)]
     fixed: usize,
 }
 
@@ -45,19 +40,9 @@ impl Record for Form {
     const VERSION: u16 = 2;
 }
 
-/// With this record, init keeps the descriptors of [`Tables::private`].
-#[derive(Debug, Serialize, Deserialize)]
-struct PrivateTables;
-
-impl Record for PrivateTables {
-    const KIND: &'static str = "private-tables";
-    const VERSION: u16 = 1;
-}
-
 /// The links of this build's programs.
 pub struct Attached {
     shelf: Shelf<Form>,
-    private: Shelf<PrivateTables>,
     form: Form,
     park: OwnedFd,
     lobby: OwnedFd,
@@ -74,13 +59,12 @@ impl Attached {
     pub fn nothing(store: Arc<dyn Store>, network: &NetworkConfig, park: OwnedFd, lobby: OwnedFd) -> Attached {
         let form = Form {
             layout: steer::LAYOUT,
-            fingerprint: Some(steer::fingerprint()),
+            fingerprint: steer::fingerprint(),
             has_portals: network.node_addresses,
             fixed: 0,
         };
         Attached {
-            shelf: Shelf::of(store.clone()),
-            private: Shelf::of(store),
+            shelf: Shelf::of(store),
             form,
             park,
             lobby,
@@ -98,14 +82,13 @@ impl Attached {
             shelf.forget_unread()?;
             return Ok(None);
         };
-        let (programs, tables) = record.fingerprint.map_or(FIRST_FORM, |_| (0, Tables::COUNT));
-        if record.layout != steer::LAYOUT || fds.len() < programs + tables + 2 {
+        if record.layout != steer::LAYOUT || fds.len() < Tables::COUNT + 2 {
             tracing::warn!("the nest's datapath was made by another version and is made anew; what it held is lost");
             shelf.forget(KEY)?;
             return Ok(None);
         }
-        let mut fds = fds.into_iter().skip(programs);
-        let mut tables: Vec<OwnedFd> = fds.by_ref().take(tables).collect();
+        let mut fds = fds.into_iter();
+        let mut tables: Vec<OwnedFd> = fds.by_ref().take(Tables::COUNT).collect();
         let park = fds.next().expect("counted");
         let lobby = fds.next().expect("counted");
         let mut attached = Attached::nothing(store, network, park, lobby);
@@ -117,8 +100,7 @@ impl Attached {
                 attached.devices.extend(bpf::device_of(link.as_fd())?.zip(Some(link)));
             }
         }
-        let private = attached.private.get(KEY)?.map_or(Vec::new(), |it| it.fds);
-        let tables = Tables::complete(tables, private, network.node_addresses)?;
+        let tables = Tables::complete(tables, network.node_addresses)?;
         Ok(Some((tables, attached)))
     }
 
@@ -137,7 +119,6 @@ impl Attached {
         if !self.fixed.is_empty() {
             return Ok(());
         }
-        self.private.keep(KEY, &PrivateTables, &tables.private.fds())?;
         let programs = Programs::of(tables, self.form.has_portals)?;
         let (nest_if, park_if) = (devices::named(&names.nest)?.index, devices::named(&names.park)?.index);
         let lobby_if = devices::named(&names.lobby)?.index;

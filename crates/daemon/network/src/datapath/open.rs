@@ -159,7 +159,7 @@ fn make(
     link: &Device,
     store: Arc<dyn Store>,
 ) -> io::Result<(Tables, Attached)> {
-    let tables = Tables::complete(Vec::new(), Vec::new(), network.node_addresses)?;
+    let tables = Tables::complete(Vec::new(), network.node_addresses)?;
     let mtu = devices::nest_mtu(network, link, config.listen.ip());
     devices::join(names, nest, mtu)?;
     let park = Tap::make(&names.park)?.as_fd().try_clone_to_owned()?;
