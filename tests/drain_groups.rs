@@ -2,7 +2,7 @@
 
 mod shutdown;
 
-use crate::support::agent::{Agent, STICK};
+use crate::support::agent::Agent;
 use crate::support::commands::{events, must, start};
 use crate::support::{Workshop, until, until_it_says};
 use dunlin_lab::{Lab, Options};

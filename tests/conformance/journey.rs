@@ -131,7 +131,9 @@ pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Resu
     for turn in 0..Extent::asked().looks(way) {
         look(lab, checked.pid, turn)?;
     }
-    checked.catch_up().map_err(|why| format!("while it was looked at: {why}"))?;
+    checked
+        .catch_up()
+        .map_err(|why| format!("while it was looked at: {why}"))?;
     match &program.expect {
         Expectation::Moves | Expectation::StartsAnew | Expectation::Forbidden => {
             for to in Extent::asked().legs(way) {

@@ -9,7 +9,11 @@ fn a_stream_of_looks_keeps_nothing_open() {
     const ROUNDS: usize = 24;
     let programs = of_area("closing");
     let (lab, workshop) = set_up("looks", &programs);
-    let mut running = Vec::from_iter(programs.iter().map(|program| start(&lab, &workshop, program, Way::Plain)));
+    let mut running = Vec::from_iter(
+        programs
+            .iter()
+            .map(|program| start(&lab, &workshop, program, Way::Plain)),
+    );
     for checked in &mut running {
         checked.says_ok(1).unwrap();
     }

@@ -1,7 +1,7 @@
 //! Nodes with one network device, and the network that `dunlin cluster init` gives them: docs/reference/network.md.
 
-mod encryption;
 mod addresses;
+mod encryption;
 mod rules;
 mod same_ports;
 mod world;

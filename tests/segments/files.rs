@@ -26,7 +26,10 @@ fn the_users_of_a_file_in_a_native_nest_are_not_parted() {
     let mut child = parent.fork("child");
     for command in ["can-move", "move"] {
         let refusal = printed(&lab, &[command, &child.pid.to_string(), "n2"]);
-        assert!(refusal.contains("/dev/shm/a") && refusal.contains("native nest"), "{refusal}");
+        assert!(
+            refusal.contains("/dev/shm/a") && refusal.contains("native nest"),
+            "{refusal}"
+        );
     }
     for flags in ["os.O_RDWR", "os.O_RDWR | os.O_CREAT"] {
         let refusal = two.ask(&format!("shm_open('/a', {flags})"));

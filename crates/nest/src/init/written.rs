@@ -169,7 +169,7 @@ impl Recorder {
         let is_present = |marks: Marks| marks.has(Marks::WRITTEN | Marks::ENTERED);
         let has_members = found.iter().any(|found| !question.is_urgent || is_present(found.marks));
         let mut others = Vec::new();
-        for (run, members) in has_members.then(|| self.members()).unwrap_or_default() {
+        for (run, members) in has_members.then(|| self.members()).into_iter().flatten() {
             match owners.of_run(run) {
                 its if its == owner => written.members = members,
                 its => others.extend(owners.get(its).map(|record| (record, members))),

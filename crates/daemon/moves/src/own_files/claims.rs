@@ -206,8 +206,8 @@ impl<'a> Sorter<'a> {
             return Ok(Outcome::Void);
         }
         // A directory has no content of its own, and neither has a socket or a named pipe that is in use.
-        let has_content =
-            !matches!(kind, FileType::Socket | FileType::Directory) && !(kind == FileType::Fifo && claim.is_writable);
+        let is_open_pipe = kind == FileType::Fifo && claim.is_writable;
+        let has_content = !is_open_pipe && !matches!(kind, FileType::Socket | FileType::Directory);
         let may_follow = !self.parcel.is_idle && (!has_content || run.places.of(path) == Place::Follows);
         // The destination refuses a file that is open for writing, and does not come.
         let is_of_no_concern = claim.is_writable || node.is_transient(path);

@@ -149,8 +149,8 @@ impl<'a> Comparison<'a> {
             let has = |path: &Path| earlier.directories.contains_key(path);
             !has(top) && top.parent().is_some_and(has)
         };
-        let needs_listings =
-            !is_temporary(top) && !(tree.marks.has(Marks::NEW) && self.earlier().is_some_and(is_in_listed));
+        let is_known_to_lack = tree.marks.has(Marks::NEW) && self.earlier().is_some_and(is_in_listed);
+        let needs_listings = !is_temporary(top) && !is_known_to_lack;
         // Paths wait here in place of descriptors, of which a wide tree would need too many.
         let mut waiting = vec![top.to_owned()];
         while let Some(path) = waiting.pop() {

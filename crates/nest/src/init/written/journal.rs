@@ -3,6 +3,7 @@
 
 use super::mounts::Mounts;
 use super::owners::{Owner, Owners};
+use crate::shelf::Record;
 use crate::wire::record::Title;
 use dunlin_proto::frame;
 use dunlin_proto::traces::Trace;
@@ -21,9 +22,15 @@ const DRAFT: &str = "draft";
 /// One frame of a file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct JournalEntry {
+    version: u16,
     title: Option<Title>,
     away_since_ms: Option<u64>,
     traces: Vec<Trace>,
+}
+
+impl Record for JournalEntry {
+    const KIND: &'static str = "written-files";
+    const VERSION: u16 = 1;
 }
 
 #[derive(Debug)]
@@ -73,6 +80,11 @@ impl Journals {
                     owners.set_title(service, title);
                 }
                 let record = owners.record(owner);
+                if entry.version > JournalEntry::VERSION {
+                    // Its marks may mean something else.
+                    record.overflow();
+                    break;
+                }
                 entry
                     .away_since_ms
                     .into_iter()
@@ -103,6 +115,7 @@ impl Journals {
             }
             let kept = known.filter(|extent| extent.is_sound && extent.traces < 2 * record.len() + SLACK);
             let entry = JournalEntry {
+                version: JournalEntry::VERSION,
                 title: title.cloned(),
                 away_since_ms: record.away_since_ms,
                 traces: record.take_news(mounts, kept.is_none()),

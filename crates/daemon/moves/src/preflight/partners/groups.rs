@@ -4,7 +4,7 @@ use super::facts::NodeFacts;
 use super::{Member, Partners};
 use crate::asker::Asker;
 use dunlin_cluster::groups::{Facts, Reach, group};
-use dunlin_nest::tasks::{has_ended, task};
+use dunlin_nest::tasks::has_ended;
 use dunlin_process::memory::working_set::{private_bytes, shared_bytes};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::register::Instance;
@@ -18,8 +18,6 @@ use std::io;
 pub struct Group {
     /// With their PIDs on the machine, parents first. A drain's move of the first one's tree covers them all.
     pub members: Vec<Member>,
-    /// Those whose parents are not among them.
-    pub heads: Vec<Pid>,
     /// Those that are the first processes of their runs.
     pub runs: Vec<Pid>,
     /// The starts of services among those runs.
@@ -73,12 +71,9 @@ impl Partners {
     }
 
     fn describe(&self, members: Vec<Member>) -> Group {
-        let pids = BTreeSet::from_iter(members.iter().map(|it| it.0));
-        let is_head = |(_, host): &&Member| task(*host).is_some_and(|it| !pids.contains(&it.parent));
         let runs = Vec::from_iter(members.iter().filter_map(|it| self.catalog.bound(it.0)));
         let in_foreground = runs.iter().filter(|it| !it.is_detached && it.run.origin == self.here);
         Group {
-            heads: members.iter().filter(is_head).map(|it| it.0).collect(),
             runs: runs.iter().map(|it| it.pid).collect(),
             services: runs.iter().filter_map(|it| it.instance).collect(),
             name: self.catalog.bound(members[0].0).and_then(|it| it.labels.name),
