@@ -93,7 +93,10 @@ fn a_service_that_would_lose_data_or_cannot_start_leaves_nothing() {
         (String::new(), Vec::new())
     );
 
-    said(&service(&[&["-v", "/srv/kept:/data"], &SLEEPS[..]].concat()), 0);
+    said(
+        &service(&[&["-v", "/srv/kept:/data", "--stop-signal", "KILL"], &SLEEPS[..]].concat()),
+        0,
+    );
     it.exec("echo kept >/data/file");
     said(
         &service(&[&["--replace", "--stop-signal", "KILL"], &SLEEPS[..]].concat()),

@@ -215,7 +215,7 @@ impl View {
 
     fn pin_one(&self, at: EntryName) -> Result<u64> {
         match self.ask(FileCall::Lookup(at.clone()))? {
-            FileAnswer::Node(found) if replies::is_directory(&found) => {
+            FileAnswer::Node(found) if replies::may_be_mount_point(&found) => {
                 let mut state = self.state();
                 state.pins.insert((at.parent, at.name), found.node);
                 state.pinned.insert(found.node, found);

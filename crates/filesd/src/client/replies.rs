@@ -214,6 +214,11 @@ pub(super) fn is_directory(found: &NodeAttributes) -> bool {
     kind(found.mode) == FileType::Directory
 }
 
+/// A container can have a single file bound.
+pub(super) fn may_be_mount_point(found: &NodeAttributes) -> bool {
+    matches!(kind(found.mode), FileType::Directory | FileType::RegularFile)
+}
+
 pub(crate) fn kind(mode: u32) -> FileType {
     use rustix::fs::FileType as Of;
     match Of::from_raw_mode(mode) {

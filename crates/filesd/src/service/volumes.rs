@@ -72,7 +72,11 @@ impl Service {
             }
             VolumeOrder::AwaitHandover => volume?.await_handover(MOMENT),
             VolumeOrder::Bypass => *bypass = Some(volume?.bypass(false)?),
-            VolumeOrder::BypassAtStart => *bypass = Some(volume?.bypass(true)?),
+            VolumeOrder::BypassAtStart => {
+                *bypass = Some(volume?.bypass(true)?);
+                // The pins of its last start may have the numbers of a server that was just replaced.
+                self.view(FileSet::Volume(id))?.unpin_all();
+            }
             VolumeOrder::HoldCallers => *callers = Some(self.view(FileSet::Volume(id))?.hold_callers()),
             VolumeOrder::AwaitEchoes => {
                 // Any other error of a volume's order becomes a text, but the program needs the number.

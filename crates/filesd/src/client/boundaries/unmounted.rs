@@ -8,16 +8,16 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::mounts::{self, MountInfo};
 use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 #[derive(Default)]
 pub(in crate::client) struct Unmounted {
-    /// The nodes with [`NodeAttributes::is_boundary`].
-    boundaries: Mutex<HashSet<u64>>,
+    /// The nodes with [`NodeAttributes::is_boundary`], each with the path at which it was last located.
+    boundaries: Mutex<HashMap<u64, Option<PathBuf>>>,
     /// By node and handle: the index of its device, unless that is the first, and whether a mapping of it can write.
     mappable: Mutex<BTreeMap<(u64, u64), (usize, bool)>>,
 }
@@ -25,9 +25,9 @@ pub(in crate::client) struct Unmounted {
 impl Unmounted {
     pub fn note(&self, found: &NodeAttributes) {
         match found.is_boundary && found.node != ROOT {
-            true => lock(&self.boundaries).insert(found.node),
-            false => lock(&self.boundaries).remove(&found.node),
-        };
+            true => _ = lock(&self.boundaries).entry(found.node).or_default(),
+            false => _ = lock(&self.boundaries).remove(&found.node),
+        }
     }
 
     /// Notes a handle of a regular file, with the flags of its open(2).
@@ -84,8 +84,13 @@ impl View {
     /// rely on that number to stay on one file system.
     fn check_boundary(&self, caller: Caller, node: u64) -> Result<()> {
         let (known, thread) = (&self.boundaries.unmounted, caller.thread);
+        let Some(last_path) = lock(&known.boundaries).get(&node).cloned() else {
+            return Ok(());
+        };
         // The daemon opens a directory that a moving process has open already.
-        if !lock(&known.boundaries).contains(&node) || self.boundaries.daemon.is_ours(caller.process()) {
+        let is_daemon = self.boundaries.daemon.is_ours(caller.process());
+        // The usual answer needs no call, so that a cached directory is listed without its node.
+        if is_daemon || last_path.is_some_and(|path| has_own_device(caller, &path)) {
             return Ok(());
         }
         let FileAnswer::Bytes(path) = self.ask(FileCall::Locate(node))? else {
@@ -93,6 +98,7 @@ impl View {
         };
         let path = Path::new(OsStr::from_bytes(&path));
         if has_own_device(caller, path) {
+            lock(&known.boundaries).insert(node, Some(path.into()));
             return Ok(());
         }
         tracing::warn!(
