@@ -94,7 +94,7 @@ fn the_rules_of_the_programs_machine_and_of_the_gateway_both_count() {
         (four.to_string(), "tcp", "ECONNREFUSED"),
         (four.to_string(), "udp", "EHOSTUNREACH"),
         (six.to_string(), "tcp", "ENETUNREACH"),
-        (six.to_string(), "udp", "ENETUNREACH"),
+        (six.to_string(), "udp", "EACCES"),
     ] {
         let each = format!("{proto},{client},9000 {proto},{client},9001 {proto},{client},9002");
         let calls = format!("{each} as,1234,1 {each}");

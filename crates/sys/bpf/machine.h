@@ -48,9 +48,11 @@ INLINE int may_reach_loopback(const struct packet *p, __u32 sender)
 {
   if (!(sender & (OF_CONTAINER | OF_OTHER_NODE)))
     return 1;
-  __u32 zero = 0, port = ntohs(p->dport);
+  /* Byte by byte, because the verifier of Linux 6.12 knows no bounds of a swapped number. */
+  const __u8 *port = (const __u8 *)&p->dport;
+  __u32 zero = 0;
   struct port_set *open = map_lookup(&localhost_ports, &zero);
-  return open && (open->bits[port >> 3 & 8191] >> (port & 7) & 1);
+  return open && (open->bits[port[0] * 32 + port[1] / 8] >> (port[1] & 7) & 1);
 }
 
 /* The socket that listens at a segment's port on 127.0.0.1 alone, unless another one is there for the segment. The caller

@@ -28,7 +28,7 @@ INLINE int refuse_with(struct __sk_buff *skb, const struct config *c, const stru
     struct {
       struct ipv6hdr ip;
       __u16 icmp[4];
-      __u8 about[sizeof(struct ipv6hdr) + 8];
+      __u8 about[sizeof(struct ipv6hdr) + 16];
     } six;
   } error = {};
   __u32 size;
@@ -45,7 +45,11 @@ INLINE int refuse_with(struct __sk_buff *skb, const struct config *c, const stru
   } else {
     enum { LENGTH = 8 + sizeof error.six.about };
     size = sizeof error.six;
-    if (skb_load(skb, ETH_HLEN, error.six.about, sizeof error.six.about))
+    enum { ALWAYS = sizeof error.six.about - 8 };
+    if (skb_load(skb, ETH_HLEN, error.six.about, ALWAYS))
+      return drop(ODD);
+    /* In a fragment, the ports come after another header. */
+    if (p->first && skb_load(skb, ETH_HLEN + ALWAYS, error.six.about + ALWAYS, 8))
       return drop(ODD);
     error.six.ip = (struct ipv6hdr){.version = 6, .payload_len = htons(LENGTH), .nexthdr = ICMP6, .hop_limit = 64};
     __builtin_memcpy(&error.six.ip.saddr, p->dst, 16);

@@ -298,7 +298,8 @@ fn load_for(name: &str, kind: u32, (hook, function): (u32, u32), instructions: &
             // so the first error counts.
             let _ = load(256 << 10);
             let text = String::from_utf8_lossy(&log);
-            let text = text.trim_end_matches(['\0', '\n']);
+            // Older lines may follow the end.
+            let text = text.split('\0').next().unwrap_or_default();
             let end: Vec<&str> = text.lines().rev().take(3).collect();
             let end: Vec<&str> = end.into_iter().rev().collect();
             Err(io::Error::new(error.kind(), format!("{error}: {}", end.join("; "))))

@@ -75,15 +75,18 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// The code of the ICMP error (RFC 1812, RFC 4443). For IPv4 it is one that Linux also reports to UDP sockets.
-    fn code(self, six: bool) -> u8 {
+    /// The code of the ICMP error (RFC 1812, RFC 4443). It is one that Linux reports to the socket of this flow.
+    fn code(self, flow: &Name) -> u8 {
+        let is_datagram = i32::from(flow.proto) != libc::IPPROTO_TCP;
         let (of_four, of_six) = match self {
+            Refusal::Network if is_datagram => (9, 1),
+            Refusal::Host if is_datagram => (10, 1),
             Refusal::Network => (9, 0),
             Refusal::Host => (10, 3),
             Refusal::Port => (3, 4),
             Refusal::Prohibited => (13, 1),
         };
-        if six { of_six } else { of_four }
+        if flow.six { of_six } else { of_four }
     }
 }
 
@@ -93,7 +96,7 @@ impl Question {
         let stub = match verdict {
             Verdict::Drop => return false,
             Verdict::Pass => [0, 0],
-            Verdict::Refuse(refusal) => [1, refusal.code(self.flow.six)],
+            Verdict::Refuse(refusal) => [1, refusal.code(&self.flow)],
         };
         frame[VERDICT].copy_from_slice(&stub);
         true
