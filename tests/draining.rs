@@ -62,7 +62,8 @@ fn programs_keep_their_memory_and_their_output_when_a_drained_node_reboots() {
 #[test]
 fn a_tree_that_no_node_takes_is_tried_once_for_each_node() {
     let lab = Lab::up("drain-tree", &Options::default());
-    let script = "mkdir /opt/only-here && cd /opt/only-here && sleep 1000 | sleep 1000 | sleep 1000";
+    must(&lab, &["--node", "n1", "run", "mkdir", "/opt/only-here"]);
+    let script = "cd /opt/only-here && sleep 1000 | sleep 1000 | sleep 1000";
     let root = start(&lab, "n1", &[], script);
     lab.until("the pipeline runs", |rows| rows.len() == 4);
 

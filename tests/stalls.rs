@@ -93,7 +93,7 @@ fn others_move_and_a_drain_ends_while_a_file_server_is_silent() {
     let drained = lab.dunlin(&["drain", "n1"]);
     let said = format!("{drained:?}");
     assert!(said.contains(&format!("process {reader} is stalled")), "{said}");
-    assert!(said.contains("they cannot be searched"), "{said}");
+    assert!(said.contains(&format!("process {writer} is stalled")), "{said}");
     assert_eq!([reader, writer, mapper].map(|pid| it.node_of(pid)), ["n1"; 3]);
     assert_ne!(it.node_of(other), "n1");
 

@@ -44,8 +44,7 @@ fn a_program_whose_files_cannot_follow_stays_and_has_its_stop_timeout() {
     assert_eq!(survivors(&lab), []);
 
     must(&lab, &["lab", "on", "n1"]);
-    let state = lab.node("n1").exec(&["cat", "/srv/app/state"]).stdout;
-    assert_eq!(String::from_utf8_lossy(&state), "ours\nsaved\n");
+    assert_eq!(shell(&lab, "n1", "cat /srv/app/state"), "ours\nsaved\n");
     let terminated = events(&lab, "terminated");
     assert!(
         terminated.iter().any(|text| text.contains("/srv/app")),

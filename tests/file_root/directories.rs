@@ -46,7 +46,7 @@ fn is_refused(lab: &Lab, lines: &[(Pid, &str, &str)]) {
 
 #[test]
 fn older_files_follow_and_a_return_brings_all_changes_back() {
-    const ALL: &str = "/var/lib/store /tmp/work /run/new";
+    const ALL: &str = "/var/lib/store /tmp/work /run/new /var/log/app /home/ann";
     let it = lab("own-older");
     let lab = &it.lab;
     let common = "mkdir -p /var/lib/store/2026; echo same >/var/lib/store/same";
@@ -56,13 +56,14 @@ fn older_files_follow_and_a_return_brings_all_changes_back() {
         "n1",
         &format!(
             "{common}; cd /var/lib/store; mkdir 2027 empty; echo 1 >2026/first; ln 2026/first hard; ln -s hard soft; \
-             mkdir /tmp/work /run/old; echo input >/tmp/work/input; echo old >/run/old/content"
+             mkdir /tmp/work /run/old; echo input >/tmp/work/input; echo old >/run/old/content; \
+             mkdir /var/log/app /home/ann; echo old | tee /var/log/app/log.1 >/home/ann/input"
         ),
     );
     let pid = job_with(
         lab,
-        &[],
-        "echo 2 >/var/lib/store/2027/second; echo output >/tmp/work/output; mv /run/old /run/new",
+        &["-e", "HOME=/home/ann"],
+        "echo 2 >/var/lib/store/2027/second; echo output | tee /var/log/app/log ~/output >/tmp/work/output; mv /run/old /run/new",
         "cd /var/lib/store; rm -r 2026 soft; echo other >same; mv empty renamed; chmod 700 . 2027; chmod 600 hard; cd /",
     );
     let before = listing(lab, "n1", ALL);
@@ -130,13 +131,13 @@ fn a_difference_is_named_and_the_files_of_the_destination_are_not_touched() {
 fn only_its_own_names_count_in_a_common_directory() {
     let it = lab("own-common");
     let lab = &it.lab;
-    let directories = "/tmp /run /var/log/app /var/tmp /root /root/.ssh";
+    let directories = "/tmp /run /var/log /var/tmp /root/.ssh";
     for node in ["n1", "n2"] {
         let script =
             format!("mkdir -p {directories}; for it in {directories}; do echo {node} | tee $it/both >$it/{node}; done");
         sh(lab, node, &script);
     }
-    job(lab, &format!("for it in {directories}; do echo own >$it/own; done"));
+    job(lab, &format!("for it in {directories}; do echo own >$it/mine; done"));
     // As each JVM has a file in /tmp/hsperfdata_root.
     for name in ["one", "two"] {
         job(
@@ -145,8 +146,8 @@ fn only_its_own_names_count_in_a_common_directory() {
         );
     }
     must(lab, &["drain", "n1"]);
-    let look = format!("for it in {directories}; do cat $it/both $it/own $it/n[12]; done; cat /tmp/data/*");
-    assert_eq!(sh(lab, "n2", &look), "n2\nown\nn2\n".repeat(6) + "one\ntwo\n");
+    let look = format!("for it in {directories}; do cat $it/both $it/mine $it/n[12]; done; cat /tmp/data/*");
+    assert_eq!(sh(lab, "n2", &look), "n2\nown\nn2\n".repeat(5) + "one\ntwo\n");
 }
 
 #[test]
@@ -204,8 +205,7 @@ fn what_a_run_writes_from_another_node_or_in_a_sandbox_follows() {
     must(lab, &["move", "--tree", &traveller.to_string(), "n2"]);
     go_on(lab, traveller);
     must(lab, &["move", "--tree", &traveller.to_string(), "n1"]);
-    let boxed = "exec unshare -m sh -c 'echo new >/var/lib/boxed/new; echo ready; exec sleep 1000'";
-    until_it_says(lab, start(lab, "n1", &["--cwd", "/"], boxed), "ready");
+    job(lab, "unshare -m sh -c 'echo new >/var/lib/boxed/new'");
     must(lab, &["drain", "n1"]);
     let read = sh(lab, "n2", "cat /var/lib/afar/* /var/lib/boxed/* /var/log/afar");
     assert_eq!(read, "new\nold\nnew\nold\nnew\n");

@@ -1,6 +1,6 @@
 //! The small files of a run, which follow it in a drain. See docs/design/own-files.md.
 //!
-//! Init records what each run changes, as far as it is told of the [`afar`]. The source makes a [`parcel`] of the runs, and sorts
+//! Init records what each run changes, as far as it is told of the [`afar`]. The source makes a [`parcel`] of the runs. Its [`search`] sorts
 //! their [`claims`] by their [`places`] into [`findings`]. A [`comparison`] of their directories, which the destination answers by
 //! [`likeness`], adds the older files. Runs that are [`sharing`] a directory leave together.
 //!
@@ -20,6 +20,7 @@ mod messages;
 mod parcel;
 mod places;
 mod receiver;
+mod search;
 mod sender;
 mod sharing;
 mod start_files;

@@ -236,7 +236,10 @@ impl Recorder {
             self.follow_starts(&mut state);
             self.announce_news(&state);
             drop(state);
-            std::thread::sleep(PAUSE);
+            // A new mount ends the pause, because nothing reports what is written there until it is watched.
+            if dunlin_sys::poll::until(&watches.list, PollFlags::PRI, Instant::now() + PAUSE).unwrap_or(true) {
+                lock(&self.state).mounts.watch(watches);
+            }
         }
     }
 

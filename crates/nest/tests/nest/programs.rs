@@ -121,7 +121,7 @@ fn the_nest_is_a_place_of_its_own() {
     assert_eq!(f.sh("ls -A /dev/shm; stat -c %a /dev/shm"), "1777\n");
     assert_eq!(
         f.sh("cat /proc/1/comm; ls -A /proc/1/task | tr '\\n' ' '"),
-        "dunlin-init\n1 2 3 4 5 6 7 "
+        "dunlin-init\n1 2 3 4 5 6 7 8 "
     );
     assert_eq!(
         f.sh("cat /sys/class/net/lo/flags; ip -br link 2>/dev/null | wc -l")

@@ -4,7 +4,7 @@ use super::disk::Node;
 use super::findings::{Finding, Findings, Tree};
 use super::messages::{EntryKind, bytes_of, path_of};
 use super::parcel::Parcel;
-use super::places::{Place, as_volume, is_lock, is_per_machine};
+use super::places::{Place, as_volume, is_document, is_home, is_lock, is_per_machine};
 use dunlin_nest::wire::record::Written;
 use dunlin_process::files::FileId;
 use dunlin_proto::ids::Pid;
@@ -103,7 +103,8 @@ impl<'a> Sorter<'a> {
         if !marks.has(Marks::OF_CONTENT) || self.parcel.runs[&self.run].places.is_cache(directory) {
             return;
         }
-        self.changed.insert(directory);
+        // The temporary names in a home are mostly those of settings.
+        self.changed.extend(Some(directory).filter(|_| !is_home(directory)));
         let why = match () {
             () if marks.has(Marks::UNRECORDED) => "its file system does not report what a program changes there",
             () if marks.has(Marks::CROWDED) && self.tree_of(directory).is_none() => {
@@ -152,7 +153,9 @@ impl<'a> Sorter<'a> {
                 self.parcel.leave_out(self.found, run, path, &why);
             }
         }
-        self.changed.extend(path.parent().filter(|_| changes_directory));
+        let is_of_settings = path.parent().is_some_and(is_home) && !is_document(path);
+        self.changed
+            .extend(path.parent().filter(|_| changes_directory && !is_of_settings));
     }
 
     /// A directory that was renamed has brought its old content, wherever it is now.
@@ -246,8 +249,9 @@ impl<'a> Sorter<'a> {
 
     fn find_trees(&mut self, claims: &Claims<'_>) {
         for directory in std::mem::take(&mut self.changed) {
-            let Some(top) = self
-                .tree_of(directory)
+            let home = Some(directory).filter(|_| is_home(directory));
+            let Some(top) = home
+                .or_else(|| self.tree_of(directory))
                 .filter(|top| !self.found.trees.contains_key(*top))
             else {
                 continue;

@@ -10,7 +10,7 @@ use super::messages::{
     MAX_HASHED_BYTES, bytes_of, path_of,
 };
 use super::parcel::Parcel;
-use super::places::{Place, as_volume, is_temporary, volume_for};
+use super::places::{Place, as_volume, is_document, is_home, is_open_to_others, volume_for};
 use dunlin_peers::PeerError;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::traces::Marks;
@@ -150,7 +150,7 @@ impl<'a> Comparison<'a> {
             !has(top) && top.parent().is_some_and(has)
         };
         let is_known_to_lack = tree.marks.has(Marks::NEW) && self.earlier().is_some_and(is_in_listed);
-        let needs_listings = !is_temporary(top) && !is_known_to_lack;
+        let needs_listings = !is_open_to_others(top) && !is_known_to_lack;
         // Paths wait here in place of descriptors, of which a wide tree would need too many.
         let mut waiting = vec![top.to_owned()];
         while let Some(path) = waiting.pop() {
@@ -158,7 +158,9 @@ impl<'a> Comparison<'a> {
                 continue;
             };
             self.found.compared.directories.insert(path.clone(), directory.id());
-            self.take_node(&path, &directory, (top, tree.run))?;
+            if !is_home(top) {
+                self.take_node(&path, &directory, (top, tree.run))?;
+            }
             let mut names = BTreeSet::new();
             for name in directory.names()? {
                 let name = name?;
@@ -170,6 +172,9 @@ impl<'a> Comparison<'a> {
                 };
                 names.insert(name);
                 match child.filter(|child| child.stat.st_dev == directory.stat.st_dev || child.is_local()) {
+                    // The settings and the directories in a home are those of all the user's work.
+                    Some(child)
+                        if is_home(top) && (child.kind() == FileType::Directory || !is_document(&child_path)) => {}
                     Some(child) if child.kind() == FileType::Directory => waiting.push(child_path),
                     Some(child) => self.take_node(&child_path, &child, (top, tree.run))?,
                     None => {}
@@ -191,7 +196,7 @@ impl<'a> Comparison<'a> {
             || found.refused.contains(path)
             || found.abandoned.contains(path);
         let is_of_stranger = !self.parcel.runs[&run].places.users.contains(&node.stat.st_uid);
-        if is_dealt_with || node.is_transient(path) || is_temporary(top) && is_of_stranger {
+        if is_dealt_with || node.is_transient(path) || is_open_to_others(top) && is_of_stranger {
             return Ok(());
         }
         if let Some(kind) = node.kind_of_entry()? {
@@ -356,7 +361,7 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// The differing files below /tmp that another process has open for writing, or that another run has taken to its new node.
+    /// The differing files in directories that are open to others, and that another process has open for writing, or that another run has taken to its new node.
     fn of_other_programs(&self, judged: &[(Item, Likeness)]) -> BTreeSet<PathBuf> {
         let mut by_run = BTreeMap::<Pid, Vec<&Path>>::new();
         let mut all = BTreeSet::new();
@@ -366,7 +371,7 @@ impl<'a> Comparison<'a> {
             if *verdict == Likeness::Same
                 || is_placed
                 || finding.is_directory()
-                || !tree.as_deref().is_some_and(is_temporary)
+                || !tree.as_deref().is_some_and(is_open_to_others)
             {
                 continue;
             }

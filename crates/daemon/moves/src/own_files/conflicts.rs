@@ -16,6 +16,7 @@ use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 use std::time::Duration;
 
 const CAP_CHOWN: u64 = 1;
@@ -77,6 +78,18 @@ pub(super) fn has_writer(node: &Node, exempt: &[i32]) -> bool {
     let maps_it = |process: i32| holders::mapping(process, Access::Write, move |mapped| mapped == file) != Answer::None;
     holders::is_mapped(node.fd.as_fd()) != Some(false)
         && dunlin_sys::procfs::pids().map_or(true, |all| all.filter(is_other).any(maps_it))
+}
+
+/// Whether a process besides these has any of these files open or mapped for writing, as far as /proc shows.
+pub(super) fn shows_writer(files: BTreeSet<holders::FileId>, exempt: &[i32]) -> bool {
+    let files = Arc::new(files);
+    let is_other = |process: &i32| !exempt.contains(process) && *process != std::process::id() as i32;
+    let writes = |process: i32| {
+        let wanted = files.clone();
+        holders::descriptors(process).any(|open| files.contains(&open.file) && open.has(Access::Write))
+            || holders::mapping(process, Access::Write, move |file| wanted.contains(&file)) != Answer::None
+    };
+    dunlin_sys::procfs::pids().map_or(true, |all| all.filter(is_other).any(writes))
 }
 
 /// Whether a name is as the run has left it.

@@ -1,16 +1,12 @@
-//! Finds the files that follow the processes of one move, and the obstacles among them. It changes nothing.
+//! The runs of one move, and what becomes of a file that cannot follow them. It changes nothing.
 
 use super::OwnFiles;
-use super::claims::{Sorter, claims_of};
-use super::comparison::{CompareError, Comparison, Progress};
-use super::conflicts::has_writer;
 use super::disk::Node;
 use super::findings::{Finding, Findings};
 use super::messages::{EntryKind, FileEntry, MAX_BYTES, MAX_NAMES, MOST_NAMED, PathRefusal, Services, path_of};
-use super::places::{Places, as_volume, is_temporary, volume_for};
+use super::places::{Places, as_volume, volume_for};
 use crate::Asker;
 use dunlin_checkpoint::capture::Source;
-use dunlin_nest::tasks::descendants_of;
 use dunlin_nest::wire::record::{Author, Question, Written};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::file::NamedKind;
@@ -18,7 +14,7 @@ use dunlin_process::files::{FileRef, content, reopen};
 use dunlin_process::image::ProcessImage;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::space::MappingKind;
-use dunlin_proto::ids::{Modulus, Pid, Slot};
+use dunlin_proto::ids::{Modulus, Pid};
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,8 +31,8 @@ pub(crate) struct Parcel {
     /// By their first processes.
     pub(super) runs: BTreeMap<Pid, Run>,
     /// The processes whose paths may mean other files, as those of a sandbox do.
-    outside: BTreeSet<Pid>,
-    is_tree: bool,
+    pub(super) outside: BTreeSet<Pid>,
+    pub(super) is_tree: bool,
     /// Whether what cannot follow stays behind, and is no obstacle.
     pub(super) is_lenient: bool,
     /// Whether it is of a service between two starts, which no file follows.
@@ -131,91 +127,6 @@ impl Parcel {
             Ok((*first, self.own.tasks.nest.written(question)?))
         };
         self.runs.iter().map(record).collect()
-    }
-
-    /// The files of processes that run, compared with those of the node `to`. A tree may have new children, which its freeze
-    /// deals with.
-    pub(super) fn examine(
-        &self,
-        sources: &[&Source],
-        to: Option<Slot>,
-        progress: Option<&dyn Progress>,
-    ) -> Result<Findings, CompareError> {
-        self.own.roots.pass_traces()?;
-        let mut found = self.find(sources, &self.records(false)?, !self.is_tree)?;
-        self.check_sharers(&mut found)?;
-        if let Some(to) = to {
-            Comparison::make(self, &mut found, to, progress)?;
-        }
-        self.keep_limits(&mut found);
-        self.check_writers(&mut found, sources);
-        Ok(found)
-    }
-
-    /// What the records and the processes tell. With `is_all`, a process of their runs that is not among these stays here.
-    pub(super) fn find(&self, sources: &[&Source], records: &Records, is_all: bool) -> io::Result<Findings> {
-        let mut found = Findings::default();
-        let moving = BTreeSet::from_iter(sources.iter().map(|source| source.pid));
-        let stays = |pid: Pid| !moving.contains(&pid) && self.own.is_user_here(pid);
-        for (&run, record) in records {
-            let mut held = Vec::new();
-            for source in sources.iter().filter(|source| run_of(&source.plan.image) == run) {
-                let is_inside = !self.outside.contains(&source.pid);
-                let paths = held_paths(&source.plan.image).into_iter();
-                held.extend(paths.map(|(path, is_writable)| (path, is_writable && is_inside)));
-            }
-            let claims = claims_of(record, &held, stays);
-            if claims.is_empty() {
-                continue;
-            }
-            let mate = record.members.iter().copied().find(|pid| is_all && stays(*pid));
-            found.mates.extend(mate.map(|mate| (run, mate)));
-            found.forgettings += record.forgettings;
-            let sort = || Sorter::sort(self, &mut found, run, &claims);
-            self.runs[&run].rights.lend(sort)?;
-        }
-        Ok(found)
-    }
-
-    /// A directory below /tmp that another run uses too is common. Any other is an obstacle, unless that run comes along.
-    fn check_sharers(&self, found: &mut Findings) -> io::Result<()> {
-        for (&first, run) in &self.runs {
-            let trees = found.trees.iter().filter(|(_, tree)| tree.run == first);
-            let trees = BTreeSet::from_iter(trees.map(|(path, _)| path.as_path()));
-            for sharer in self.own.sharers(first, &trees, &run.places)? {
-                let tree = sharer.tree.as_path();
-                let mut members = sharer.members.iter().filter(|_| !self.runs.contains_key(&sharer.run));
-                let staying = members.find(|pid| self.own.is_user_here(**pid));
-                if is_temporary(tree) {
-                    found.pass_over_only(tree);
-                } else if let Some(pid) =
-                    staying.filter(|_| run.places.is_carried(tree) && !found.refused.contains(tree))
-                {
-                    let why = format!("the run of process {pid} has changed something in it too, and stays");
-                    found.pass_over(tree);
-                    self.refuse_in(found, first, (tree, as_volume(tree)), &why);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn check_writers(&self, found: &mut Findings, sources: &[&Source]) {
-        let mut hosts = Vec::from_iter(sources.iter().map(|source| source.host));
-        let regular = found.entries.values().filter(|finding| finding.is_file());
-        let regular = Vec::from_iter(regular.take(MAX_NAMES).map(|finding| finding.entry.clone()));
-        if self.is_tree && !regular.is_empty() {
-            let roots = sources
-                .iter()
-                .filter(|source| sources.iter().all(|above| above.pid != source.plan.image.lineage.ppid));
-            hosts.extend(roots.flat_map(|root| descendants_of(root.host)).map(|(_, host)| host));
-        }
-        for entry in regular {
-            if self.open(&entry).is_ok_and(|node| has_writer(&node, &hosts)) {
-                let why = "a process that stays has it open for writing, too";
-                self.leave_out(found, entry.run, entry.path(), why);
-            }
-        }
     }
 
     /// Leaves out what the destination does not take.
@@ -402,9 +313,9 @@ impl Run {
             places: Places::new(elsewhere, &hosts, Some(rights.user)),
             rights,
             service: row.as_ref().and_then(|it| Some(it.instance?.service)),
-            // The clock of files lags. A service also has the files of its earlier starts.
+            // The clock of files lags. A service also has the files of its earlier starts, and of one that it has replaced.
             since: row
-                .filter(|it| is_home && it.instance.is_none_or(|it| it.number == 0))
+                .filter(|it| is_home && it.instance.is_none())
                 .map_or(i64::MIN, |it| (it.started_ms / 1000) as i64 - 1),
         }
     }

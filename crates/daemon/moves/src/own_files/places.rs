@@ -5,6 +5,7 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::status::Ids;
 use dunlin_sys::stall::unless_stalled;
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 /// The files below these directories follow, and those below the homes.
@@ -24,8 +25,10 @@ const STANDARD: &str = "/ /etc /home /media /mnt /opt /run /run/lock /srv /tmp /
     /var/lib /var/lib/misc /var/local /var/log /var/mail /var/opt /var/spool /var/tmp";
 /// Those that all programs of a user share in his home.
 const STANDARD_IN_HOME: &str = ".cache .config .gnupg .local .local/bin .local/share .local/state .ssh";
-/// The machine itself fills, rotates and empties what is below these.
-const MACHINE_TREES: [&str; 2] = ["/run", "/var/log"];
+/// Other programs, and the machine itself, fill and empty what is below these.
+const OPEN_TREES: [&str; 3] = ["/tmp", "/run", "/var/log"];
+/// Has the directory that all programs of a user share while he is logged in.
+const OF_LOGINS: &str = "/run/user";
 /// The standard gives each program one directory here.
 const STATE: &str = "/var/lib";
 /// A lock has room for a PID and the name of a machine. `Cargo.lock` is larger.
@@ -111,8 +114,7 @@ impl Places {
     /// The directory that is the run's own, with all below it, because the run has changed something in this one. `None` if this
     /// one is *common*: other programs use it too, so that only the run's own names count. The caller knows of the sticky bit.
     pub(super) fn tree_of<'p>(&self, directory: &'p Path) -> Option<&'p Path> {
-        let is_of_machine = MACHINE_TREES.iter().any(|top| directory.starts_with(top));
-        if is_of_machine || is_standard(directory) || self.is_void(directory) {
+        if is_standard(directory) || self.is_void(directory) {
             return None;
         }
         let mut above = directory.ancestors();
@@ -122,8 +124,18 @@ impl Places {
 }
 
 /// Whether programs may share a directory without knowing of each other, as all JVMs of a user do.
-pub(super) fn is_temporary(directory: &Path) -> bool {
-    directory.starts_with("/tmp")
+pub(super) fn is_open_to_others(directory: &Path) -> bool {
+    is_home(directory) || OPEN_TREES.iter().any(|top| directory.starts_with(top))
+}
+
+pub(super) fn is_home(directory: &Path) -> bool {
+    directory == Path::new("/root") || directory.parent() == Some(Path::new("/home"))
+}
+
+/// Whether a name is directly in a home, and is no setting of some program. Those begin with a dot.
+pub(super) fn is_document(path: &Path) -> bool {
+    let is_visible = |name: &OsStr| !name.as_encoded_bytes().starts_with(b".");
+    path.parent().is_some_and(is_home) && path.file_name().is_some_and(is_visible)
 }
 
 /// Whether a file of this size only tells that a process runs.
@@ -135,12 +147,11 @@ pub(super) fn is_lock(path: &Path, size: u64) -> bool {
 }
 
 fn is_standard(directory: &Path) -> bool {
-    let is_home = |path: &&Path| *path == Path::new("/root") || path.parent() == Some(Path::new("/home"));
-    let home = directory.ancestors().find(is_home);
+    let home = directory.ancestors().find(|above| is_home(above));
     let is_among = |list: &str, path: &Path| list.split_ascii_whitespace().any(|listed| path == Path::new(listed));
     match home.and_then(|home| directory.strip_prefix(home).ok()) {
         Some(below) => below.as_os_str().is_empty() || is_among(STANDARD_IN_HOME, below),
-        None => is_among(STANDARD, directory),
+        None => is_among(STANDARD, directory) || directory.parent() == Some(Path::new(OF_LOGINS)),
     }
 }
 
@@ -202,8 +213,8 @@ mod tests {
             ("/tmp/job", Some("/tmp/job")),
             ("/tmp", None),
             ("/var/lib", None),
-            ("/var/log/nginx", None),
-            ("/run/postgresql", None),
+            ("/var/log/nginx", Some("/var/log/nginx")),
+            ("/run/user/1000", None),
             ("/home/ann", None),
             ("/root/.ssh", None),
             ("/root/.cache/pip", None),

@@ -37,6 +37,8 @@ pub(crate) struct Sender {
     compared: Compared,
     forgettings: u64,
     is_frozen: bool,
+    /// A file that has changed in this second or later may have come during the move. The clock of files lags.
+    began: i64,
     /// A thread that asks init when it gets the word, and its answer.
     asking: Option<(mpsc::Sender<()>, mpsc::Receiver<io::Result<Records>>)>,
 }
@@ -64,6 +66,7 @@ impl Sender {
             compared: Compared::default(),
             forgettings: 0,
             is_frozen: false,
+            began: (unix_ms() / 1000) as i64 - 1,
             asking: None,
         }
     }
@@ -288,7 +291,10 @@ impl Sender {
             let left = self.left_there.iter().filter(|(path, _)| is_missed(path));
             return left.map(of_left).chain(missed.map(of_sent)).collect();
         }
-        let written = missed.filter(|(_, sent)| !sent.finding.is_lacked && !sent.finding.is_passage());
+        // A comparison can meet a name that is newer than its record. The record forgets such a name when it has gone again.
+        let is_young = |finding: &Finding| finding.changed.0 >= self.began;
+        let is_recorded = |finding: &Finding| !finding.is_lacked && !finding.is_passage();
+        let written = missed.filter(|(_, sent)| is_recorded(&sent.finding) || is_young(&sent.finding));
         let mut all = BTreeMap::from_iter(written.map(of_sent));
         let tops = all
             .keys()

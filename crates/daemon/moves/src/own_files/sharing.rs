@@ -3,7 +3,7 @@
 use super::OwnFiles;
 use super::disk::Node;
 use super::messages::path_of;
-use super::places::{Places, is_temporary};
+use super::places::{Places, is_open_to_others};
 use dunlin_nest::tasks::task;
 use dunlin_nest::wire::record::{Author, Question, Writer};
 use dunlin_proto::ids::Pid;
@@ -56,7 +56,7 @@ impl OwnFiles {
             .iter()
             .any(|trace| trace.marks.has(Marks::WRITTEN | Marks::ENTERED));
         (has_names || !trees.is_empty()).then_some(())?;
-        trees.retain(|tree| !is_temporary(tree));
+        trees.retain(|tree| !is_open_to_others(tree));
         let sharers = self.sharers(run, &trees, &places).unwrap_or_default();
         Some(
             sharers
