@@ -412,7 +412,7 @@ impl Source {
 
     /// Whether the process holds file locks that must be handed over.
     pub fn has_locks(&self) -> bool {
-        !dunlin_process::locks::of(&self.plan.image.files).is_empty()
+        !self.plan.image.files.locks_to_hand_over().is_empty()
     }
 
     /// How far the clocks of the process's time namespace are ahead of this daemon's, in nanoseconds.

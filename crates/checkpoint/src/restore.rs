@@ -385,7 +385,7 @@ impl Blank {
         let Tracee {
             pid, leader, foothold, ..
         } = &self.tracee;
-        Holder::new(*pid, leader, foothold, locks::of(&self.image.files))
+        Holder::new(*pid, leader, foothold, self.image.files.locks_to_hand_over())
     }
 
     /// The undo list of the process.

@@ -3,10 +3,11 @@
 
 use crate::Target;
 use crate::exit::{self, Failed, NOT_THERE, UNREACHABLE, USAGE};
+use crate::text::plain_problem;
 use dunlin_lab::control::{self, Connection};
 use dunlin_lab::layout::is_node_name;
 use dunlin_lab::{LabError, LabName, Layout};
-use dunlin_proto::control::{ProcessRow, Reply, Request};
+use dunlin_proto::control::{ProcessRow, ProgramRequest, Reply, Request};
 use dunlin_proto::ids::Pid;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -112,6 +113,21 @@ impl Target {
             }
             each(reply)?;
         }
+    }
+
+    /// Sends a request, shows its warnings, and returns its last reply.
+    pub fn ask_and_warn(&self, request: &Request) -> Result<Reply, Failed> {
+        self.follow(request, |reply| {
+            if let Reply::Warning(problem) = reply {
+                exit::say(&format!("warning: {}", plain_problem(&problem)));
+            }
+            Ok(())
+        })
+    }
+
+    /// The same for a request about a program.
+    pub fn ask_about(&self, request: ProgramRequest) -> Result<Reply, Failed> {
+        self.ask_and_warn(&Request::Programs(request))
     }
 
     /// Connects to this machine's daemon. If `--node` names a node of the lab named `lab`, connects to that one.

@@ -1,9 +1,9 @@
 //! `dunlin images`, and the image of `dunlin run --image`. The command itself fetches images, with its caller's credentials.
 
+use crate::Target;
 use crate::exit::{self, FAILED, Failed, NOT_THERE, Outcome};
 use crate::table::{Column, aligned};
 use crate::text::{bytes, plain, plain_problem};
-use crate::{Target, programs};
 use clap::{Args, Subcommand};
 use dunlin_images::store::Store;
 use dunlin_images::{Image, names};
@@ -68,7 +68,7 @@ pub fn images(args: ImagesArgs, target: &Target) -> Outcome {
             exit::print(&format!("removed {}\n", image.id))
         }
         Some(Change::Prune { volumes }) => {
-            let removed = match programs::ask(ProgramRequest::Prune { with_data: volumes }, target)? {
+            let removed = match target.ask_about(ProgramRequest::Prune { with_data: volumes })? {
                 Reply::Directories(all) => all,
                 other => return Err(exit::unexpected(other)),
             };

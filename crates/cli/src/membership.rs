@@ -7,7 +7,6 @@ use crate::Target;
 use crate::exit::{self, FAILED, Failed, Outcome, REFUSED, UNREACHABLE, USAGE};
 use crate::roles::{self, error_text};
 use crate::service::{self, CONFIG};
-use crate::text::plain_problem;
 use clap::{Args, Subcommand};
 use dunlin_lab::control::Connection;
 use dunlin_node::daemon::review;
@@ -131,17 +130,10 @@ pub fn cluster(command: ClusterCommand, target: &Target) -> Outcome {
                 nodes: names,
                 deletes_services: force,
             };
-            done(target.follow(&request, show_warning)?)
+            done(target.ask_and_warn(&request)?)
         }
         ClusterCommand::Renew => done(target.ask(&Request::RenewKey)?),
     }
-}
-
-fn show_warning(reply: Reply) -> Result<(), Failed> {
-    if let Reply::Warning(warning) = reply {
-        exit::say(&format!("warning: {}", plain_problem(&warning)));
-    }
-    Ok(())
 }
 
 fn done(reply: Reply) -> Outcome {

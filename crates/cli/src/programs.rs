@@ -1,12 +1,12 @@
 //! `dunlin inspect`, `restart` and `rm`.
 
 use crate::ended::json_exit;
-use crate::exit::{self, Failed, Outcome};
+use crate::exit::{self, Outcome};
 use crate::listing::health_word;
-use crate::text::{plain, plain_problem};
+use crate::text::plain;
 use crate::{Target, signals, stop};
 use clap::Args;
-use dunlin_proto::control::{ContainerRow, Inspection, ProgramRequest, Reply, Request};
+use dunlin_proto::control::{ContainerRow, Inspection, ProgramRequest, Reply};
 use dunlin_proto::register::Restart;
 use serde_json::{Value, json};
 
@@ -46,18 +46,8 @@ pub struct RmArgs {
     volumes: bool,
 }
 
-/// Sends a request, shows its warnings, and returns its last reply.
-pub fn ask(request: ProgramRequest, target: &Target) -> Result<Reply, Failed> {
-    target.follow(&Request::Programs(request), |reply| {
-        if let Reply::Warning(problem) = reply {
-            exit::say(&format!("warning: {}", plain_problem(&problem)));
-        }
-        Ok(())
-    })
-}
-
 pub fn inspect(args: InspectArgs, target: &Target) -> Outcome {
-    match ask(ProgramRequest::Inspect(args.program), target)? {
+    match target.ask_about(ProgramRequest::Inspect(args.program))? {
         Reply::Inspected(found) => exit::print_json(&json_program(&found)),
         other => Err(exit::unexpected(other)),
     }
@@ -72,14 +62,11 @@ pub fn restart(
     target: &Target,
 ) -> Outcome {
     let (name, grace_seconds, is_fresh) = (plain(&program), timeout, fresh);
-    match ask(
-        ProgramRequest::Restart {
-            program,
-            grace_seconds,
-            is_fresh,
-        },
-        target,
-    )? {
+    match target.ask_about(ProgramRequest::Restart {
+        program,
+        grace_seconds,
+        is_fresh,
+    })? {
         Reply::Restarted(pid) => exit::print(&format!("{name} has started again, as process {pid}\n")),
         other => Err(exit::unexpected(other)),
     }
@@ -93,7 +80,7 @@ pub fn rm(args: RmArgs, target: &Target) -> Outcome {
             stopped.or_else(|failed| (failed.code == exit::NOT_THERE).then_some(()).ok_or(failed))?;
         }
         let (program, with_data) = (program.clone(), args.volumes);
-        match ask(ProgramRequest::Remove { program, with_data }, target)? {
+        match target.ask_about(ProgramRequest::Remove { program, with_data })? {
             Reply::Done => Ok(()),
             other => Err(exit::unexpected(other)),
         }

@@ -1,7 +1,7 @@
 //! `dunlin stop` ends a program, and a service for good.
 
 use crate::exit::{self, FAILED, Failed, NOT_THERE, Outcome};
-use crate::{Target, programs, signals};
+use crate::{Target, signals};
 use dunlin_proto::control::{MAX_STOP_SECONDS, ProgramRequest, Reply, Request, STOP_SECONDS};
 use dunlin_proto::ids::Pid;
 use std::sync::mpsc;
@@ -23,7 +23,7 @@ pub fn stop(process: &str, grace_seconds: Option<u32>, target: &Target) -> Outco
 /// Returns when all processes of a program have ended. A PID that is no program's stands for one process.
 pub fn halt(process: &str, grace_seconds: Option<u32>, target: &Target) -> Result<(), Failed> {
     let program = process.into();
-    let failed = match programs::ask(ProgramRequest::Stop { program, grace_seconds }, target)? {
+    let failed = match target.ask_about(ProgramRequest::Stop { program, grace_seconds })? {
         Reply::Done => return Ok(()),
         other => exit::unexpected(other),
     };

@@ -16,7 +16,7 @@ pub fn holders(rooms: impl IntoIterator<Item = (Slot, u64)>) -> Option<[Slot; 2]
 
 /// What a holder wants to become of its loans.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Wish {
+pub enum HolderWish {
     /// They may stay.
     Keep,
     /// They should leave, unless their pages would lose a holder. It is drained, or the node of the borrower.
@@ -33,7 +33,7 @@ pub enum Holding {
         /// The pages of the loan, including those that have returned to their programs.
         pages: u64,
         /// Whether it would be rid of them.
-        wish: Wish,
+        wish: HolderWish,
     },
     /// It is dead, or has rebooted.
     Gone,
@@ -59,16 +59,16 @@ pub enum Fate {
 pub fn fate(holders: &[Holding], used: u64, lenders: usize, wanted: usize) -> Fate {
     let copies = holders.iter().filter(|it| **it != Holding::Gone).count();
     let wish = |holding: &Holding| match *holding {
-        Holding::Has { pages, wish } if used < pages / 2 => wish.max(Wish::Return),
+        Holding::Has { pages, wish } if used < pages / 2 => wish.max(HolderWish::Return),
         Holding::Has { wish, .. } => wish,
-        Holding::Gone | Holding::Unknown => Wish::Keep,
+        Holding::Gone | Holding::Unknown => HolderWish::Keep,
     };
-    match holders.iter().map(wish).max().unwrap_or(Wish::Keep) {
+    match holders.iter().map(wish).max().unwrap_or(HolderWish::Keep) {
         _ if copies == 0 => Fate::Lost,
         _ if copies == 1 && lenders >= 2 => Fate::Returns,
-        Wish::Keep => Fate::Stays,
-        Wish::Return if lenders < wanted.min(copies) => Fate::ReturnsIfKept,
-        Wish::Return | Wish::Insist => Fate::Returns,
+        HolderWish::Keep => Fate::Stays,
+        HolderWish::Return if lenders < wanted.min(copies) => Fate::ReturnsIfKept,
+        HolderWish::Return | HolderWish::Insist => Fate::Returns,
     }
 }
 
@@ -81,7 +81,11 @@ mod tests {
     fn a_loan_is_lost_only_with_all_holders_and_returns_for_a_better_place() {
         let has = |wants_back| Has {
             pages: 100,
-            wish: if wants_back { Wish::Return } else { Wish::Keep },
+            wish: if wants_back {
+                HolderWish::Return
+            } else {
+                HolderWish::Keep
+            },
         };
         for (holders, used, lenders, expected) in [
             (&[has(false), has(false)][..], 50, 5, Fate::Stays),
@@ -106,12 +110,22 @@ mod tests {
     fn only_need_takes_a_holder_from_a_run_that_wants_two() {
         let has = |wish| Has { pages: 100, wish };
         for (holders, used, lenders, expected) in [
-            ([has(Wish::Keep), has(Wish::Return)], 100, 2, Fate::Returns),
-            ([has(Wish::Keep), has(Wish::Return)], 100, 1, Fate::ReturnsIfKept),
-            ([has(Wish::Keep), has(Wish::Keep)], 49, 1, Fate::ReturnsIfKept),
-            ([has(Wish::Keep), has(Wish::Insist)], 100, 1, Fate::Returns),
-            ([has(Wish::Return), Gone], 100, 1, Fate::Returns),
-            ([has(Wish::Return), Gone], 100, 0, Fate::ReturnsIfKept),
+            ([has(HolderWish::Keep), has(HolderWish::Return)], 100, 2, Fate::Returns),
+            (
+                [has(HolderWish::Keep), has(HolderWish::Return)],
+                100,
+                1,
+                Fate::ReturnsIfKept,
+            ),
+            (
+                [has(HolderWish::Keep), has(HolderWish::Keep)],
+                49,
+                1,
+                Fate::ReturnsIfKept,
+            ),
+            ([has(HolderWish::Keep), has(HolderWish::Insist)], 100, 1, Fate::Returns),
+            ([has(HolderWish::Return), Gone], 100, 1, Fate::Returns),
+            ([has(HolderWish::Return), Gone], 100, 0, Fate::ReturnsIfKept),
         ] {
             assert_eq!(
                 fate(&holders, used, lenders, 2),

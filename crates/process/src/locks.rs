@@ -36,30 +36,6 @@ const EACCES: i64 = -13;
 /// File locks, each with the number of a descriptor.
 pub type Locks = Vec<(i32, FileLock)>;
 
-/// The locks of a descriptor table that must be handed over. A description of the file root stays the same one, so its own
-/// locks are not among them.
-pub fn of(files: &Files) -> Locks {
-    let (mut all, numbers) = (Locks::new(), std::cell::LazyCell::new(|| files.numbers()));
-    for (index, description) in files.descriptions.iter().enumerate() {
-        if description.locks.is_empty() && !matches!(description.kind, DescriptionKind::Served(_)) {
-            continue;
-        }
-        let mut locks = description.locks.clone();
-        if let DescriptionKind::Served(served) = &description.kind {
-            let kind = LockKind::Process;
-            locks.retain(|lock| lock.kind == kind);
-            locks.extend(served.records.iter().map(|&(write, start, length)| FileLock {
-                kind,
-                write,
-                start,
-                length,
-            }));
-        }
-        all.extend(locks.into_iter().filter_map(|lock| Some((numbers[index]?, lock))));
-    }
-    all
-}
-
 /// The file of a description that the destination opens by its name, and can lock.
 fn named(description: &Description) -> Option<&FileRef> {
     match &description.kind {
@@ -95,7 +71,7 @@ pub fn try_shared(tracee: &Tracee, files: &Files) -> Result<(), RestoreError> {
 }
 
 fn holder_of_named<'a>(tracee: &'a Tracee, files: &Files, is_meant: fn(&FileRef) -> bool) -> Option<Holder<'a>> {
-    let mut locks = of(files);
+    let mut locks = files.locks_to_hand_over();
     locks.retain(|(number, _)| files.at(*number).and_then(named).is_some_and(is_meant));
     Holder::new(tracee.pid, &tracee.leader, &tracee.foothold, locks)
 }

@@ -11,6 +11,8 @@ use rustix::net::{self, AddressFamily, Protocol, RecvFlags, SendFlags, SocketFla
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+/// The cookie that matches every socket in sock_diag(7) (INET_DIAG_NOCOOKIE).
+pub(crate) const ANY_COOKIE: [u8; 8] = [0xff; 8];
 /// The kernel puts at most so much of a list into one datagram.
 const DATAGRAM_BYTES: usize = 32 << 10;
 

@@ -37,9 +37,6 @@ pub const LISTENING: u8 = 10;
 /// TCP state: both sides are closed, and the kernel still keeps the port pair.
 pub const TIME_WAIT: u8 = 6;
 
-/// The cookie that matches every socket (INET_DIAG_NOCOOKIE).
-pub(crate) const ANY_COOKIE: [u8; 8] = [0xff; 8];
-
 /// One TCP or UDP socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InetSocket {
@@ -143,7 +140,7 @@ fn request_for_one(local: SocketAddr, remote: SocketAddr) -> SockDiagMessage {
             source_address: local.ip(),
             destination_address: remote.ip(),
             interface_id: 0,
-            cookie: ANY_COOKIE,
+            cookie: netlink::ANY_COOKIE,
         },
     })
 }

@@ -2,7 +2,7 @@
 
 use crate::process::{Image, LOT, PAGES, Process};
 use crate::rng::Rng;
-use dunlin_cluster::loans::{self, Fate, Holding, LEAST_ROOM, Wish};
+use dunlin_cluster::loans::{self, Fate, HolderWish, Holding, LEAST_ROOM};
 use dunlin_cluster::page_map::{PAGE, SHARED};
 use dunlin_proto::ids::{ImageId, Slot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -195,9 +195,9 @@ impl World {
                 Some((it, pages)) => Holding::Has {
                     pages: pages.len() as u64,
                     wish: if it.is_drained || holder == node {
-                        Wish::Return
+                        HolderWish::Return
                     } else {
-                        Wish::Keep
+                        HolderWish::Keep
                     },
                 },
                 None if self.silent.contains(&holder) => Holding::Unknown,

@@ -114,7 +114,6 @@ impl SharedFiles {
 
     /// Registers these requests.
     pub(super) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
-        crate::binds::serve(self, handlers);
         handlers.add(self, |files, _, asked: CompareShared| Ok(files.compare_shared(&asked)));
         handlers.add(self, |files, _, asked: CompareContent| {
             Ok(files.compare_content(&asked).unwrap_or(Comparison::Pointless))

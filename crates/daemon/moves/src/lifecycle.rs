@@ -167,6 +167,7 @@ impl Subsystem for MovesSubsystem {
     fn serve(&self, handlers: &mut RequestHandlers) {
         self.commits.serve_peers(handlers);
         self.files.serve_peers(handlers);
+        crate::binds::serve(&self.files, handlers);
         self.parts.serve_peers(handlers);
         self.destination.serve_peers(handlers);
         self.arrivals.serve_peers(handlers);

@@ -4,8 +4,8 @@
 //! with it a second copy of its content. Stopped threads are in no system call, so each of their references is a descriptor.
 
 use crate::descriptors::{DescriptionKind, Files};
+use crate::obstacle;
 use crate::surroundings::Surroundings;
-use crate::{locks, obstacle};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
@@ -113,7 +113,7 @@ fn first_in_need(files: &Files) -> Option<(i32, &'static str)> {
         };
         Some((descriptor.number, what))
     });
-    copied.or_else(|| Some((locks::of(files).first()?.0, "a locked file")))
+    copied.or_else(|| Some((files.locks_to_hand_over().first()?.0, "a locked file")))
 }
 
 /// The descriptions by key, and the sum of the readers and writers of each pipe.

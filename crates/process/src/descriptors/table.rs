@@ -42,6 +42,30 @@ pub struct AsPlanned {
 }
 
 impl Files {
+    /// The locks that must be handed over, each with the number of a descriptor. A description of the file root stays the same one, so its own
+    /// locks are not among them.
+    pub fn locks_to_hand_over(&self) -> Vec<(i32, FileLock)> {
+        let (mut all, numbers) = (Vec::new(), std::cell::LazyCell::new(|| self.numbers()));
+        for (index, description) in self.descriptions.iter().enumerate() {
+            if description.locks.is_empty() && !matches!(description.kind, DescriptionKind::Served(_)) {
+                continue;
+            }
+            let mut locks = description.locks.clone();
+            if let DescriptionKind::Served(served) = &description.kind {
+                let kind = LockKind::Process;
+                locks.retain(|lock| lock.kind == kind);
+                locks.extend(served.records.iter().map(|&(write, start, length)| FileLock {
+                    kind,
+                    write,
+                    start,
+                    length,
+                }));
+            }
+            all.extend(locks.into_iter().filter_map(|lock| Some((numbers[index]?, lock))));
+        }
+        all
+    }
+
     /// A copy without the content of files.
     pub fn outline(&self) -> Files {
         Files {

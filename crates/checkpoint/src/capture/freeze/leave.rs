@@ -7,7 +7,7 @@
 use crate::capture::freeze::Frozen;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::error::CaptureError;
-use dunlin_process::locks::{self, Holder};
+use dunlin_process::locks::Holder;
 use dunlin_process::semaphores::Adjuster;
 use dunlin_process::space::MappingKind;
 use dunlin_process::tracee::{SCRIPT_MASK, add_take, death_signal};
@@ -27,7 +27,7 @@ impl Frozen {
             source.pid,
             leader,
             &source.foothold,
-            locks::of(&source.plan.image.files),
+            source.plan.image.files.locks_to_hand_over(),
         )
     }
 

@@ -3,7 +3,7 @@
 //! A loan is a memfd that only grows. The page server serves it as an image, and drops it when no node needs it. Init has a
 //! copy of the descriptor, so it outlives the daemon.
 
-use dunlin_cluster::loans::Wish;
+use dunlin_cluster::loans::HolderWish;
 use dunlin_cluster::page_map::{PAGE, SHARED};
 use dunlin_nest::Record;
 use dunlin_pager::server::{NewImage, Owner, SharedMemory};
@@ -66,7 +66,7 @@ pub(super) struct Lender {
     pub(super) loans: BTreeMap<u64, u64>,
     /// How many more bytes it takes.
     pub(super) room: u64,
-    pub(super) wish: Wish,
+    pub(super) wish: HolderWish,
 }
 
 request!(GetLoans, "loans", Lender);
@@ -131,15 +131,15 @@ impl Loans {
         }
         let most = config.lend_bytes.unwrap_or(total / 2);
         let wish = if self.is_shutting_down.load(Ordering::Relaxed) || available < total / SHORT_AT || held > most {
-            Wish::Insist
+            HolderWish::Insist
         } else if self.tasks.intake.is_closed() {
-            Wish::Return
+            HolderWish::Return
         } else {
-            Wish::Keep
+            HolderWish::Keep
         };
         let room = most.saturating_sub(held).min(available.saturating_sub(total / FULL_AT));
         Ok(Lender {
-            room: if wish != Wish::Keep || loans.len() >= MAX_LOANS {
+            room: if wish != HolderWish::Keep || loans.len() >= MAX_LOANS {
                 0
             } else {
                 room

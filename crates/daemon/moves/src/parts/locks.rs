@@ -151,7 +151,7 @@ struct AtDestination {
 
 impl DestinationPart for AtDestination {
     fn complete(&mut self, process: &Rebuilt<'_>, record: &mut WaitingProcess) -> Result<(), ArrivalError> {
-        record.locks = dunlin_process::locks::of(process.files);
+        record.locks = process.files.locks_to_hand_over();
         Ok(())
     }
 

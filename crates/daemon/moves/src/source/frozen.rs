@@ -317,7 +317,7 @@ impl FrozenMove {
                 .map(|segment| segment.id)
                 .collect(),
             pending: frozen.pending().to_vec(),
-            locks: Some(dunlin_process::locks::of(&frozen.source.plan.image.files)),
+            locks: Some(frozen.source.plan.image.files.locks_to_hand_over()),
             adjusted: frozen.adjusted.clone(),
             is_keeperless: self.prepared.process_set.is_keeperless,
         }

@@ -7,7 +7,7 @@ use dunlin_process::descriptors::{COUNTS_HINT, DescriptionKind, Files, LockKind}
 use dunlin_process::files::FileRoot;
 use dunlin_process::hint::Hint;
 use dunlin_process::obstacle::{obstacle, passing};
-use dunlin_process::{locks, waiting};
+use dunlin_process::waiting;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::holders;
@@ -22,7 +22,8 @@ impl Root {
     pub fn guard_locks(&self, all: &[(Pid, i32, &Files)], is_leaving: bool) -> io::Result<Option<Obstacle>> {
         let mut guarded = BTreeMap::new();
         for (pid, _, files) in all {
-            let exclusive = locks::of(files)
+            let exclusive = files
+                .locks_to_hand_over()
                 .into_iter()
                 .filter(|(_, it)| it.write && it.kind == LockKind::Process);
             for (description, held) in exclusive.filter_map(|(number, held)| Some((files.at(number)?, held))) {

@@ -1,7 +1,6 @@
 //! Who is connected to whom among unix sockets. See sock_diag(7).
 
 use crate::netlink;
-use crate::sockdiag::ANY_COOKIE;
 use netlink_packet_core::{DecodeError, NLM_F_DUMP, Parseable, parse_u8, parse_u32};
 use netlink_packet_sock_diag::unix::{ShowFlags, StateFlags, UnixRequest, UnixResponseBuffer, UnixResponseHeader};
 use netlink_packet_sock_diag::{
@@ -88,7 +87,7 @@ fn request(inode: u32, more: ShowFlags) -> SockDiagMessage {
         state_flags: StateFlags::from_bits_retain(u32::MAX),
         inode,
         show_flags: ShowFlags::NAME | ShowFlags::PEER | ShowFlags::RQLEN | ShowFlags::MEMINFO | SHOW_UID | more,
-        cookie: ANY_COOKIE,
+        cookie: netlink::ANY_COOKIE,
     })
 }
 

@@ -3,7 +3,7 @@
 use super::eviction::SEARCH_WITHIN;
 use super::lenders::{Answers, with_room};
 use super::{Borrowing, Unwanted, wanted_holders};
-use dunlin_cluster::loans::{Fate, Holding, Wish, fate};
+use dunlin_cluster::loans::{Fate, HolderWish, Holding, fate};
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_peers::events::What;
 use dunlin_process::memory::lendable;
@@ -89,7 +89,7 @@ impl Borrowing {
                 .map_or(Holding::Gone, |pages| Holding::Has {
                     pages: *pages,
                     wish: match node == peers.own() {
-                        true => lender.wish.max(Wish::Return),
+                        true => lender.wish.max(HolderWish::Return),
                         false => lender.wish,
                     },
                 }),
