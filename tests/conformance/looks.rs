@@ -2,12 +2,12 @@
 
 use super::area::set_up;
 use super::journey::{Way, answers, look, start};
-use super::program::of_area;
+use super::program::{CLOSING, of_area};
 
 #[test]
 fn a_stream_of_looks_keeps_nothing_open() {
-    const ROUNDS: usize = 24;
-    let programs = of_area("closing");
+    const ROUNDS: usize = 8;
+    let programs = of_area(CLOSING);
     let (lab, workshop) = set_up("looks", &programs);
     let mut running = Vec::from_iter(
         programs

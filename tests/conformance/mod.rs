@@ -24,7 +24,7 @@ macro_rules! areas {
     };
 }
 
-areas! { blocked closing credentials events files ipc isolation limits locks memory pipes processes runtimes signals sockets special terminals threads time }
+areas! { blocked credentials events files ipc isolation limits locks memory pipes processes runtimes signals sockets special terminals threads time }
 
 #[test]
 fn every_area_has_a_test() {

@@ -21,9 +21,12 @@ pub fn programs() -> PathBuf {
 pub fn areas() -> Vec<String> {
     names_in(&programs())
         .into_iter()
-        .filter(|name| programs().join(name).is_dir() && name != "__pycache__")
+        .filter(|name| programs().join(name).is_dir() && name != "__pycache__" && name != CLOSING)
         .collect()
 }
+
+/// The directory of the programs that are only looked at. It is no area.
+pub const CLOSING: &str = "closing";
 
 /// The programs of an area, in alphabetical order.
 pub fn of_area(area: &str) -> Vec<Program> {

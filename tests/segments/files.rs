@@ -38,7 +38,7 @@ fn the_users_of_a_file_in_a_native_nest_are_not_parted() {
     assert!(two.ask("shm_create('/a', 1)").starts_with("FileExistsError"));
 
     lab.move_tree(parent.pid, "n2");
-    run(&mut two, "os.pwrite(shm_open('/a'), b'2', 1)");
+    run(&mut two, "fd = shm_open('/a'); os.pwrite(fd, b'2', 1); os.close(fd)");
     assert_eq!(child.ask("bytes(m[:2])"), r"b'\x012'");
 
     // Nobody can open a file without a name.

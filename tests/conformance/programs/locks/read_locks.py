@@ -1,6 +1,7 @@
 # Several read locks on parts of a file, of which one becomes a write lock.
 #
 # expect: moves
+# with: own files
 import fcntl, os, struct
 from state import same, turn
 
