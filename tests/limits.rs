@@ -151,3 +151,21 @@ fn each_start_has_its_limits_and_only_their_kills_are_told_as_such() {
     until("the second start has ended", || ends("greedy", true) >= 2);
     assert_eq!((ends("greedy", false), ends("killed", false)), (0, 1));
 }
+
+#[test]
+fn a_descriptor_moves_whose_number_is_above_the_nests_soft_limit() {
+    use rustix::process::{Resource, getrlimit, setrlimit};
+    // The nests inherit it, as from an ordinary shell.
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = Some(1024);
+    setrlimit(Resource::Nofile, limit).unwrap();
+    let lab = Lab::up("high-number", &Options::default());
+    let workshop = Workshop::new("high-number");
+    let mut agent = Agent::start_detached(&lab, &workshop, "agent");
+    agent.ask("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (4000, 4000))");
+    assert_eq!(agent.ask("os.dup2(os.open('/dev/null', 0), 3000)"), "3000");
+    for node in ["n2", "n1"] {
+        lab.move_process(agent.pid, node);
+        assert_eq!(agent.ask("os.read(3000, 1)"), "b''");
+    }
+}

@@ -17,6 +17,8 @@ use std::os::fd::{AsFd, OwnedFd};
 /// The search path if the program's environment has no PATH.
 const DEFAULT_PATH: &[u8] = b"/usr/local/bin:/usr/bin:/bin";
 
+const RLIMIT_NOFILE: u32 = 7;
+
 /// The settings that init changed for itself and that its children get back.
 #[derive(Debug)]
 pub struct Defaults {
@@ -28,9 +30,14 @@ pub struct Defaults {
 
 impl Defaults {
     fn limits(&self) -> [(u32, u64, u64); 1] {
-        const RLIMIT_NOFILE: u32 = 7;
         let (soft, hard) = self.open_files;
         [(RLIMIT_NOFILE, soft, hard)]
+    }
+
+    /// A blank gets its descriptors before its limits, and its process may have raised them.
+    fn limits_of_blank(&self) -> [(u32, u64, u64); 1] {
+        let (_, hard) = self.open_files;
+        [(RLIMIT_NOFILE, hard, hard)]
     }
 }
 
@@ -185,7 +192,7 @@ pub fn surrogate(
         signals_blocked: true,
         oom_score_adj: Some(defaults.oom_score_adj),
         bounds: Bounds {
-            limits: &defaults.limits(),
+            limits: &defaults.limits_of_blank(),
             ..Bounds::default()
         },
     };
