@@ -233,6 +233,9 @@ pub struct ThreadImage {
     /// With SCHED_DEADLINE: its run time, deadline and period in nanoseconds.
     #[serde(default)]
     pub reservation: Option<[u64; 3]>,
+    /// The least and the greatest utilization that the scheduler assumes, if it has chosen them.
+    #[serde(default)]
+    pub utilization: Option<[u32; 2]>,
     /// The arguments of its PR_SET_SYSCALL_USER_DISPATCH.
     #[serde(default)]
     pub dispatch: Option<[u64; 4]>,

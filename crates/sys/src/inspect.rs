@@ -131,6 +131,44 @@ pub fn scheduling(tid: i32) -> Result<([i64; 4], Option<[u64; 3]>), Errno> {
     ))
 }
 
+/// `struct sched_attr` with the fields that libc lacks.
+#[repr(C)]
+struct ClampedAttributes {
+    common: libc::sched_attr,
+    clamps: [u32; 2],
+}
+
+fn clamped_attributes(tid: i32) -> Result<ClampedAttributes, Errno> {
+    // SAFETY: the structure has only integers.
+    let mut attr: ClampedAttributes = unsafe { std::mem::zeroed() };
+    let size = size_of::<ClampedAttributes>();
+    // SAFETY: `attr` outlives the call and is as long as said.
+    check(unsafe { libc::syscall(libc::SYS_sched_getattr, tid, &raw mut attr, size, 0) })?;
+    Ok(attr)
+}
+
+/// The least and the greatest utilization that the scheduler assumes of a thread. `None` if they are those of its policy, or if
+/// the kernel lacks CONFIG_UCLAMP_TASK.
+pub fn utilization(tid: i32) -> Result<Option<[u32; 2]>, Errno> {
+    const FULL: u32 = 1024;
+    let ClampedAttributes { common, clamps } = clamped_attributes(tid)?;
+    let is_real_time = matches!(common.sched_policy as i32, libc::SCHED_FIFO | libc::SCHED_RR);
+    let usual = [if is_real_time { FULL } else { 0 }, FULL];
+    // A kernel without clamps shows zeros for each thread.
+    let is_absent = clamps == [0, 0] && clamped_attributes(0)?.clamps == [0, 0];
+    Ok((clamps != usual && !is_absent).then_some(clamps))
+}
+
+/// Sets those. Errors: EOPNOTSUPP without CONFIG_UCLAMP_TASK.
+pub fn set_utilization(tid: i32, clamps: Option<[u32; 2]>) -> Result<(), Errno> {
+    const OF_POLICY: [u32; 2] = [u32::MAX; 2];
+    let mut attr = clamped_attributes(tid)?;
+    attr.common.sched_flags = (libc::SCHED_FLAG_KEEP_ALL | libc::SCHED_FLAG_UTIL_CLAMP) as u64;
+    attr.clamps = clamps.unwrap_or(OF_POLICY);
+    // SAFETY: `attr` outlives the call, and has the size that the kernel has written into it.
+    check(unsafe { libc::syscall(libc::SYS_sched_setattr, tid, &raw const attr, 0) }).map(|_| ())
+}
+
 /// Takes a thread out of SCHED_DEADLINE, in which it could not make a task.
 pub fn end_reservation(tid: i32) -> Result<(), Errno> {
     scheduling(tid)?.1.map_or(Ok(()), |_| set_schedule(tid, [0; 4]))

@@ -34,6 +34,7 @@ pub struct FrozenThread {
 pub struct ThreadAttributes {
     schedule: [i64; 4],
     reservation: Option<[u64; 3]>,
+    utilization: Option<[u32; 2]>,
     affinity: Option<Vec<u8>>,
     io_priority: i32,
 }
@@ -45,6 +46,7 @@ pub fn read_attributes(tid: i32, all_cpus: &[u8]) -> io::Result<ThreadAttributes
     Ok(ThreadAttributes {
         schedule,
         reservation,
+        utilization: inspect::utilization(tid)?,
         affinity: (affinity != all_cpus).then_some(affinity),
         io_priority: inspect::io_priority(tid)?,
     })
@@ -82,6 +84,7 @@ pub fn image(
         settings: answers.settings,
         rights: frozen.rights.clone().map(|it| (Box::new(it), answers.securebits)),
         reservation: attributes.reservation,
+        utilization: attributes.utilization,
         dispatch: frozen.dispatch,
     })
 }

@@ -172,6 +172,7 @@ pub(super) fn placeholder(tid: Pid) -> ThreadImage {
         settings: Vec::new(),
         rights: None,
         reservation: None,
+        utilization: None,
         dispatch: None,
     }
 }

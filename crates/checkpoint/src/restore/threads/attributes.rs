@@ -122,6 +122,10 @@ pub(super) fn set_attributes(blank: &Blank, host: i32, thread: &ThreadImage) -> 
     {
         inspect::set_schedule(host, thread.schedule).during(pid, "setting its scheduling")?;
     }
+    if inspect::utilization(host).during(pid, "reading its utilization clamps")? != thread.utilization {
+        // They are a hint, which the scheduler of this kernel may not take.
+        let _ = inspect::set_utilization(host, thread.utilization);
+    }
     if let Some(mask) = &thread.affinity {
         // If none of the CPUs exists on this node, the thread may use all.
         let _ = inspect::set_affinity(host, mask);
