@@ -101,12 +101,10 @@ impl Surroundings<'_> {
             );
         }
         let sandbox = self.files.sandbox().filter(|_| !has_other_mounts);
-        let mut found = sandbox.and_then(|it| it.obstacle(pid));
-        for (kind, is_own) in [
-            (namespaces::PIDS, has_pids),
-            (namespaces::USERS, has_users),
-            (namespaces::MOUNTS, sandbox.is_some()),
-        ] {
+        // A program of `dunlin exec` has some mounts of its container, and is the reason why those are shared.
+        let guest = has_pids.then(|| self.other_member(pid, dir, namespaces::PIDS));
+        let mut found = guest.transpose()?.flatten().or_else(|| sandbox?.obstacle(pid));
+        for (kind, is_own) in [(namespaces::USERS, has_users), (namespaces::MOUNTS, sandbox.is_some())] {
             if is_own && found.is_none() {
                 found = self.other_member(pid, dir, kind)?;
             }

@@ -41,7 +41,7 @@ impl Containers {
     /// Waits for a move of the container only with this `patience`. Also returns the mount namespace of the program.
     pub(super) fn start_within(
         &self,
-        (bundle, first): &Entrance,
+        entrance @ (bundle, first): &Entrance,
         quota: Option<Quota>,
         spec: SpawnSpec,
         patience: Duration,
@@ -103,13 +103,15 @@ impl Containers {
             .trim()
             .parse()
             .map_err(io::Error::other)?);
-        let finish = || {
+        let mut has_other_root = false;
+        let mut finish = || {
             // A later move sees the new member, and is refused.
             self.await_rest(*first, patience)?;
             let host = self.host_of(pid)?;
             if let Some(first) = first
                 && self.roots.has_native_root(self.host_of(*first)?) != is_native
             {
+                has_other_root = true;
                 return Err(io::Error::other("its container has just moved; try again").into());
             }
             // crun clears this flag, and no control group denies the devices that an image brings.
@@ -136,7 +138,12 @@ impl Containers {
                 .transpose()?;
             crun("start").map(|()| (pid, own))
         };
-        finish().inspect_err(|_| self.kill(pid))
+        let started = finish().inspect_err(|_| self.kill(pid));
+        // A container returns to its overlay once after each move. The program has not run yet.
+        match has_other_root && !patience.is_zero() {
+            true => self.start_within(entrance, quota, spec, Duration::ZERO),
+            false => started,
+        }
     }
 
     pub(super) fn host_of(&self, pid: Pid) -> Result<i32, SpawnError> {
