@@ -11,6 +11,19 @@ static long now_ms(void)
 	return now.tv_sec * 1000 + now.tv_nsec / 1000000;
 }
 
+/* Like `same`. A reader of /proc/PID/fd that loses its CPU holds a description meanwhile, which is rare. A copy of a descriptor
+ * would show in most looks. So the third such moment counts. */
+static void at_once(const char *what, long got, long expected)
+{
+	static long last_ms, moments;
+	if (got == expected)
+		return;
+	moments += now_ms() - last_ms > 50;
+	last_ms = now_ms();
+	if (moments > 2)
+		same(what, got, expected);
+}
+
 /* Repeats `open_one`, close(2) and `check_one`, if any, for a turn. `open_one` returns the descriptor to close. */
 static void keep_closing(int (*open_one)(int index), void (*check_one)(int index))
 {

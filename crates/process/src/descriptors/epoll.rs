@@ -125,6 +125,9 @@ pub fn is_target(look: &Look<'_>, found: &SeenWatch, host: i32, candidate: &Glim
         return Ok(std::str::from_utf8(inode).is_ok_and(|inode| inode.parse() == Ok(found.inode)));
     }
     let candidate = (host, candidate.number);
+    // kcmp(2) holds the candidate while it waits for the lock of the set.
+    look.around.halts.give_turn();
+    look.around.halts.add(host)?;
     match inspect::is_watched_by(look.host, look.glimpse.number, found.watch.number, found.nth, candidate) {
         Ok(is) => Ok(is),
         // The set or the candidate has changed meanwhile.

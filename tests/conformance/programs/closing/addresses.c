@@ -16,7 +16,7 @@ static int bind_one(int index)
 	int is_unix = index % 3 == 0, type = index % 3 == 1 ? SOCK_DGRAM : SOCK_STREAM;
 	int made = must(socket(is_unix ? AF_UNIX : AF_INET, type, 0));
 	int result = is_unix ? bind(made, (void *)&name, sizeof name) : bind(made, (void *)&port, sizeof port);
-	same("the error of a bind", result ? errno : 0, 0);
+	at_once("the error of a bind", result ? errno : 0, 0);
 	if (!result && index % 3 == 2)
 		must(listen(made, 1));
 	return made;

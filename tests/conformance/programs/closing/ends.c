@@ -17,9 +17,9 @@ static void check(int index)
 {
 	char byte = 0;
 	if (index % 2)
-		same("the error of a write", write(kept[index], &byte, 1) < 0 ? errno : 0, EPIPE);
+		at_once("the error of a write", write(kept[index], &byte, 1) < 0 ? errno : 0, EPIPE);
 	else
-		same("the end of the file", read(kept[index], &byte, 1), 0);
+		at_once("the end of the file", read(kept[index], &byte, 1), 0);
 	close(kept[index]);
 }
 

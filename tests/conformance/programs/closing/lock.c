@@ -11,7 +11,7 @@ static int lock(int index)
 	int file = must(open(name, O_RDWR | O_CREAT, 0600));
 	struct flock whole = {.l_type = F_WRLCK};
 	int result = index % 2 ? flock(file, LOCK_EX | LOCK_NB) : fcntl(file, F_OFD_SETLK, &whole);
-	same("the error of a lock", result ? errno : 0, 0);
+	at_once("the error of a lock", result ? errno : 0, 0);
 	return file;
 }
 

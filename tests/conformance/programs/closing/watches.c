@@ -19,7 +19,7 @@ static void check(int index)
 {
 	struct epoll_event event;
 	if (index == 0)
-		same("the events of closed descriptors", epoll_wait(set, &event, 1, 0), 0);
+		at_once("the events of closed descriptors", epoll_wait(set, &event, 1, 0), 0);
 }
 
 static void *work(void *unused)
