@@ -70,7 +70,10 @@ fn the_nest_follows_its_machine_and_ends_before_the_network() {
     n1.must(&format!("dunlin move {guest} n2 && dunlin move {emigrant} n1"));
     n2.must("dunlin run -d --name leaver --cwd /srv -- sleep 10000");
     n2.power_off();
-    n1.must("dunlin ps | grep ' n1 .*leaver' && dunlin stop leaver");
+    n1.must("dunlin ps | grep ' n1 .*leaver'");
+    // One node of two cannot call the other dead, so it cannot know that the run has no process there.
+    assert_eq!(n1.does("dunlin stop leaver").code, 5);
+    n1.must("! dunlin ps | grep leaver");
     assert_eq!(last_line(&site, "writer"), "farewell", "{}", n2.console());
     assert_eq!(n1.does(&format!("dunlin wait {guest}")).code, 128 + 15);
 

@@ -23,8 +23,8 @@ pub const INNER: &str = "eth0";
 const TABLE: u32 = 99;
 /// The number of bytes that VXLAN adds to a packet: headers of Ethernet, IPv4, UDP and VXLAN.
 const TUNNEL_BYTES: u32 = 50;
-/// The name of the WireGuard device, in its own namespace.
-pub const WIREGUARD: &str = "wg0";
+/// The name of the WireGuard device, in its own namespace. It must be free on the machine too, where `wg0` often is not.
+pub const WIREGUARD: &str = "dunlin-wg";
 /// The UDP port of the tunnel within WireGuard. No other host or program reaches it.
 pub const INNER_TUNNEL_PORT: u16 = 4789;
 /// The largest MTU of an Ethernet device. That of the loopback device, for a cluster of one node, is larger.
