@@ -151,7 +151,9 @@ impl Machine {
     /// A script that prints a field of dunlin's WireGuard device, as wg(8) names it. The daemon has its namespace open.
     pub fn asking_wireguard(field: &str) -> String {
         let descriptors = "/proc/$(systemctl show -P MainPID dunlin)/fd";
-        format!("find {descriptors} -lname 'net:*' -exec nsenter --net={{}} wg show dunlin-wg {field} \\; -quit 2>/dev/null")
+        format!(
+            "find {descriptors} -lname 'net:*' -exec nsenter --net={{}} wg show dunlin-wg {field} \\; -quit 2>/dev/null"
+        )
     }
 
     /// Runs that script.
