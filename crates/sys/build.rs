@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-const PROGRAMS: [&str; 4] = ["steer", "porter", "fields", "localhost"];
+const PROGRAMS: [&str; 5] = ["steer", "porter", "fields", "localhost", "ranges"];
 
 fn main() {
     println!("cargo::rerun-if-changed=bpf");

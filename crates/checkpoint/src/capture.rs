@@ -315,6 +315,10 @@ impl Source {
                 origin: observed.origin,
                 labels: Some(labels),
                 file_root: around.files.follows(),
+                copied: around
+                    .files
+                    .file_root()
+                    .map_or(Vec::new(), |root| root.copied().to_vec()),
                 mounts,
                 numbering: FileNumbering::default(),
             },

@@ -7,20 +7,22 @@ mod calls;
 mod devices;
 pub(crate) mod held;
 mod installation;
-pub(crate) mod live;
 mod subject;
 mod translation;
+mod volumes;
 
 pub(crate) use subject::{Subject, tables};
 pub(crate) use translation::{Arriving, Translation};
 
 use dunlin_process::files::{FileRef, NestFiles};
 use dunlin_process::image::ProcessImage;
-use dunlin_process::numbering::FileNumbering;
+use dunlin_process::numbering::{FileNumbering, UsedVolume};
 use dunlin_proto::control::Obstacle;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::stat_shim::renumbering::{Place, ROW_BYTES, Renumbering};
 use dunlin_sys::stat_shim::{SWITCHED_OFF, table};
 use dunlin_sys::vmcopy;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 
@@ -46,13 +48,51 @@ pub(crate) fn read(
             vmcopy::read(memory, address, &mut bytes).ok().map(|()| bytes)
         })
     };
+    let file_systems = devices::read(dir, files.file_root())?;
+    let table = tables(&image.space).find_map(|at| table::read(|length| translation::fetch(host, at, length)));
+    let rules = table.map(|table| table.rules).unwrap_or_default();
+    let copied = files.file_root().map_or(&[][..], |root| root.copied());
+    let used = BTreeSet::from_iter(image.volumes().chain(copied.iter().copied()));
+    let volumes = file_systems.volumes.iter().filter_map(|way| {
+        let address = volumes::rule_of(&rules, way).map_or(0, |rule| rule.renumbering);
+        let (tag, memory) = extent_of(host, address).unwrap_or((0, 0..0));
+        let volume = way.volume;
+        (used.contains(&volume) || tag != 0).then_some(UsedVolume { volume, memory, tag })
+    });
     Ok(FileNumbering {
-        file_systems: devices::read(dir)?,
+        volumes: volumes.collect(),
+        file_systems,
         calls: code.filter_map(|it| Some((it.start, search.find(&it).ok()?))).collect(),
         is_switched_off,
         had_database: tables(&image.space).filter_map(read).any(|it| it.had_database),
         held: held::read(host, &image.files, &Vec::new()),
     })
+}
+
+/// The tag of the renumbering at an address of a process, and its memory.
+fn extent_of(host: i32, address: u64) -> Option<(u64, std::ops::Range<u64>)> {
+    let head = |address| Place::read(&translation::fetch(host, address, ROW_BYTES)?);
+    let (place, _) = head(Some(address).filter(|address| *address != 0)?)?;
+    let (_, length) = head(place.next)?;
+    let end = place
+        .next
+        .checked_add(length as u64)?
+        .checked_next_multiple_of(dunlin_sys::PAGE)?;
+    Some((place.tag, address..end))
+}
+
+/// The renumbering at an address of a process, with the one behind it. That of address 0 is empty.
+pub fn renumbering_at(host: i32, address: u64) -> io::Result<Renumbering> {
+    let read = |address| Renumbering::read(|length| translation::fetch(host, address, length));
+    let both = || {
+        let recent = read(address)?;
+        let (place, _) = Place::read(recent.bytes())?;
+        Some(recent.over(&read(place.next)?))
+    };
+    match address {
+        0 => Ok(Renumbering::default()),
+        _ => both().ok_or_else(|| io::Error::other("the process has overwritten the numbers of its files")),
+    }
 }
 
 /// The obstacle if the source has found a call that cannot be patched. It searches only the files that other nodes show under

@@ -12,7 +12,6 @@
 pub mod caches;
 pub mod capture;
 pub mod digest;
-mod identities;
-pub mod reseat;
+pub mod identities;
 pub mod restore;
 pub mod verify;

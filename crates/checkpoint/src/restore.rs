@@ -219,7 +219,7 @@ impl Blank {
         threads::prepare(&blank)?;
         threads::make(&mut blank, plan.image.threads.iter().map(|t| t.tid), kit)?;
         steps::mark("traits and threads");
-        blank.translation = Translation::prepare(&blank.arriving(), &plan.numbering)?;
+        blank.translation = Translation::prepare(&blank.arriving(), &plan.numbering, kit)?;
         steps::mark("the numbers of files");
         Ok(blank)
     }

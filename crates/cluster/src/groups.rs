@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 pub enum Tie {
     /// They share something that cannot be on two nodes, such as an epoll set.
     Hard,
+    /// The first has a volume, and the second uses its plain directory.
+    Volume,
     /// The second has lost its parent, and stems from the first or is connected to it.
     Daemon,
     /// They share a pipe, a connection, memory or a run's own files.
@@ -55,11 +57,11 @@ pub trait Facts {
 /// process consists of whole families.
 pub fn group<F: Facts>(facts: &mut F, asked: F::Process, reach: Reach) -> Result<Vec<F::Process>, F::Error> {
     let ties: &[Tie] = match reach {
-        Reach::Process if facts.tied(&[asked], Tie::Hard)?.iter().all(|it| *it == asked) => return Ok(vec![asked]),
-        Reach::Process | Reach::Tree => &[Tie::Hard],
-        Reach::Program => &[Tie::Hard, Tie::Daemon],
-        Reach::Application if facts.head(asked) == asked => &[Tie::Hard, Tie::Link, Tie::Loose],
-        Reach::Application => &[Tie::Hard, Tie::Link],
+        Reach::Process if is_alone(facts, asked)? => return Ok(vec![asked]),
+        Reach::Process | Reach::Tree => &[Tie::Hard, Tie::Volume],
+        Reach::Program => &[Tie::Hard, Tie::Volume, Tie::Daemon],
+        Reach::Application if facts.head(asked) == asked => &[Tie::Hard, Tie::Volume, Tie::Link, Tie::Loose],
+        Reach::Application => &[Tie::Hard, Tie::Volume, Tie::Link],
     };
     let mut members = facts.family(asked);
     let (mut known, mut new) = (BTreeSet::from_iter(members.clone()), members.clone());
@@ -78,7 +80,7 @@ pub fn group<F: Facts>(facts: &mut F, asked: F::Process, reach: Reach) -> Result
                 let joins = match tie {
                     Tie::Hard => true,
                     Tie::Daemon | Tie::Link => !is_above,
-                    Tie::Loose => {
+                    Tie::Volume | Tie::Loose => {
                         let ours = mounts.get_or_insert_with(|| facts.mounts(&members));
                         !is_above && members.len() + family.len() <= MAX_MEMBERS && merge(ours, facts.mounts(&family))
                     }
@@ -97,6 +99,15 @@ pub fn group<F: Facts>(facts: &mut F, asked: F::Process, reach: Reach) -> Result
         }
     }
     Ok(members)
+}
+
+fn is_alone<F: Facts>(facts: &mut F, process: F::Process) -> Result<bool, F::Error> {
+    for tie in [Tie::Hard, Tie::Volume] {
+        if facts.tied(&[process], tie)?.iter().any(|other| *other != process) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// One move takes one file root and one sandbox at most. Returns whether it holds both.

@@ -31,9 +31,11 @@ pub enum Amendment {
     Remove(u64),
     /// An instance has got the files of another node.
     Files(Instance, Slot),
+    /// The service with this instance starts this way from now on.
+    Relaunch(Instance, String),
     /// A new volume at this path.
     AddVolume(String, Volume),
-    /// The owner ends this epoch of a volume. That node is the next owner, if it takes programs in.
+    /// The owner or the next one ends this epoch of a volume. The owner stays if the next one is no member any more.
     PassVolume(VolumeId, u64, Slot),
     /// A volume ends, unless this epoch is over.
     ReleaseVolume(VolumeId, u64),
@@ -121,15 +123,21 @@ impl Amendment {
                     crate::services::replace(register, *old, new.as_ref());
                 }
             }
+            Amendment::Relaunch(instance, launch) => {
+                let mut all = register.services.values_mut();
+                if let Some(service) = all.find(|service| service.instance.service == instance.service) {
+                    service.launch.clone_from(launch);
+                }
+            }
             Amendment::AddVolume(path, new) => add_volume(register, path, new)?,
             Amendment::PassVolume(id, epoch, to) => {
-                let is_it = |it: &&mut Volume| (it.id, it.epoch, it.owner) == (*id, *epoch, from);
+                let is_it = |it: &&mut Volume| (it.id, it.epoch) == (*id, *epoch) && [it.owner, *to].contains(&from);
                 if let Some(volume) = register.volumes.values_mut().find(is_it) {
                     volume.epoch += 1;
-                    volume.owner = if crate::services::is_open(table, *to) {
+                    volume.owner = if table.all().any(|member| member.slot == *to) {
                         *to
                     } else {
-                        from
+                        volume.owner
                     };
                 }
             }

@@ -7,7 +7,7 @@ use dunlin_proto::form;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
 use dunlin_proto::traces::RemoteTraces;
-use dunlin_proto::volumes::{Standing, VolumeId};
+use dunlin_proto::volumes::{Offer, Standing, VolumeId};
 use dunlin_sys::fdpass;
 use dunlin_sys::rights::Rights;
 use serde::de::DeserializeOwned;
@@ -106,9 +106,9 @@ pub enum Order {
     /// A handle uses the offset of its opening from now on. A process has the handle as a descriptor. With `true`, the opening
     /// first gets the handle's offset.
     ShareOffset(FileSet, u64, (i32, i32), bool),
-    /// A process has come from another node, and can map this node of our own files. The answer comes when that node has no
+    /// A process has come from another node, and can map this node of our own files or of a volume here. The answer comes when that node has no
     /// pages of it. It is EBUSY if a third one maps the file for writing.
-    TakeHome(u64, Slot),
+    TakeHome(FileSet, u64, Slot),
     /// The answer is how many microseconds the process with this PID on the machine has waited for other nodes, within so
     /// many past ones. ERANGE if that is too long ago.
     Waits(i32, u64),
@@ -148,9 +148,6 @@ pub enum Order {
 
 /// How many processes [`Fulfilled::Openers`] has at most.
 pub const MOST_OPENERS: usize = 1000;
-/// How many changes [`Fulfilled::Echoes`] has at most for one node.
-pub const ECHOES_AT_ONCE: usize = 256;
-
 /// A record lock that passes between the kernel and the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardedLock {
@@ -176,8 +173,15 @@ pub enum VolumeOrder {
     Directory,
     /// A mount with this device number is about to cover it.
     Cover(u64),
-    /// This node is the owner. With `true`, it is dead.
-    Follow(Slot, bool),
+    /// Tells the view where its calls go.
+    Follow {
+        /// The node that has the volume.
+        owner: Slot,
+        /// Whether the calls are to fail.
+        is_dead: bool,
+        /// A clause that names both, for the user of a program whose call works only there.
+        whereabouts: String,
+    },
     /// The answer is [`Fulfilled::Volume`].
     Status,
     /// The service answers the calls of this epoch.
@@ -194,41 +198,77 @@ pub enum VolumeOrder {
     Prune,
     /// It is no volume any more.
     Forget,
-    /// The next copy to this node is only kept close to the volume. It stops with the connection, unless `EndLead` has come.
+    /// The next connection for a copy to this node begins one. It lasts as long as this connection, which takes the next four orders.
     Lead(Slot),
-    /// Waits a moment until that copy is close, comes no closer, or has failed. Before, the answer is the bytes that are left.
-    AwaitLead,
-    /// With `true`, that copy is completed and offered. With `false`, it is discarded.
-    EndLead(bool),
-    /// Waits a moment until the volume is neither copied nor offered.
-    AwaitHandover,
-    /// Programs are about to use the directory without the view. No copy begins while the connection lasts.
-    Bypass,
-    /// The same for a container that is about to start on its layer.
-    BypassAtStart,
+    /// Stores this offer.
+    Offer(Offer),
+    /// Adds a task. The answer is [`Fulfilled::Copy`] if an obstacle keeps it from beginning.
+    Post(CopyTask),
+    /// Waits a moment until all tasks are done. The answer is [`Fulfilled::Copy`].
+    AwaitTasks,
+    /// Ends the copy, and has it removed unless there was an old one.
+    Discard,
+    /// The move of this offer is aborted.
+    Withdraw(Offer),
+    /// It is committed.
+    Give(Offer),
+    /// The answer comes with a file that has a [`Renumbering`](dunlin_sys::stat_shim::renumbering::Renumbering): what the view shows
+    /// of the files on this node's disk.
+    Numbers,
+    /// The same for the files that an arriving copy has changed since. The answer has the inode numbers of those that have lost a
+    /// name, unless they are too many.
+    News,
+    /// Waits a moment until the copy here is whole for this offer. The answer is [`Fulfilled::Copy`].
+    AwaitWhole(Offer),
+    /// Its move is committed, so that copy is the volume.
+    Take(Offer),
     /// The view forgets its [pins](Order::Pin).
     Unpin,
-    /// Answers [`VolumeStatus::wants_view`]: the view covers the directory again, or else why it cannot.
-    Covered(Option<String>),
-    /// Fails if `Bypass` would. The answer is the length that a renumbering has at most.
-    CheckBypass,
-    /// The view shows the numbers and ctimes of the disk from now on. The answer comes with a file that has the former ones, as a
-    /// [`Renumbering`](dunlin_sys::stat_shim::renumbering::Renumbering).
-    Renumber,
     /// The answer comes with this node (O_PATH).
     ReclaimNode(u64),
     /// The answer comes with this opening.
     ReclaimOpening(u64),
-    /// Answers [`Wish::Echoes`], and must be repeated until its [`Fulfilled::Echoes`] is empty.
-    TakeEchoes,
-    /// This node had no watch in the volume so many microseconds ago.
-    Unwatched(Slot, u64),
-    /// Another node has a watch in the volume.
-    Watched,
-    /// The connect(2) of this node's programs to a socket file in the view waits while the connection lasts.
-    HoldCallers,
-    /// Waits until a new watch of the view would report the changes of all nodes. Otherwise it fails with ENOSPC.
-    AwaitEchoes,
+}
+
+/// What the owner's service does for a move, in this order. PIDs are those on the machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyTask {
+    /// Rounds, until the copy is close or comes no closer. Looks for other users than these processes that /proc does not show.
+    Approach(Vec<i32>),
+    /// One round, so that the destination finds the files of the plans.
+    Round,
+    /// Looks for other users than these processes, and approaches once more.
+    Prepare(Vec<i32>),
+    /// The processes have stopped. The calls of other nodes are held, and each further change is an obstacle.
+    Still,
+    /// Sends the last changes.
+    LastRound,
+    /// The processes are captured. Waits until the destination has all changes.
+    Settle,
+    /// They are parked, and the move has its record. Has the destination store that its copy is whole.
+    Seal {
+        /// For which offer.
+        offer: Offer,
+        /// The processes.
+        members: Vec<i32>,
+        /// Whether both copies are compared first.
+        verifies: bool,
+    },
+    /// The offer is withdrawn, and the rounds go on. The service adds this task itself.
+    Resume,
+}
+
+/// How far a copy is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyReport {
+    /// So many bytes are left of the present round.
+    Working(u64),
+    /// All is done. The last round has taken so many microseconds.
+    Done(u64),
+    /// This obstacle may pass, and the copy goes on.
+    Hindered(String),
+    /// The copy has ended for this reason.
+    Failed(String),
 }
 
 /// What a service must know of a volume.
@@ -252,15 +292,12 @@ pub struct VolumeStatus {
     pub standing: Standing,
     /// The node to which it copies the volume, and the bytes that are left of the present round.
     pub sending: Option<(Slot, u64)>,
-    /// The node of the last copy, and why that has failed.
-    pub failure: Option<(Slot, String)>,
+    /// Whether a copy is arriving.
+    pub is_receiving: bool,
     /// Whether files are set aside.
     pub has_old_copy: bool,
     /// Whether a client has a file open.
     pub has_open_files: bool,
-    /// Whether the programs of this node must use the view from now on.
-    #[serde(default)]
-    pub wants_view: bool,
 }
 
 /// How a view answers a thread of the daemon.
@@ -274,68 +311,6 @@ pub enum Expectation {
     Socket(u64),
     /// The first name leads to this node, and the second is free unless it is kept. A rename does not reach the server.
     Rename([EntryName; 2], u64),
-    /// The names are as before this change. No change reaches the server.
-    Echo(Echo),
-}
-
-/// A change of a volume that another node has made.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Echo {
-    /// The name of its file. The top of the volume has none.
-    pub at: Option<EntryName>,
-    /// That file.
-    pub node: u64,
-    /// Its type, as in `st_mode`.
-    pub mode: u32,
-    /// What has happened to it.
-    pub kind: EchoKind,
-}
-
-/// See [`Echo`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum EchoKind {
-    /// It has got the name.
-    Made,
-    /// It has lost the name.
-    Removed,
-    /// It has another name now.
-    Renamed {
-        /// That name.
-        to: EntryName,
-        /// The node that had it.
-        replaced: Option<u64>,
-        /// Whether that one has the first name now.
-        exchanges: bool,
-    },
-    /// Its content has changed.
-    Written,
-    /// A writer has closed it.
-    Closed,
-    /// Its attributes have changed.
-    Altered,
-}
-
-impl Echo {
-    /// The names, each with its node before the change.
-    pub fn before(&self) -> impl Iterator<Item = (&EntryName, Option<u64>)> {
-        let other = match &self.kind {
-            EchoKind::Renamed { to, replaced, .. } => Some((to, *replaced)),
-            _ => None,
-        };
-        let own = (self.kind != EchoKind::Made).then_some(self.node);
-        self.at.iter().map(move |at| (at, own)).chain(other)
-    }
-
-    /// The same without the nodes.
-    pub fn names(&self) -> impl Iterator<Item = &EntryName> {
-        self.before().map(|it| it.0)
-    }
-
-    /// Its files and their directories.
-    pub fn nodes(&self) -> Vec<u64> {
-        let named = self.before().flat_map(|(at, node)| [Some(at.parent), node]);
-        named.flatten().chain([self.node]).collect()
-    }
 }
 
 /// The result of an [`Order`].
@@ -367,8 +342,8 @@ pub enum Fulfilled {
     Holder(Option<(RangeLock, i32)>),
     /// What other nodes have changed in the file root.
     Traces(Vec<RemoteTraces>),
-    /// The next changes for each node. Without any, the node is only to be asked whether it has a watch.
-    Echoes(Vec<(Slot, Vec<Echo>)>),
+    /// How far a copy is.
+    Copy(CopyReport),
 }
 
 /// Identifies a service process.
@@ -403,8 +378,6 @@ pub enum Wish {
     Opener(i32),
     /// Other nodes have changed files of the file root. This wish is not repeated before [`Order::TakeTraces`].
     Traces,
-    /// Other nodes may have watches in this volume, and are to hear of its changes. This wish is not repeated.
-    Echoes(VolumeId),
 }
 
 /// A system call on a socket file or a named pipe in the view of a file root. Its thread waits.
@@ -412,7 +385,7 @@ pub enum Wish {
 pub struct SocketCall {
     /// The node of the file root, unless there is a `volume`.
     pub root: Slot,
-    /// The volume of a socket file or a named pipe that other nodes know too.
+    /// The volume of a socket file.
     #[serde(default)]
     pub volume: Option<VolumeId>,
     /// The caller's PID on this machine.

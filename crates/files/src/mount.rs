@@ -4,11 +4,10 @@
 //! A view is the root directory of a mount namespace of its own. Directories of this node, such as /proc, are mounted in it.
 
 mod devices;
-mod echoes;
 mod points;
 mod volumes;
 
-pub use volumes::{replace, replace_root, stack, take_off, unmount};
+pub use volumes::{slide_beneath, stack, take_off, unmount};
 
 use crate::DELETED;
 use crate::control::{Expectation, FileSet, Fulfilled, HAS_RECORDS, IDENTIFY, IS_UNCACHED, Order, SHARES_OFFSET};
@@ -25,7 +24,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex};
 
 /// The device through which the kernel talks to a FUSE server.
@@ -46,8 +45,6 @@ pub struct Mounted {
     /// The device number of its top directory.
     pub device: u64,
     others: Arc<Mutex<devices::Others>>,
-    /// The mount point and the top of a volume whose plain directory hides it.
-    hidden: Option<(PathBuf, OwnedFd)>,
 }
 
 /// The device and the inode of a file, and its type. No server is asked.
@@ -144,7 +141,6 @@ impl Mounted {
             root,
             device,
             others: Arc::default(),
-            hidden: None,
         })
     }
 
@@ -157,7 +153,7 @@ impl Mounted {
 
     fn graft(&self, link: &Link, tree: &OwnedFd, path: &Path) -> io::Result<()> {
         link.tell(&Order::Pin(self.set, path.as_os_str().as_bytes().to_vec()), None)?;
-        attach(tree, &self.look_up(path)?, self.namespace.as_fd())
+        attach(tree, &look_up(&self.root, path)?, self.namespace.as_fd())
     }
 
     /// Has the kernel drop the names that no process uses. A remount does that.
@@ -309,20 +305,9 @@ impl Mounted {
     }
 
     fn found(&self, number: u64, path: &[u8]) -> Option<OwnedFd> {
-        self.look_up(Path::new(OsStr::from_bytes(path)))
+        look_up(&self.root, Path::new(OsStr::from_bytes(path)))
             .ok()
             .filter(|file| self.is_node(file, number))
-    }
-
-    fn look_up(&self, path: &Path) -> io::Result<OwnedFd> {
-        match self
-            .hidden
-            .as_ref()
-            .and_then(|(point, top)| Some((top, path.strip_prefix(point).ok()?)))
-        {
-            Some((top, rest)) => look_up(top, &Path::new("/").join(rest)),
-            None => look_up(&self.root, path),
-        }
     }
 
     /// Finds the other node's own file below a directory that both share.
@@ -342,7 +327,7 @@ impl Mounted {
         let directory = path
             .ancestors()
             .skip(1)
-            .find_map(|above| self.look_up(above).ok().filter(is_ours));
+            .find_map(|above| look_up(&self.root, above).ok().filter(is_ours));
         let name = path.file_name().map(|name| name.as_bytes().to_vec());
         directory.zip(name).ok_or(io::ErrorKind::NotFound.into())
     }

@@ -280,8 +280,6 @@ pub enum FileCall {
         #[serde(with = "dunlin_proto::bytes")]
         mask: Vec<u8>,
     },
-    /// A watch of the volume is about to be added. Fails with ENOSPC while the server does not see all changes.
-    Watch,
 }
 
 impl FileCall {
@@ -407,12 +405,6 @@ pub struct NodeAttributes {
     /// Whether it is a directory of a file root with another device number than the one above it.
     #[serde(default)]
     pub is_boundary: bool,
-    /// Whether it is a named pipe in a volume that the kernel of another node knows too.
-    #[serde(default)]
-    pub is_contested: bool,
-    /// Whether it is in a volume whose owner's programs use the plain directory. Only such a server gets [`FileCall::Watch`].
-    #[serde(default)]
-    pub is_bypassed: bool,
 }
 
 /// New attributes. `None` keeps one.

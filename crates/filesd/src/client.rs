@@ -18,6 +18,7 @@ pub(crate) mod kernel;
 mod known_names;
 mod lanes;
 pub(crate) mod ledger;
+mod limits;
 mod listings;
 mod locks;
 mod lookups;
@@ -35,7 +36,6 @@ mod transfers;
 mod twins;
 mod upkeep;
 pub(crate) mod waits;
-mod watches;
 
 pub(crate) use lanes::Route;
 
@@ -98,8 +98,7 @@ struct State {
     /// By thread of the daemon.
     expected: HashMap<u32, Expectation>,
     upkeep: upkeep::Upkeep,
-    callers: sockets::HeldCallers,
-    watch_refused_at: Option<Instant>,
+    refusals: limits::Refusals,
     /// How many times were made up for files that may have changed.
     false_times: u32,
 }

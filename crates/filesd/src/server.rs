@@ -7,7 +7,6 @@ mod authors;
 pub(crate) mod blocker;
 mod covers;
 mod data;
-mod echoes;
 pub(crate) mod followers;
 mod grants;
 pub(crate) mod guards;
@@ -28,16 +27,14 @@ mod rhythm;
 mod sizes;
 mod table;
 mod traces;
-mod tracking;
 mod turns;
 mod turnstile;
 mod watches;
 
-pub(crate) use echoes::Echoes;
 pub(crate) use holdings::Staged;
 pub use holdings::{HeldFile, SessionState};
 pub(crate) use movable::Movable;
-pub(crate) use tracking::{BLOCK, Dirt};
+pub(crate) use table::Numbering;
 pub(crate) use turnstile::Passage;
 
 use crate::daemon::Daemon;
@@ -268,7 +265,6 @@ impl Server {
             return session.clone();
         }
         let session = Session::new(greeting.client, self.table.add_holder());
-        self.movable.iter().for_each(|it| it.echoes.greet(from, session.holder));
         let context = self.context(&session, None);
         for path in &greeting.pins {
             // A directory that is gone gives ESTALE.
@@ -286,9 +282,6 @@ impl Server {
     fn end(&self, session: &Session) {
         self.watches().inspect(|it| it.forget(session.holder));
         self.table.remove_holder(session.holder);
-        // A server that has ended has passed its clients on.
-        let serving = self.movable.iter().filter(|it| !it.turnstile.has_ended());
-        serving.for_each(|it| it.echoes.forget(session.holder));
         self.offsets.prune(&self.table);
         self.oplocks.give_back(|party| party.0 == session.holder, true);
         self.oplocks.end_sizes(|party| party.0 == session.holder);
@@ -319,7 +312,6 @@ impl Server {
 impl CallContext<'_> {
     /// Carries out a call, and keeps the caches of the clients in step with it.
     fn answer(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
-        self.note_conflict(&call);
         match self.oplocks.admit(self.table, self.holder, &call) {
             Ok(Some(turn)) => turn.take(self.table, || self.answer_in_turn(call, known)),
             Ok(None) => self.answer_in_turn(call, known),
@@ -329,14 +321,6 @@ impl CallContext<'_> {
 
     fn answer_in_turn(&self, call: FileCall, known: Option<Stamp>) -> Result<FileAnswer> {
         use FileCall::{Allocate, Locate, Lock, Patch, Write};
-        if let Some(movable) = self.movable {
-            if !matches!(call, FileCall::Forget(..) | FileCall::Close(_)) {
-                movable.echoes.note_call(self.holder, self.is_bypassed());
-            }
-            return self.with_echo(&movable.echoes, call, |call| {
-                self.carry_out_tracked(&movable.tracking, call)
-            });
-        }
         let Some(watches) = self.coherence.map(|it| &it.watches) else {
             return self.carry_out(call);
         };
@@ -410,8 +394,7 @@ impl CallContext<'_> {
                 wants_sizes,
             } => {
                 let opening = table.held_opening(holder, opening)?;
-                // The programs of a volume's owner take turns.
-                if wants_sizes && self.movable.is_none() {
+                if wants_sizes {
                     self.oplocks.watch(table, (holder, opening.node), &opening.file)?;
                 }
                 self.oplocks
@@ -421,7 +404,7 @@ impl CallContext<'_> {
                         .send_sizes(table.any_node(opening.node)?.key.inode(), (holder, opening.node));
                 }
                 let size = table::stat_of(&opening.file).map_or(0, |it| it.stx_size);
-                let asks = writes && wants_sizes && self.movable.is_none();
+                let asks = writes && wants_sizes;
                 let beside = asks.then(|| natives::have_open(table, &opening.file)).flatten();
                 Ok(beside.map_or(Number(size), |has_writer| FileAnswer::Beside { size, has_writer }))
             }
@@ -473,7 +456,6 @@ impl CallContext<'_> {
             FileCall::Offset { opening, seek } => self.offsets.get(table, holder, opening, seek).map(Number),
             FileCall::AwaitOffsets(_) => Ok(self.offsets.tell(table, holder)),
             FileCall::Lease(opening, wanted) => self.lease(opening, wanted).map(FileAnswer::Lease),
-            FileCall::Watch => self.admit_watch().map(done),
             FileCall::SettleOffsets => {
                 self.offsets.settle(table, Some(holder));
                 Ok(Done)

@@ -60,8 +60,6 @@ struct Visit {
     expected: BTreeSet<(FileSet, u32)>,
     guards: Vec<(Arc<Server>, Guard)>,
     leader: Option<Leader>,
-    bypass: Option<Arc<()>>,
-    callers: Option<Arc<()>>,
 }
 
 impl Visit {
@@ -291,7 +289,7 @@ impl Service {
                 }
             }
             Order::Unguard => visit.guards.clear(),
-            Order::TakeHome(node, from) => self.server.take_home(node, from)?,
+            Order::TakeHome(set, node, from) => self.server_of(set)?.take_home(node, from)?,
             Order::TakeTraces => return Ok(Fulfilled::Traces(self.server.take_traces())),
             Order::HasLockouts => return Ok(Fulfilled::Number(self.server.has_lockouts().into())),
             Order::Recalls(set) => return Ok(Fulfilled::Recalls(self.view(set)?.recalls())),

@@ -321,6 +321,9 @@ pub struct Common {
     pub renamings: BTreeMap<u64, crate::files::Renaming>,
     /// Whether sockets of the plan had to be made anew during the freeze.
     pub sockets_remade: bool,
+    /// What the processes get for the numbers of their volumes' files, by the volume and the tag of what they have had.
+    pub renumberings:
+        BTreeMap<(dunlin_proto::volumes::VolumeId, u64), std::sync::Arc<crate::numbering::ArrivingNumbers>>,
     /// The keys of [tentative](relayed::Relayed::is_tentative) connections that have got no relay.
     pub unrelayed: BTreeSet<u64>,
     /// The unix sockets that are being made.
@@ -400,5 +403,11 @@ impl Common {
         self.made.remove(&key);
         self.stowed.remove(&key);
         self.descriptions.remove(&key);
+    }
+
+    /// Has a description made anew in the freeze, even if no table has changed.
+    pub fn renew(&mut self, key: u64) {
+        self.forget(key);
+        self.sockets_remade = true;
     }
 }

@@ -6,6 +6,7 @@
 //! opened with the process's own rights, and refused if a difference can be seen. See
 //! `docs/design/files.md`.
 
+mod arriving;
 pub mod content;
 mod copies;
 mod deleted;
@@ -17,6 +18,7 @@ mod open;
 mod root;
 pub mod sandbox;
 
+pub use arriving::ArrivingCopies;
 pub use copies::{Copies, FileCopy};
 pub(crate) use deleted::DeletedDirectories;
 pub use directories::SharedDirectory;
@@ -83,7 +85,7 @@ pub struct FileRef {
     /// Its number, if it is a file of the process's [file root](FileRoot), or of a volume.
     #[serde(default)]
     pub served: Option<u64>,
-    /// That volume.
+    /// That volume. Without a number, it moves along, and the file is [found in its copy](ArrivingCopies).
     #[serde(default)]
     pub volume: Option<VolumeId>,
     /// It is a deleted file that a process executes or has mapped privately, and it travels as a copy. Or it is a
@@ -99,6 +101,16 @@ impl FileRef {
     /// Whether it stays in the file root.
     pub(crate) fn is_of_root(&self) -> bool {
         self.served.is_some() && self.volume.is_none()
+    }
+
+    /// Whether it is a file of a volume that moves along.
+    pub fn is_copied(&self) -> bool {
+        self.volume.is_some() && self.served.is_none() && self.carried.is_none()
+    }
+
+    /// Whether it is a directory.
+    pub fn is_directory(&self) -> bool {
+        self.kind() == S_IFDIR
     }
 
     pub(crate) fn is_in_kernel_tree(&self) -> bool {
@@ -267,7 +279,44 @@ impl<'a> NestFiles<'a> {
         };
         let kind = FileType::from_raw_mode(stat.stx_mode.into());
         Ok(matches!(kind, FileType::RegularFile | FileType::Directory)
-            && (self.is_of_root(file, &stat, path) || self.volume_of(file, path).is_some()))
+            && match self.volume_of(file, path) {
+                Some(volume) => !self.copies(volume),
+                None => self.is_of_root(file, &stat, path),
+            })
+    }
+
+    /// Whether a volume moves with the processes.
+    fn copies(&self, volume: VolumeId) -> bool {
+        self.file_root.is_some_and(|root| root.copied().contains(&volume))
+    }
+
+    /// Describes a file of such a volume. A deleted one travels by itself.
+    fn describe_copied(&self, file: &OwnedFd, path: Vec<u8>, volume: VolumeId) -> io::Result<FileRef> {
+        let stat = cached_stat(file.as_fd())?;
+        let is_directory = u32::from(stat.stx_mode) & 0o170_000 == S_IFDIR;
+        let id = FileId(makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino);
+        let has_name = stat.stx_nlink > 0;
+        let is_found = || self.identity(Path::new(OsStr::from_bytes(&path))) == Some((id.0, id.1));
+        if self.sandbox().is_some() && has_name && !path.ends_with(DELETED) && !is_found() {
+            return Err(io::Error::other(crate::obstacle::FileObstacle {
+                path: String::from_utf8_lossy(&path).into(),
+                why: "it is in use, and its mount is covered or removed",
+                hint: "close it, or keep the process on this node",
+            }));
+        }
+        Ok(FileRef {
+            path,
+            size: if has_name { 0 } else { stat.stx_size },
+            modified_ns: 0,
+            mode: stat.stx_mode.into(),
+            inode: stat.stx_ino,
+            device: makedev(stat.stx_rdev_major, stat.stx_rdev_minor),
+            handle: None,
+            served: None,
+            volume: has_name.then_some(volume),
+            carried: (is_directory && !has_name).then_some(id),
+            is_outside: false,
+        })
     }
 
     /// The number of a file of any type, if it is of the file root, and that follows the processes.
@@ -336,6 +385,9 @@ impl<'a> NestFiles<'a> {
         let mut path = std::fs::read_link(link)?.into_os_string().into_encoded_bytes();
         self.check_mount(&file, &path)?;
         if let (Some(root), volume @ Some(id)) = (self.file_root, self.volume_of(file.as_fd(), &path)) {
+            if self.copies(id) {
+                return self.describe_copied(&file, path, id);
+            }
             let file = self.twin_in_volume(id, &file, &path).unwrap_or(file);
             return Ok(FileRef {
                 volume,

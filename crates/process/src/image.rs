@@ -312,6 +312,8 @@ pub struct Plan {
     /// The node whose files it sees. With `None`, it gets those of the destination.
     #[serde(default)]
     pub file_root: Option<Slot>,
+    /// The volumes that move along.
+    pub copied: Vec<VolumeId>,
     /// In place of that: a mount namespace of its own.
     #[serde(default)]
     pub mounts: Option<Arc<MountTable>>,
@@ -389,6 +391,7 @@ impl Plan {
             origin: self.origin.clone(),
             labels: self.labels.clone(),
             file_root: self.file_root,
+            copied: self.copied.clone(),
             mounts: self.mounts.clone(),
             code: self.code.clone(),
             numbering: FileNumbering::default(),

@@ -1,7 +1,11 @@
 //! The form in which the device numbers of a process's files travel.
 
+use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::stat_shim::renumbering::Renumbering;
 use dunlin_sys::stat_shim::sites::CallSites;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::sync::OnceLock;
 
 /// What the source tells about the numbers of a process's files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +21,60 @@ pub struct FileNumbering {
     /// The files of its file root that it has open.
     #[serde(default)]
     pub held: HeldNumbers,
+    /// The volumes of its run and of its files.
+    pub volumes: Vec<UsedVolume>,
+}
+
+impl FileNumbering {
+    /// Whether the process has the plain directory of a volume.
+    pub fn is_plain(&self, volume: VolumeId) -> bool {
+        self.file_systems
+            .volumes
+            .iter()
+            .any(|way| way.volume == volume && way.is_plain())
+    }
+}
+
+/// A volume whose files must keep their inode numbers and ctimes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsedVolume {
+    /// Which one.
+    pub volume: VolumeId,
+    /// Where the process has a renumbering for it. It is empty if it has none.
+    pub memory: Range<u64>,
+    /// The tag of that, or 0.
+    pub tag: u64,
+}
+
+/// The renumbering that some processes get for a volume at their destination.
+#[derive(Debug)]
+pub struct ArrivingNumbers {
+    /// All rows from before the freeze.
+    pub all: Renumbering,
+    /// Those that the last rounds have changed.
+    pub recent: OnceLock<Renumbering>,
+    /// It tells the next move which processes have this one.
+    pub tag: u64,
+}
+
+/// How a process reaches a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeWay {
+    /// Which one.
+    pub volume: VolumeId,
+    /// The device number of its files.
+    pub device: u64,
+    /// The IDs of the mounts of its plain directory. A view needs none, because it has a device of its own.
+    pub mounts: Vec<u64>,
+    /// The type of the plain directory's file system in statfs(2), or 0.
+    pub magic: u64,
+}
+
+impl VolumeWay {
+    /// Whether it is not the view.
+    pub fn is_plain(&self) -> bool {
+        !self.mounts.is_empty()
+    }
 }
 
 /// Files of a file root in the order of their [numbers](crate::files::FileRef::served), each with the device and inode numbers
@@ -26,8 +84,10 @@ pub type HeldNumbers = Vec<(u64, (u64, u64))>;
 /// The mounts of a process, with the numbers that its node's kernel gives.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSystems {
-    /// The upper ones come first.
+    /// The upper ones come first. Those of volumes are left out.
     pub mounts: Vec<MountedDevice>,
+    /// The volumes that it has mounted.
+    pub volumes: Vec<VolumeWay>,
     /// The device and inode numbers of its root directory.
     pub root: Option<(u64, u64)>,
     /// Those of its working directory.

@@ -5,11 +5,13 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use std::fmt::Display;
 
-/// The hint for a mapped file that a process would share with one on the node of the file.
+/// For processes that use one mapped file.
 pub const SHARE_BY_VOLUME: Hint = Hint::TreeOr(
-    "move all its users together (--tree)",
-    "start them with its directory as a volume (--volume)",
+    "move both (--tree)",
+    "start them with its directory as a volume (--volume), so that they move together",
 );
+/// For a process that needs the plain directory of a volume.
+pub const MOVE_WITH_VOLUME: &str = "move the program that has the volume (--volume), which takes its users along";
 
 /// An obstacle that travels within an [`std::io::Error`], because its finder does not know the process.
 #[derive(Debug, thiserror::Error)]

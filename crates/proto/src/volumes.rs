@@ -1,6 +1,6 @@
 //! Volumes: directories that change their node along with their programs. See docs/design/volumes.md.
 
-use crate::ids::{Pid, Slot};
+use crate::ids::{MoveId, Pid, Slot};
 use serde::{Deserialize, Serialize};
 
 /// A random number below 2^63.
@@ -27,7 +27,7 @@ pub struct Volume {
 pub enum CopyKind {
     /// The files are in the directory itself.
     Live,
-    /// A copy that is set aside has all of the epoch's last state, and is durable.
+    /// The copy has all that the owner had when it stopped its programs for an [`Offer`], and is durable.
     Whole,
     /// What is set aside may be old, incomplete or nothing.
     Old,
@@ -40,8 +40,17 @@ pub enum VolumeRole {
     Idle,
     /// It answers the calls of all nodes.
     Serving,
-    /// It holds the calls, because this node has a whole copy.
-    Offered(Slot),
+    /// It holds the calls, because the copy of this node has become the volume.
+    Given(Slot),
+}
+
+/// A move that may take a volume along. The owner stores it before the freeze, and the destination with its whole copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// The move, whose source is the owner.
+    pub by: MoveId,
+    /// Its destination.
+    pub to: Slot,
 }
 
 /// The part that a node has in a volume.
@@ -49,8 +58,10 @@ pub enum VolumeRole {
 pub struct Standing {
     /// It is stored.
     pub copy: CopyKind,
-    /// The epoch in which the copy got its kind. It is stored before a call of that epoch is answered.
+    /// The epoch in which the copy got its kind. A node that has just got the volume is one ahead of the register.
     pub epoch: u64,
+    /// It is stored.
+    pub offer: Option<Offer>,
     /// It is not stored.
     pub role: VolumeRole,
 }

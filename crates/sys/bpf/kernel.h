@@ -14,6 +14,13 @@ static long (*const read_string)(void *to, __u32 length, __u64 from) = (void *)B
     asm("%0 = %1" : "=r"(offset) : "i"(member));                                                                       \
     offset;                                                                                                            \
   })
+#define MAP(constant)                                                                                                  \
+  ({                                                                                                                   \
+    void *map;                                                                                                         \
+    asm("%0 = %1 ll" : "=r"(map) : "i"(constant));                                                                     \
+    map;                                                                                                               \
+  })
+
 #define POINTER(base, member) read((base) + OFFSET(member), 8)
 #define NUMBER(base, member) read((base) + OFFSET(member), 4)
 

@@ -15,13 +15,6 @@ enum constant {
   NEST_INODE,
 };
 
-#define MAP(constant)                                                                                                  \
-  ({                                                                                                                   \
-    void *map;                                                                                                         \
-    asm("%0 = %1 ll" : "=r"(map) : "i"(constant));                                                                     \
-    map;                                                                                                               \
-  })
-
 #define TCP 6
 #define INET 2
 #define DATAGRAM 2
@@ -113,11 +106,16 @@ int record_unix(struct bpf_sock_addr *to)
     return PROCEED;
   struct call call = {.name = {}};
   __u64 name = POINTER((__u64)to, CALL_ADDRESS) + 2, length = NUMBER((__u64)to, CALL_LENGTH) - 2;
+  __u64 with_end = length + 1;
+  /* The verifier of Linux 6.12 knows a bound only of the register that was compared, so no copy may be passed. */
+  asm volatile("" : "+r"(length), "+r"(with_end));
   if (length < 1 || length > NAME_BYTES)
     return PROCEED;
+  if (with_end > NAME_BYTES)
+    with_end = NAME_BYTES;
   /* A path can be followed by any bytes. An abstract name begins with a zero. */
   if (read(name, 1))
-    read_string(call.name, length < NAME_BYTES ? length + 1 : NAME_BYTES, name);
+    read_string(call.name, with_end, name);
   else
     read_kernel(call.name, length, name);
   record(&call);

@@ -32,6 +32,7 @@ const MAP_NEXT_KEY: u32 = 4;
 const PROGRAM_LOAD: u32 = 5;
 const OBJECT_INFO: u32 = 15;
 const TYPES_LOAD: u32 = 18;
+const MAP_TAKE: u32 = 21;
 const MAP_LOOKUP_BATCH: u32 = 24;
 
 /// The types of maps that have a value for each CPU: BPF_MAP_TYPE_PERCPU_HASH and the like.
@@ -111,6 +112,22 @@ impl Map {
             Ok(_) => Ok(Some(value)),
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(None),
             Err(e) => Err(e),
+        }
+    }
+
+    /// Takes the oldest value out of a queue (BPF_MAP_TYPE_QUEUE).
+    pub(crate) fn pop<const BYTES: usize>(&self) -> io::Result<Option<[u8; BYTES]>> {
+        assert_eq!((0, BYTES), (self.key, self.value), "of another table");
+        let mut value = [0; BYTES];
+        let mut attr = Element {
+            key: 0,
+            ..self.element(&[], value.as_mut_ptr() as u64, 0)
+        };
+        // SAFETY: the kernel writes a value of the size it has told for this table.
+        match unsafe { call(MAP_TAKE, &mut attr) } {
+            Ok(_) => Ok(Some(value)),
+            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
@@ -233,6 +250,25 @@ impl From<&aya_obj::generated::bpf_insn> for Instruction {
             immediate: parsed.imm,
         }
     }
+}
+
+/// One program of an object file, with these maps and constants in place of those of bpf/kernel.h.
+pub(crate) fn link(object: &[u8], name: &str, maps: &[&Map], constants: &[u32]) -> io::Result<Vec<Instruction>> {
+    const FIRST_MAP: i32 = 0x7d10_0000;
+    const PSEUDO_MAP: u8 = 1 << 4;
+    let object = aya_obj::Object::parse(object).map_err(io::Error::other)?;
+    let function = &object.functions[&object.programs[name].function_key()];
+    let mut all = Vec::from_iter(function.instructions.iter().map(Instruction::from));
+    for instruction in &mut all {
+        let place = |first: i32| instruction.immediate.wrapping_sub(first) as usize;
+        if let Some(map) = maps.get(place(FIRST_MAP)) {
+            instruction.registers |= PSEUDO_MAP;
+            instruction.immediate = map.as_fd().as_raw_fd();
+        } else if let Some(constant) = constants.get(place(fields::FIRST_MEMBER)) {
+            instruction.immediate = *constant as i32;
+        }
+    }
+    Ok(all)
 }
 
 /// Loads a program that sees packets (BPF_PROG_TYPE_SCHED_CLS). Its licence is GPL, as some kernel functions demand.

@@ -1,10 +1,9 @@
 //! Diverts and records the connections that programs make within their own node (bpf/localhost.bpf.c).
 
-use crate::bpf::fields::{FIRST_MEMBER, offsets_of};
-use crate::bpf::{CONNECT4, CONNECT6, Instruction, Map, attach_to_cgroup, load};
+use crate::bpf::fields::offsets_of;
+use crate::bpf::{CONNECT4, CONNECT6, Map, attach_to_cgroup, link, load};
 use crate::namespace::in_network;
 use crate::socket::filter::Filter;
-use aya_obj::Object;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -16,7 +15,6 @@ use std::time::Duration;
 static OBJECT: &[u8] = crate::bpf::object!("/localhost.bpf.o");
 
 /// The constant that stands for a program's first map.
-const FIRST_MAP: i32 = 0x7d10_0000;
 /// In the order of `enum constant`.
 const MEMBERS: [&str; 7] = [
     "task_struct.signal",
@@ -220,16 +218,6 @@ fn attach(
     maps: &[&Map],
     constants: &[u32],
 ) -> io::Result<OwnedFd> {
-    const PSEUDO_MAP: u8 = 1 << 4;
-    let object = Object::parse(OBJECT).map_err(io::Error::other)?;
-    let function = &object.functions[&object.programs[name].function_key()];
-    let mut all = Vec::from_iter(function.instructions.iter().map(Instruction::from));
-    for it in &mut all {
-        if let Some(map) = maps.get(it.immediate.wrapping_sub(FIRST_MAP) as usize) {
-            (it.registers, it.immediate) = (it.registers | PSEUDO_MAP, map.as_fd().as_raw_fd());
-        } else if let Some(constant) = constants.get(it.immediate.wrapping_sub(FIRST_MEMBER) as usize) {
-            it.immediate = *constant as i32;
-        }
-    }
+    let all = link(OBJECT, name, maps, constants)?;
     attach_to_cgroup(load(name, kind, hook, &all)?.as_fd(), to, hook)
 }

@@ -1,6 +1,7 @@
-//! Reports the files in some directories that other processes write to. See fanotify(7). Needs CAP_SYS_ADMIN.
+//! Reports the files in some directories that processes write to. See fanotify(7). Needs CAP_SYS_ADMIN.
 
 mod names;
+pub mod ranges;
 
 pub use names::{NameChange, NameWatch};
 
@@ -11,6 +12,17 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 /// A fanotify group that makes nobody wait.
 #[derive(Debug)]
 pub struct WriteWatch(OwnedFd);
+
+/// One or more calls of a process on a file that it has had open for writing.
+#[derive(Debug)]
+pub struct Write {
+    /// The file, open for reading.
+    pub file: OwnedFd,
+    /// The process, which may have ended. It is 0 outside the reader's PID namespace.
+    pub pid: i32,
+    /// Whether it has only closed the file. That ends a mapping too.
+    pub is_mere_close: bool,
+}
 
 impl WriteWatch {
     /// A group that watches no directory yet.
@@ -28,6 +40,11 @@ impl WriteWatch {
         self.mark(directory.as_fd(), libc::FAN_MARK_INODE, libc::FAN_EVENT_ON_CHILD)
     }
 
+    /// Watches one file, under all its names.
+    pub fn add_file(&self, file: impl AsFd) -> io::Result<()> {
+        self.mark(file.as_fd(), libc::FAN_MARK_INODE, 0)
+    }
+
     /// Watches all files of the mount that has this directory. Its file system needs no handles.
     pub fn add_mount(&self, directory: impl AsFd) -> io::Result<()> {
         self.mark(directory.as_fd(), libc::FAN_MARK_MOUNT, 0)
@@ -42,13 +59,8 @@ impl WriteWatch {
         Ok(())
     }
 
-    /// Passes on the files that were written before this call. Returns `false` if the kernel has left some out.
-    pub fn drain(&self, mut written: impl FnMut(OwnedFd)) -> bool {
-        self.drain_with_writers(|file, _| written(file))
-    }
-
-    /// The same, with the PID of each writer. That is 0 outside the reader's PID namespace.
-    pub fn drain_with_writers(&self, mut written: impl FnMut(OwnedFd, i32)) -> bool {
+    /// Passes on the writes from before this call. Returns `false` if the kernel has left some out.
+    pub fn drain(&self, mut written: impl FnMut(Write)) -> bool {
         let mut event = [0u8; size_of::<libc::fanotify_event_metadata>()];
         let Ok(queued) = rustix::io::ioctl_fionread(&self.0) else {
             return false;
@@ -63,9 +75,12 @@ impl WriteWatch {
             }
             // SAFETY: the kernel has opened this descriptor for the event.
             let file = unsafe { OwnedFd::from_raw_fd(fd) };
-            if pid as u32 != std::process::id() {
-                written(file, pid);
-            }
+            let mask = u64::from_ne_bytes(std::array::from_fn(|index| event[8 + index]));
+            written(Write {
+                file,
+                pid,
+                is_mere_close: mask & libc::FAN_MODIFY == 0,
+            });
         }
         is_complete
     }

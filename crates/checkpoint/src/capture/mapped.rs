@@ -61,7 +61,7 @@ pub(super) fn look(
                 ),
                 obstacle::SHARE_BY_VOLUME,
             ),
-            Some(other) if !(around.may_split() || file.volume.is_some() && around.may_leave_objects()) => (
+            Some(other) if !around.may_split() => (
                 format!("process {other}, which stays here, uses the file too, and the two nodes would take turns"),
                 "use `dunlin move`".into(),
             ),
@@ -97,12 +97,9 @@ pub(super) fn mapped_by_others(dir: &ProcDir, files: &Files, around: &Surroundin
     each.collect()
 }
 
-/// A file of a volume has another device if it was opened before the volume was made.
 fn is_view(around: &Surroundings<'_>, file: &FileRef, device: u64) -> bool {
     around.files.file_root().is_some_and(|root| match file.volume {
-        Some(volume) => root
-            .of_volume(volume)
-            .is_ok_and(|it| it.view().is_some_and(|view| view.device == device)),
+        Some(volume) => root.plain_top(volume, device).is_none(),
         None => root.is_view(device),
     })
 }

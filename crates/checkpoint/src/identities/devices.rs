@@ -1,12 +1,12 @@
 //! Pairs the file systems that a process has on two nodes by their mount points, and makes the rules for its shim.
 
-use dunlin_process::files::{KERNEL_TREES, identify, proc_fd, relative};
-use dunlin_process::numbering::{FileSystems, MountedDevice};
+use dunlin_process::files::{FileRoot, KERNEL_TREES, identify, proc_fd, relative};
+use dunlin_process::numbering::{FileSystems, MountedDevice, VolumeWay};
 use dunlin_sys::procfs::{ProcDir, mounts};
 use dunlin_sys::stat_shim::table::{Numbers, Rule, rule_for, shown};
 use dunlin_sys::stat_shim::tags;
 use rustix::fs::{self, Mode, OFlags, ResolveFlags};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
@@ -45,23 +45,22 @@ const TOP_INODES: [(&str, u64); 6] = [
 const TOP_BITS: u64 = !(2 * tags::LAST_ROOT - 1);
 
 /// No file server is asked. What each node has for itself is left out.
-pub(super) fn read(dir: &ProcDir) -> io::Result<FileSystems> {
+pub(super) fn read(dir: &ProcDir, file_root: Option<&dyn FileRoot>) -> io::Result<FileSystems> {
     let [root, cwd] = ["root", "cwd"].map(|link| identify(dir.path(link)));
     let all = Vec::from_iter(mounts::parse(&dir.bytes("mountinfo")?));
     let is_own = |it: &mounts::MountInfo| KERNEL_TREES.iter().any(|top| it.point.starts_with(top));
     let covered = BTreeSet::from_iter(all.iter().map(|it| (it.parent, &it.point)));
-    // A process that arrives can get files of a view that the plain directory of its volume hides.
-    let is_volume = |it: &mounts::MountInfo| it.kind == VIEW && it.top == Path::new("/") && it.point != it.top;
-    let visible = all
-        .iter()
-        .filter(|it| !is_own(it) && (it.parent == it.id || !covered.contains(&(it.id, &it.point)) || is_volume(it)));
+    let is_visible = |it: &mounts::MountInfo| it.parent == it.id || !covered.contains(&(it.id, &it.point));
+    let is_volume = |it: &mounts::MountInfo| file_root.is_some_and(|root| root.volume_at(it).is_some());
+    let volumes = file_root.map_or(Vec::new(), |root| ways(root, &all, is_visible));
+    let visible = all.iter().filter(|it| !is_own(it) && is_visible(it) && !is_volume(it));
     let mut mounts = Vec::from_iter(visible.map(|it| MountedDevice {
         point: it.point.as_os_str().as_encoded_bytes().into(),
         id: it.id,
         device: it.device,
         kind: it.kind.clone(),
         top: match it.kind == VIEW {
-            true => u64::from(is_volume(it)),
+            true => 0,
             false if LOCAL.iter().any(|local| local.0 == it.kind) && it.point != Path::new("/") => {
                 top_of(dir, it.point.as_os_str().as_encoded_bytes()).map_or(0, |it| it.1)
             }
@@ -69,7 +68,7 @@ pub(super) fn read(dir: &ProcDir) -> io::Result<FileSystems> {
         },
     }));
     // After chroot(2), the mount of the root directory is not listed.
-    if let Some((device, _)) = root.filter(|_| mounts.iter().all(|it| it.point != b"/")) {
+    if let Some((device, _)) = root.filter(|_| all.iter().all(|it| it.point != Path::new("/"))) {
         mounts.push(MountedDevice {
             point: b"/".into(),
             device,
@@ -89,12 +88,66 @@ pub(super) fn read(dir: &ProcDir) -> io::Result<FileSystems> {
         .chain(cwd);
     let tagged = held.filter(|it| views.contains(&it.0) && tags::subvolume_in(it.1).is_some());
     let subvolumes = Vec::from_iter(BTreeSet::from_iter(tagged.map(|it| (it.0, it.1 & tags::BITS))));
+    // The files of volumes have rules of their own.
+    let is_in_volume = |link| {
+        let mount = fs::statx(
+            fs::CWD,
+            dir.path(link),
+            fs::AtFlags::STATX_DONT_SYNC,
+            fs::StatxFlags::MNT_ID,
+        );
+        mount.is_ok_and(|found| all.iter().any(|it| it.id == found.stx_mnt_id && is_volume(it)))
+    };
     Ok(FileSystems {
         mounts,
-        root,
-        cwd,
+        root: root.filter(|_| volumes.is_empty() || !is_in_volume("root")),
+        cwd: cwd.filter(|_| volumes.is_empty() || !is_in_volume("cwd")),
+        volumes,
         subvolumes,
     })
+}
+
+/// How a process with these mounts reaches each volume. The plain directory of an arriving one is still covered.
+fn ways(
+    root: &dyn FileRoot,
+    all: &[mounts::MountInfo],
+    is_visible: impl Fn(&mounts::MountInfo) -> bool,
+) -> Vec<VolumeWay> {
+    let mut ways = BTreeMap::new();
+    for mount in all {
+        let Some((volume, is_plain)) = root.volume_at(mount) else {
+            continue;
+        };
+        let is_used = match root.arriving().is_some() && root.copied().contains(&volume) {
+            true => {
+                is_plain
+                    && all
+                        .iter()
+                        .all(|above| above.parent != mount.id || above.point != mount.point || is_visible(above))
+            }
+            false => is_visible(mount),
+        };
+        if !is_used {
+            continue;
+        }
+        let way = ways.entry(volume).or_insert_with(|| {
+            let top = root
+                .plain_top(volume, mount.device)
+                .and_then(|(top, _)| identify(proc_fd(&top)));
+            VolumeWay {
+                volume,
+                // Each subvolume of Btrfs has a device number of its own, which mountinfo does not show.
+                device: top.map_or(mount.device, |(device, _)| device),
+                mounts: Vec::new(),
+                magic: LOCAL
+                    .iter()
+                    .find(|local| local.0 == mount.kind)
+                    .map_or(0, |local| local.1),
+            }
+        });
+        way.mounts.extend(is_plain.then_some(mount.id));
+    }
+    ways.into_values().collect()
 }
 
 fn top_of(dir: &ProcDir, point: &[u8]) -> Option<Numbers> {
@@ -128,13 +181,10 @@ impl Pairing {
             let Some(old) = there.mounts.iter().find(|it| it.point == new.point) else {
                 continue;
             };
-            // Two devices may have equal inode numbers, so they must not be shown as one. But a volume that was a plain
-            // directory has the numbers of its disk.
+            // Two devices may have equal inode numbers, so they must not be shown as one.
             let is_taken = |it: &(MountedDevice, MountedDevice)| {
                 it.1.device == new.device
-                    || it.0.device == old.device
-                        && old.device != new.device
-                        && (new.kind != VIEW || old.top == 0 && !is_volume(new))
+                    || it.0.device == old.device && old.device != new.device && (new.kind != VIEW || old.top == 0)
             };
             if !pairs.iter().any(is_taken) {
                 pairs.push((old.clone(), new.clone()));
@@ -182,17 +232,12 @@ impl Pairing {
 
     /// The rules by which the process sees here what it has seen by its `earlier` ones.
     pub fn rules(&self, earlier: &[Rule]) -> Vec<Rule> {
-        let (renumbered, earlier): (Vec<Rule>, Vec<Rule>) = earlier.iter().partition(|it| it.renumbering != 0);
-        let (earlier, mut rules, mut pairs) = (&earlier[..], Vec::new(), Vec::new());
-        for pair @ (old, new) in &self.pairs {
-            match renumbered_rules(old, new, &renumbered) {
-                Some(kept) => rules.extend(kept),
-                None => {
-                    rules.extend(rules_of(old, new, &self.mounts, earlier));
-                    pairs.push(pair);
-                }
-            }
-        }
+        let pairs = &self.pairs;
+        let mut rules = Vec::from_iter(
+            pairs
+                .iter()
+                .flat_map(|(old, new)| rules_of(old, new, &self.mounts, earlier)),
+        );
         // Another device of this node may have a number that is shown.
         let taken = BTreeSet::from_iter(rules.iter().map(|it| it.shown));
         let others = taken
@@ -219,11 +264,9 @@ impl Pairing {
             )
             .chain(rules)
             .collect();
-        // The rules of a volume keep its numbers.
         if let Some((old, new)) = self
             .cwd
             .filter(|(old, new)| old.1 != new.1 || rule_for(earlier, *old).is_some_and(|it| it.mask == u64::MAX))
-            && renumbered.iter().all(|it| it.device != old.0)
             && let (seen, now) = (shown(earlier, old), shown(&all, new))
             && now.0 == seen.0
             && now.1 != seen.1
@@ -262,18 +305,8 @@ fn spare_devices() -> impl Iterator<Item = u64> {
     (0..u32::MAX).map(|minor| fs::makedev(4095, minor))
 }
 
-/// Whether a mount shows the whole view of a volume.
-fn is_volume(mount: &MountedDevice) -> bool {
-    mount.kind == VIEW && mount.top == 1
-}
-
-/// A view tags the inode number of a mount's top directory by its name. That of a volume is 1.
+/// A view tags the inode number of a mount's top directory by its name.
 fn rule_of_top(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Option<Rule> {
-    if is_volume(old) || is_volume(new) {
-        let seen = shown(earlier, (old.device, old.top));
-        let differs = old.top != 0 && new.top != 0 && seen.1 != new.top;
-        return differs.then(|| Rule::of_file((new.device, new.top), seen));
-    }
     let tag = tag_of_top(&new.point)?;
     let inode = match (old.kind.as_str(), new.kind.as_str()) {
         (VIEW, VIEW) => {
@@ -286,16 +319,6 @@ fn rule_of_top(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Op
     let top = |it: &MountedDevice| (it.device, if it.kind == VIEW { inode | tag } else { inode });
     let seen = shown(earlier, top(old));
     (seen.1 != top(new).1).then(|| Rule::of_file(top(new), seen))
-}
-
-/// Each view of a volume shows the numbers of its last plain directory. So the rules for one view hold for the next.
-fn renumbered_rules(old: &MountedDevice, new: &MountedDevice, earlier: &[Rule]) -> Option<Vec<Rule>> {
-    let mut whole = earlier.iter().filter(|it| it.mask == 0 && new.kind == VIEW);
-    let is_of_old = |it: &&Rule| it.device == old.device && [0, old.id].contains(&it.mount);
-    let renumbering = whole.clone().find(is_of_old)?.renumbering;
-    let view = whole.find(|it| (it.renumbering, it.mount) == (renumbering, 0))?.device;
-    let (of_view, device) = (earlier.iter().filter(|it| it.device == view), new.device);
-    Some(of_view.map(|it| Rule { device, ..*it }).collect())
 }
 
 /// `mounts` are all those of the source.

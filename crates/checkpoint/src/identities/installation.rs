@@ -42,13 +42,6 @@ impl Calls {
         Calls(code(space).filter_map(each).collect())
     }
 
-    /// Whether each call is known, and can be patched.
-    pub fn is_whole(&self) -> bool {
-        self.0
-            .values()
-            .all(|it| it.as_ref().is_ok_and(|it| it.missed.is_empty()))
-    }
-
     pub fn complete(&mut self, dir: &ProcDir, program: &Program<'_>) {
         let mut search = Search::new(dir, program.rights.clone());
         for code in &program.code {

@@ -5,6 +5,8 @@ use super::devices::{Pairing, VIEW};
 use super::held::Held;
 use super::installation::{Calls, DOING, Installation};
 use super::subject::{Subject, is_code, tables};
+use super::volumes::VolumeRules;
+use dunlin_process::descriptors::{DescriptionKind, Kit};
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::files::FileId;
 use dunlin_process::image::{Essence, ProcessImage};
@@ -13,11 +15,13 @@ use dunlin_process::space::{Mapping, MappingKind, Space};
 use dunlin_process::tracee::Tracee;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
+use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::stat_shim::OWN_CALL;
 use dunlin_sys::stat_shim::table::{self, MAX_RULES, Rule, Table};
+use dunlin_sys::stat_shim::{MOUNT_CALL, OWN_CALL};
 use dunlin_sys::vmcopy::{self, Span};
 use dunlin_sys::{PAGE, verdict};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::BTreeSet;
 use std::fs::File;
 
@@ -32,6 +36,7 @@ pub(crate) struct Arriving<'a> {
 #[derive(Default)]
 pub(crate) struct Translation {
     pairing: Pairing,
+    volumes: VolumeRules,
     held: Held,
     calls: Calls,
     is_switched_off: bool,
@@ -42,10 +47,18 @@ pub(crate) struct Translation {
 
 impl Translation {
     /// The blank must have its mappings and its directories. It gets its first shim now, if it is sure to need one.
-    pub fn prepare(blank: &Arriving<'_>, source: &FileNumbering) -> Result<Translation, RestoreError> {
-        let here = super::devices::read(&ProcDir::process(blank.tracee.host)).during(blank.tracee.pid, DOING)?;
+    pub fn prepare(blank: &Arriving<'_>, source: &FileNumbering, kit: &Kit<'_>) -> Result<Translation, RestoreError> {
+        let here = super::devices::read(&ProcDir::process(blank.tracee.host), kit.files.file_root())
+            .during(blank.tracee.pid, DOING)?;
         let is_view = |device| here.mounts.iter().any(|it| it.device == device && it.kind == VIEW);
+        let used = if source.is_switched_off {
+            &[][..]
+        } else {
+            &source.volumes
+        };
+        let ways = (&source.file_systems.volumes[..], &here.volumes[..]);
         let mut prepared = Translation {
+            volumes: VolumeRules::prepare(blank, ways, used, &kit.common.renumberings)?,
             held: Held::prepare(blank.tracee.host, &blank.image.files, &source.held, is_view),
             pairing: Pairing::new(&source.file_systems, &here),
             calls: Calls::sent(&blank.image.space, &source.calls),
@@ -54,12 +67,16 @@ impl Translation {
             planned: None,
         };
         let table = tables(&blank.image.space).next();
-        let is_likely =
-            table.is_some() || prepared.pairing.changes_numbers() || prepared.subject(blank).may_use_sqlite();
+        let is_needed = prepared.volumes.has_rules()
+            || prepared.pairing.changes_numbers() && !prepared.pairing.rules(&[]).is_empty();
+        let is_likely = table.is_some()
+            || is_needed
+            || prepared.pairing.changes_numbers()
+            || prepared.subject(blank).may_use_sqlite();
         if is_likely && !prepared.is_switched_off {
             let mut installation = prepared.plan(blank, table)?;
             // Without an earlier shim, the rules for devices depend on nothing that the freeze brings.
-            if table.is_none() && prepared.pairing.changes_numbers() && !prepared.pairing.rules(&[]).is_empty() {
+            if table.is_none() && is_needed {
                 installation.make_ahead(blank.tracee, blank.memory)?;
             }
             prepared.planned = Some((table, installation));
@@ -70,6 +87,7 @@ impl Translation {
     /// Drops what was prepared if the freeze has outdated it, or if the blank must equal the original first. The blank
     /// must have nothing of the essence yet.
     pub fn review(&mut self, blank: &Arriving<'_>, essence: &Essence, is_compared: bool) -> Result<(), RestoreError> {
+        self.volumes.review(blank, essence.space.as_ref(), is_compared)?;
         let old = &blank.image.space;
         let holds = |installation: &Installation| {
             let patched = installation.patched_pages();
@@ -97,6 +115,7 @@ impl Translation {
         let planned = self.planned.take();
         let found = tables(subject.space).find_map(|at| Some((at, table::read(|length| fetch(host, at, length))?)));
         let (table, earlier) = found.unzip();
+        self.volumes.complete(blank)?;
         let (mut next, unkept) = self.next_table(pid, &subject, essence, earlier.as_ref());
         if earlier.is_none() && next.rules.is_empty() {
             return Ok(());
@@ -111,6 +130,24 @@ impl Translation {
                 "it may get no stat shim",
                 "start it without --no-stat-shim, or keep it on this node",
             );
+        }
+        let may_ask_for_mounts = || {
+            essence
+                .seccomp
+                .iter()
+                .all(|filter| verdict::passes(filter, MOUNT_CALL.0, MOUNT_CALL.1))
+        };
+        if next.rules.iter().any(|rule| rule.renumbering != 0) && !may_ask_for_mounts() {
+            let why =
+                "its seccomp filter forbids statx(2), by which it would keep the inode numbers of its volume's files";
+            let found = dunlin_process::obstacle::obstacle(
+                pid,
+                "file",
+                "of a volume",
+                why,
+                "allow that call, or start it with --no-stat-shim",
+            );
+            return Err(RestoreError::Obstacles(vec![found]));
         }
         if let Some(unkept) = unkept {
             return Err(RestoreError::Obstacles(vec![unkept]));
@@ -160,11 +197,13 @@ impl Translation {
         essence: &Essence,
         earlier: Option<&Table>,
     ) -> (Table, Option<Obstacle>) {
-        let seen = earlier.map_or(&[][..], |it| &it.rules);
+        let all_seen = earlier.map_or(&[][..], |it| &it.rules);
+        let seen = &Vec::from_iter(all_seen.iter().copied().filter(|rule| !self.volumes.replaces(rule)))[..];
         let mut devices = match earlier.is_some() || self.pairing.changes_numbers() {
             true => self.pairing.rules(seen),
             false => Vec::new(),
         };
+        devices.splice(..0, self.volumes.rules(all_seen, &self.files_apart(subject)));
         if !essence
             .seccomp
             .iter()
@@ -179,9 +218,16 @@ impl Translation {
         let (held, unkept) = self
             .held
             .changed((pid, subject.host), (subject.files, &essence.held), [seen, &devices]);
-        let files = BTreeSet::from_iter(essence.identities.iter().filter_map(each).chain(held)).into_iter();
-        let is_renumbered = |here| table::rule_for(&devices, here).is_some_and(|it| it.renumbering != 0);
-        let files = files.filter(|(here, shown)| table::shown(&devices, *here) != *shown && !is_renumbered(*here));
+        let is_in_volume = |number: i32| {
+            subject
+                .files
+                .at(number)
+                .and_then(|description| description.kind.volume())
+                .is_some()
+        };
+        let databases = essence.identities.iter().filter(|(number, _)| !is_in_volume(*number));
+        let files = BTreeSet::from_iter(databases.filter_map(each).chain(held)).into_iter();
+        let files = files.filter(|(here, shown)| table::shown(&devices, *here) != *shown);
         let next = Table {
             rules: files
                 .map(|(here, shown)| Rule::of_file(here, shown))
@@ -190,6 +236,21 @@ impl Translation {
             had_database: !essence.identities.is_empty(),
         };
         (next, unkept)
+    }
+
+    /// The files of plain directories whose descriptions have come back from the server, on its mount.
+    fn files_apart(&self, subject: &Subject<'_>) -> Vec<(VolumeId, u64)> {
+        let numbered = subject.files.descriptions.iter().zip(subject.files.numbers());
+        let each = numbered.filter_map(|(description, number)| {
+            let DescriptionKind::Served(served) = &description.kind else {
+                return None;
+            };
+            let mounts = self.volumes.plain_mounts(served.file.volume?)?;
+            let link = ProcDir::process(subject.host).path(&format!("fd/{}", number?));
+            let found = statx(CWD, link, AtFlags::empty(), StatxFlags::INO | StatxFlags::MNT_ID).ok()?;
+            (!mounts.contains(&found.stx_mnt_id)).then_some((served.file.volume?, found.stx_ino))
+        });
+        each.collect()
     }
 
     fn plan(&mut self, blank: &Arriving<'_>, table: Option<u64>) -> Result<Installation, RestoreError> {

@@ -36,9 +36,10 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>, readable: &mut BTreeMap<FileR
     }
     let traits = &plan.image.traits;
     let rights = traits.rights();
-    // The files of the file root are there if its node answers.
+    // The files of the file root are there if its node answers, and those of a volume come with it.
     let mut say = |file: &FileRef, open: &dyn Fn() -> Result<OwnedFd, FileError>| {
         if file.served.is_none()
+            && !file.is_copied()
             && file.carried.is_none()
             && let Err(error) = open()
         {

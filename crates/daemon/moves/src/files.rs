@@ -12,6 +12,7 @@ use dunlin_process::image::Plan;
 use dunlin_proto::control::{Failure, Obstacle};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_storage::roots::{FileRoots, Root};
+use dunlin_storage::volumes::Volumes;
 use dunlin_sys::rights::Rights;
 use dunlin_tasks::Tasks;
 use rustix::fs::OFlags;
@@ -64,13 +65,15 @@ pub enum Comparison {
 pub struct SharedFiles {
     tasks: Arc<Tasks>,
     roots: Arc<FileRoots>,
+    volumes: Arc<Volumes>,
 }
 
 impl SharedFiles {
-    pub(super) fn new(tasks: &Arc<Tasks>, roots: Arc<FileRoots>) -> Arc<SharedFiles> {
+    pub(super) fn new(tasks: &Arc<Tasks>, roots: Arc<FileRoots>, volumes: Arc<Volumes>) -> Arc<SharedFiles> {
         Arc::new(SharedFiles {
             tasks: tasks.clone(),
             roots,
+            volumes,
         })
     }
 
@@ -90,9 +93,10 @@ impl SharedFiles {
         let (hosts, is_kept) = (Vec::from_iter(process_set.iter().map(|it| it.1)), |node| {
             asker.keeps_files(lasts(node))
         });
-        self.roots
-            .sandbox_of(&hosts, is_kept)
-            .or_else(|| Some(self.roots.of_process(*hosts.first()?, is_kept)))
+        let sandbox = self.roots.sandbox_of(&hosts, is_kept);
+        let mut root = sandbox.or_else(|| Some(self.roots.of_process(*hosts.first()?, is_kept)))?;
+        root.take_along(self.volumes.leaving_with(process_set));
+        Some(root)
     }
 
     /// What a user should know of the files of a process here that is to move.

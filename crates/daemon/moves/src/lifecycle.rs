@@ -72,7 +72,7 @@ impl MovesSubsystem {
         let (arrivals, ipc) = (Arrivals::new(tasks), ipc.clone());
         let relatives = Relatives::new(tasks, arrivals.clone());
         let ends = ExitForwarder::new(tasks, runs.catalog.clone(), arrivals.clone(), relatives.clone());
-        let files = SharedFiles::new(tasks, storage.roots.clone());
+        let files = SharedFiles::new(tasks, storage.roots.clone(), storage.volumes.clone());
         let own_files = OwnFiles::new(tasks, storage.roots.clone(), runs.catalog.clone(), files.clone());
         let needs = &Needs {
             own_files: own_files.clone(),

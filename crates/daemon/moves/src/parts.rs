@@ -14,7 +14,7 @@ mod segments;
 pub(super) mod sockets;
 pub(super) mod streams;
 mod terminals;
-mod watches;
+mod volumes;
 
 use crate::error::ArrivalError;
 use crate::payload::FrozenProcess;
@@ -38,6 +38,7 @@ use dunlin_tasks::Tasks;
 use dunlin_tasks::surrogates::tasks::KnownRelatives;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// All parts of a node.
 pub(super) struct Parts(Vec<Box<dyn Part>>);
@@ -45,7 +46,7 @@ pub(super) struct Parts(Vec<Box<dyn Part>>);
 impl Parts {
     /// The order matters:
     ///
-    /// - Watches are checked before the destination refreshes files, because a change until then fails the attempt.
+    /// - Volumes begin their last round first, and their offers are withdrawn before anything else of an abort.
     /// - Files are written back before the others prepare, because that may take long.
     /// - Streams are settled before the packets of sockets are held, because that may wait for another node.
     /// - Connections over loopback are held before the listeners empty their queues, and get routes before sockets connect.
@@ -53,7 +54,7 @@ impl Parts {
     /// - Sockets are after streams and relays, so that they are checked while those are [captured](capture).
     pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs, router: &Arc<Router>) -> Parts {
         Parts(vec![
-            Box::new(watches::WatchesPart::new(tasks, needs)),
+            Box::new(volumes::VolumesPart::new(tasks, needs)),
             Box::new(files::FilesPart(tasks.clone())),
             Box::new(own_files::OwnFilesPart(needs.own_files.clone())),
             Box::new(catalog::CatalogPart::new(tasks, needs)),
@@ -117,6 +118,11 @@ pub(super) trait SourcePart {
         Ok(())
     }
 
+    /// Memory has gone ahead, and the freeze is next. Returns how much the part will add to it, if a forecast cannot know that.
+    fn last_round(&mut self) -> Result<Duration, CaptureError> {
+        Ok(Duration::ZERO)
+    }
+
     /// The destination is ready. Does slow work before the freeze, and returns how many files the freeze will open.
     fn prepare(&mut self, _: &Outlook<'_>) -> Result<usize, CaptureError> {
         Ok(0)
@@ -146,6 +152,11 @@ pub(super) trait SourcePart {
 
     /// The processes are parked, and wait even if this daemon dies. So a part may change what they must not see.
     fn parked(&mut self, _: &[Frozen], _: &mut Captured) -> Result<(), CaptureError> {
+        Ok(())
+    }
+
+    /// The move has their records, and the destination is rebuilding them. So a part may change what only `recover` undoes.
+    fn recorded(&mut self, _verifies: bool) -> Result<(), CaptureError> {
         Ok(())
     }
 
@@ -220,6 +231,11 @@ pub(super) trait DestinationPart {
         Ok(())
     }
 
+    /// The files of a process are looked up next. That may happen more than once.
+    fn expect(&mut self, _: &ProcessPlan, _: &mut Common) -> Result<(), ArrivalError> {
+        Ok(())
+    }
+
     /// All tasks exist. Makes what the blank of one process will take from `Common`.
     fn prepare(&mut self, _: &ProcessPlan, _: &mut Common) -> Result<(), ArrivalError> {
         Ok(())
@@ -264,6 +280,9 @@ pub(super) trait DestinationPart {
     fn complete(&mut self, _: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
         Ok(())
     }
+
+    /// The move is committed, and its hidden files get their names next. It also comes before `recover`.
+    fn decided(&mut self) {}
 
     /// In place of all of the above: an earlier daemon has rebuilt this process, and the move is committed.
     fn recover(&mut self, _: &WaitingProcess) {}

@@ -122,6 +122,7 @@ impl Recovery {
         // These processes run on other nodes now. The holders of their pages must learn that this node does not need
         // them any more.
         self.arrivals.hand_over(withdrawn, None);
+        self.mover.tell_volumes_of_moves();
         Ok(())
     }
 

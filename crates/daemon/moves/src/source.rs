@@ -18,6 +18,7 @@ mod queues;
 mod resumed;
 mod retry;
 mod shared_memory;
+mod volumes;
 
 use crate::Needs;
 use crate::commits::Commits;

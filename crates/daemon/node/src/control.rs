@@ -123,7 +123,7 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
     };
     let place = match spec.container {
         Some(Container::Of(first)) => volumes::node_of(node, first)?,
-        _ => node.policy.balance.place(&spec)?,
+        _ => volumes::owner_for(node, &spec).map_or_else(|| node.policy.balance.place(&spec), Ok)?,
     };
     dunlin_tasks::processes::quotas::check_start(&node.tasks.peers, place, spec.limits)?;
     let containers = &node.policy.containers;
@@ -133,13 +133,14 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         .iter()
         .try_for_each(|ports| node.network.check_private(ports))?;
     containers.prepare_directories(&mut spec)?;
-    spec.volumes = node.storage.volumes.define(&spec.volumes, &identity)?;
+    spec.volumes = node.storage.volumes.define(&spec.volumes, &caller, &identity)?;
     if let Some(Failure { message, hint, .. }) = containers.prepare(&mut spec, &identity)? {
         let what = format!("no second node has its image, so it cannot fail over yet: {message}");
         programs::warn(stream, Problem { what, hint });
     }
     let launch = Launch {
         starter: identity,
+        is_by_root: caller.uid == 0,
         bounds,
         spec,
     };

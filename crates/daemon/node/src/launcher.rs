@@ -38,6 +38,16 @@ pub struct Launch {
     pub bounds: Bounds,
     /// What is started.
     pub spec: RunSpec,
+    /// Whether root has started it, perhaps as another user.
+    #[serde(default)]
+    pub is_by_root: bool,
+}
+
+impl Launch {
+    /// The user who must be allowed to use its volumes.
+    pub fn volume_user(&self) -> u32 {
+        if self.is_by_root { 0 } else { self.starter.uid }
+    }
 }
 
 impl dunlin_nest::Record for Launch {
@@ -102,7 +112,11 @@ impl Launcher {
     }
 
     /// After an error, nothing of the program is left.
-    pub fn start(&self, Launch { starter, bounds, spec }: Launch, setting: Setting) -> Result<Arc<Run>, Failure> {
+    pub fn start(&self, launch: Launch, setting: Setting) -> Result<Arc<Run>, Failure> {
+        let volume_user = launch.volume_user();
+        let Launch {
+            starter, bounds, spec, ..
+        } = launch;
         let Starter { uid, gid, groups } = starter;
         if uid != 0 && self.runs.count_of(uid) >= MAX_RUNS {
             let message = format!("user {uid} has {MAX_RUNS} runs on this node, and gets no more");
@@ -110,9 +124,9 @@ impl Launcher {
             return Err(failure(FailureKind::Other, message, Some(hint)));
         }
         self.check_open()?;
-        let volumes = self
+        let starting = self
             .volumes
-            .for_start(&spec.volumes, uid, setting.mounts.as_ref().map(AsFd::as_fd))?;
+            .for_start(&spec.volumes, volume_user, setting.mounts.as_ref().map(AsFd::as_fd))?;
         let container = self.containers.entrance(&spec)?;
         let wiring = match (spec.detach, spec.tty) {
             (true, size) => Wiring::Detached(size),
@@ -182,7 +196,7 @@ impl Launcher {
                     started_ms,
                     instance,
                     quota,
-                    volumes,
+                    volumes: starting.ids.clone(),
                     stop_seconds,
                     stop_signal: spec.options.stop_signal.or(bundle.and_then(Bundle::stop_signal)),
                     ..row

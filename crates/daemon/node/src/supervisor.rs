@@ -16,7 +16,7 @@ use dunlin_cluster::register::Amendment;
 use dunlin_moves::SharedFiles;
 use dunlin_nest::Record;
 use dunlin_peers::LOOK_WITHIN;
-use dunlin_peers::failure::{failure, invalid, log};
+use dunlin_peers::failure::{failure, invalid, log, nest_failure};
 use dunlin_process::files::FileRoot;
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Failure, FailureKind};
@@ -183,6 +183,22 @@ impl Supervisor {
     /// Enters a service again that was just removed. It keeps its instance, so its warden first ends what is left of that.
     pub fn reinstate(&self, name: &str, service: &Service) -> Result<(), Failure> {
         self.tasks.consensus.amend(Amendment::Add(name.into(), service.clone()))
+    }
+
+    /// Gives the later starts of a service these volumes too.
+    pub fn add_volumes(&self, instance: Instance, paths: Vec<String>, is_by_root: bool) -> Result<(), Failure> {
+        let table = self.tasks.peers.members.table();
+        let mut all = table.register.services.values();
+        let Some(service) = all.find(|service| service.instance.service == instance.service) else {
+            return Ok(());
+        };
+        let mut launch = decode(&service.launch).map_err(nest_failure)?;
+        launch.is_by_root |= is_by_root;
+        launch.spec.volumes.retain(|path| !paths.contains(path));
+        launch.spec.volumes.extend(paths);
+        self.tasks
+            .consensus
+            .amend(Amendment::Relaunch(instance, encode(&launch)?))
     }
 
     /// The paths of the volumes that services start with.

@@ -86,7 +86,6 @@ pub struct Relays {
     forwarders: named::forwarders::Forwarders,
     localhost: localhost::Localhost,
     closes: closes::Closes,
-    volume_openers: fifo::volumes::VolumeOpeners,
     /// Whether the nest notifies listen(2).
     hears_listen: bool,
     nest: Nest,
@@ -123,7 +122,6 @@ impl Relays {
             forwarders: Default::default(),
             localhost,
             closes: Default::default(),
-            volume_openers: Default::default(),
             hears_listen: tasks.config.network.is_some(),
             nest: tasks.nest.clone(),
             peers: tasks.peers.clone(),
@@ -158,7 +156,6 @@ impl Relays {
         fifo::waiters::serve(self, handlers);
         fifo::unread::serve(self, handlers);
         datagrams::latecomers::serve(self, handlers);
-        fifo::volumes::serve(self, handlers);
         localhost::serve(self, handlers);
         passing::serve(self, handlers);
         handlers.add(self, move |relays, from, OpenRelay { id, original, courier }| {

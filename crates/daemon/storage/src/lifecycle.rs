@@ -82,12 +82,11 @@ impl Subsystem for StorageSubsystem {
 
     fn evacuate(&self, phase: Phase, drain: &mut dyn Evacuation) -> Result<(), Failure> {
         match phase {
-            Phase::BeforePrograms => self.volumes.leave_full_disks(&mut |note| drain.note(note)),
             Phase::AfterPrograms => {
                 let staying = self.volumes.hand_over(&mut |note| drain.note(note));
                 drain.stays(staying);
             }
-            Phase::Objects | Phase::Memory | Phase::Roles => {}
+            Phase::BeforePrograms | Phase::Objects | Phase::Memory | Phase::Roles => {}
         }
         Ok(())
     }

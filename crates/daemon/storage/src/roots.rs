@@ -16,7 +16,9 @@ mod traces;
 mod volumes;
 
 pub(crate) use volumes::VolumeMount;
+pub(crate) use ways::Way;
 pub mod waits;
+mod ways;
 
 pub use root::Root;
 

@@ -1,34 +1,24 @@
 //! Volumes: directories that change their node along with their programs. See docs/design/volumes.md.
 //!
 //! `dunlin_cluster::volumes` decides who serves a volume, and the file service does the work. This room mounts the volumes of
-//! the register, and has each copied to the node of its program.
+//! the register. A move reaches them through [`Departure`] at its source, and through `arrival` at its destination.
 
-mod ahead;
+mod arrival;
+mod barrier;
 mod commands;
-mod deleted;
+mod departure;
+mod duties;
 mod handover;
 mod images;
-mod mapped_descriptions;
-mod natives;
 mod paths;
-mod pipe_ends;
-mod plain_mounts;
-mod plain_seats;
-mod renewals;
-mod returns;
-mod seats;
-mod switch;
-mod to_plain;
-mod to_view;
-mod usage;
-mod watches;
+mod starts;
+mod users;
 
-pub use ahead::CopiesAhead;
+pub use departure::{Departure, VolumeError};
 pub use images::FETCHED_WITHIN;
+pub use starts::Starting;
 
 use crate::roots::FileRoots;
-use dunlin_cluster::register::Amendment;
-use dunlin_cluster::volumes::{Duty, duty};
 use dunlin_files::control::{Fulfilled, VolumeOrder, VolumeStatus};
 use dunlin_peers::events::What;
 use dunlin_peers::failure::{failure, log, unreachable};
@@ -38,8 +28,8 @@ use dunlin_process::files::FileRoot;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
-use dunlin_proto::ids::Slot;
-use dunlin_proto::volumes::{CopyKind, Volume, VolumeId};
+use dunlin_proto::ids::{MoveId, Slot};
+use dunlin_proto::volumes::{Volume, VolumeId};
 use dunlin_runs::catalog::Catalog;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
@@ -47,8 +37,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
 
 /// How often a node looks at its volumes without being told to, and at their owners while all is done.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -57,9 +47,9 @@ const IDLE_FOR: Duration = Duration::from_secs(2);
 const WORK_WITHIN: Duration = Duration::from_secs(30);
 const SEE_LIST: &str = "`dunlin volumes` shows what is wrong on which node";
 
-/// Asks a node why a process with this file root could not take this volume there.
+/// Asks a node why a process with this file root could not use this volume there, and with `true`, take it along.
 #[derive(Debug, Serialize, Deserialize)]
-struct ExamineVolume(VolumeId, Option<Slot>);
+struct ExamineVolume(VolumeId, Option<Slot>, bool);
 
 request!(ExamineVolume, "examine-volume", Option<String>);
 
@@ -78,19 +68,16 @@ pub struct Volumes {
     unmounted: Mutex<BTreeMap<VolumeId, String>>,
     /// Why this node has not done its duty.
     undone: Mutex<BTreeMap<VolumeId, String>>,
-    /// Held while a copy is begun.
-    attempts: Mutex<BTreeMap<VolumeId, handover::Attempts>>,
+    departures: Mutex<BTreeMap<VolumeId, Weak<Departure>>>,
+    /// The moves without processes that this node is making.
+    handovers: Mutex<BTreeSet<MoveId>>,
+    /// Tells whether this node takes part in a move of processes. Until it is set, each may be under way.
+    moves: OnceLock<Box<dyn Fn(MoveId) -> bool + Send + Sync>>,
+    starts: Arc<starts::Starts>,
     /// Held while a user other than root causes a vote.
     voting: Mutex<()>,
     /// Held while an image is fetched or copied.
     expecting: Mutex<()>,
-    /// Held while a volume changes between its plain directory and its view.
-    switching: Mutex<()>,
-    returns: returns::Returns,
-    /// When a watch was last found in the view of a volume.
-    watched: Mutex<BTreeMap<VolumeId, Instant>>,
-    /// Held while the changes of volumes are taken and sent, which keeps their order.
-    sending: Mutex<()>,
 }
 
 fn failed(error: io::Error) -> Failure {
@@ -106,19 +93,18 @@ impl Volumes {
             roots,
             unmounted: Mutex::default(),
             undone: Mutex::default(),
-            attempts: Mutex::default(),
+            departures: Mutex::default(),
+            handovers: Mutex::default(),
+            moves: OnceLock::new(),
+            starts: Arc::default(),
             voting: Mutex::default(),
             expecting: Mutex::default(),
-            switching: Mutex::default(),
-            returns: Default::default(),
-            watched: Mutex::default(),
-            sending: Mutex::default(),
         })
     }
 
     pub(crate) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
-        handlers.add(self, |this, _, ExamineVolume(id, root)| {
-            Ok(this.examine_here(id, root).err().map(|it| it.to_string()))
+        handlers.add(self, |this, _, ExamineVolume(id, root, is_leaving)| {
+            Ok(this.examine_here(id, root, is_leaving).err().map(|it| it.to_string()))
         });
         handlers.add(self, |this, _, MeasureVolume(id)| {
             match this.roots.tend(id, VolumeOrder::Measure).map_err(failed)? {
@@ -129,8 +115,8 @@ impl Volumes {
         self.serve_commands(handlers);
         self.serve_handovers(handlers);
         self.serve_images(handlers);
-        self.serve_returns(handlers);
-        self.serve_watches(handlers);
+        self.serve_departures(handlers);
+        self.serve_duties(handlers);
     }
 
     /// Mounts the volumes, and starts the timers. Calls wait for the one that follows the votes, so it does nothing else.
@@ -149,22 +135,10 @@ impl Volumes {
                 true => Next::Idle,
                 false => Next::Within(LOOK_EVERY),
             })?;
-        let views = Timer::new("views of volumes").woken_by(self.roots.news_of_volumes());
-        views.start(self, |this| this.cover_wanted())?;
-        let returns = Timer::new("plain volumes").woken_by(&self.returns.trigger);
-        returns.start(self, |this| this.return_due())?;
-        // The last daemon may have got the wish for them.
-        self.roots
-            .mounted_volumes()
-            .iter()
-            .for_each(|it| self.roots.note_changed_volume(it.0));
-        let changes = Timer::new("changes of volumes").woken_by(self.roots.news_of_changes());
-        changes.start(self, |this| this.send_changes())?;
         Timer::new("volumes").polls(LOOK_EVERY, when_any()).start(self, |this| {
             this.mount_all();
             if !this.tasks.peers.members.table().register.volumes.is_empty() {
                 this.roots.show_volumes();
-                this.follow_programs();
             }
             // An unmount may have failed.
             match this.roots.mounted_volumes().is_empty() {
@@ -183,9 +157,20 @@ impl Volumes {
             .ok_or_else(|| io::Error::other("it is no volume any more"))
     }
 
+    /// The directory of a volume.
+    pub fn path_of(&self, id: VolumeId) -> Option<std::path::PathBuf> {
+        Some(self.roots.volume(id).ok()?.path.clone())
+    }
+
     /// The node that has the files of a volume.
     pub fn owner(&self, id: VolumeId) -> Option<Slot> {
-        Some(self.find(id).ok()?.1.owner)
+        // The vote on a move follows its commit.
+        let recorded = self.find(id).ok()?.1.owner;
+        Some(if self.is_plain(id) {
+            self.tasks.peers.own()
+        } else {
+            recorded
+        })
     }
 
     fn status(&self, id: VolumeId) -> io::Result<VolumeStatus> {
@@ -218,6 +203,8 @@ impl Volumes {
     /// The directory of a volume that is not mounted, and whether it is a layer.
     fn open(&self, path: &str, volume: &Volume) -> io::Result<(OwnedFd, bool)> {
         let (nest, config) = (&self.tasks.nest, &self.tasks.config);
+        // A file service may have been killed in a move.
+        barrier::lift(path.as_ref())?;
         let Some(layer) = ContainerId::at(path)
             .filter(|_| volume.uid == 0)
             .map(|it| self.layer(it))
@@ -237,59 +224,8 @@ impl Volumes {
             .map_or(Ok(()), |why| Err(io::Error::other(why.clone())))
     }
 
-    /// Returns whether nothing is left to do.
-    fn follow_votes(&self) -> bool {
-        let mut undone = BTreeMap::new();
-        for (id, _) in self.roots.mounted_volumes() {
-            undone.extend(self.do_duty(id).err().map(|error| (id, error.to_string())));
-        }
-        let is_done = undone.is_empty();
-        *lock(&self.undone) = undone;
-        is_done
-    }
-
-    fn do_duty(&self, id: VolumeId) -> io::Result<()> {
-        let (table, own) = (self.tasks.peers.members.table(), self.tasks.peers.own());
-        let Some((path, volume)) = table.register.volumes.iter().find(|it| it.1.id == id) else {
-            return Ok(());
-        };
-        let (&Volume { owner, epoch, uid, .. }, order) = (volume, |order| self.roots.tend(id, order).map(drop));
-        order(VolumeOrder::Follow(
-            owner,
-            owner != own && !(table.is_living(owner) && table.is_living(own)),
-        ))?;
-        let standing = self.status(id)?.standing;
-        match duty(own, volume, standing) {
-            Duty::Wait => {}
-            Duty::Vote(to) => {
-                let voted = self.tasks.consensus.amend(Amendment::PassVolume(id, epoch, to));
-                voted.map_err(|why| io::Error::other(format!("its calls wait for a vote: {}", why.message)))?;
-            }
-            Duty::Serve => {
-                order(VolumeOrder::Serve(standing, epoch))?;
-                // A client may have died while the last owner told of it.
-                self.roots.follow_members();
-                self.returns.trigger.fire();
-                if standing.copy == CopyKind::Whole {
-                    self.tasks.events.record(&What::VolumeArrived(path.clone(), uid));
-                }
-            }
-            Duty::Cede => {
-                order(VolumeOrder::Cede(standing, epoch))?;
-                self.returns.trigger.fire();
-            }
-            Duty::Fail => {
-                order(VolumeOrder::Fail)?;
-                return Err(io::Error::other(
-                    "the directory lacks its files; mount their disk, and reboot that node",
-                ));
-            }
-        }
-        Ok(())
-    }
-
-    /// The volumes at these paths, for a program of this user that is about to start in this mount namespace.
-    pub fn for_start(
+    /// The volumes at these paths, if a program of this user could start with them in this mount namespace.
+    pub fn check_start(
         &self,
         paths: &[String],
         uid: u32,
@@ -298,10 +234,9 @@ impl Volumes {
         let each = paths.iter().map(|path| {
             let id = self.permitted(path, uid)?.id;
             let checked = self.mount(id).and_then(|()| self.roots.check_volume(id, mounts));
+            // The view answers a moment before the plain directory is on top.
+            let checked = checked.and_then(|()| self.uncover_served(id));
             let message = |error| format!("{} cannot use the volume {path}: {error}", self.tasks.config.name);
-            if checked.is_ok() && mounts.is_none() {
-                self.make_plain(id);
-            }
             checked
                 .map(|()| id)
                 .map_err(|error| failure(FailureKind::Other, message(error), Some(SEE_LIST)))
@@ -309,8 +244,43 @@ impl Volumes {
         each.collect()
     }
 
+    /// The same for a program that starts next. A volume that no run on its owner has comes here first.
+    pub fn for_start(&self, paths: &[String], uid: u32, mounts: Option<BorrowedFd<'_>>) -> Result<Starting, Failure> {
+        let ids = self.check_start(paths, uid, mounts)?;
+        for id in &ids {
+            if let (Err(error), Ok((path, volume))) = (self.fetch(*id), self.find(*id)) {
+                let here = self.tasks.config.name.clone();
+                self.tasks
+                    .events
+                    .record(&What::VolumeStays(path, volume.uid, here, error.to_string()));
+            }
+        }
+        let moving = || {
+            failure(
+                FailureKind::Other,
+                "a volume of the program is changing its node",
+                Some("try again"),
+            )
+        };
+        self.starts.pass(ids, WORK_WITHIN).ok_or_else(moving)
+    }
+
+    /// At least so many bytes the files take in the volumes that would leave this node with these processes.
+    pub fn bytes_leaving_with(&self, members: &[(dunlin_proto::ids::Pid, i32)]) -> u64 {
+        let measure = |id| match self.roots.tend(id, VolumeOrder::Measure) {
+            Ok(Fulfilled::Number(taken)) => taken,
+            _ => 0,
+        };
+        self.leaving_with(members).into_iter().map(measure).sum()
+    }
+
     /// The obstacles that the volumes of these processes have at a destination: those of their runs, and those of their files.
-    pub fn examine(&self, users: impl Iterator<Item = VolumeUser>, to: Slot) -> Result<Vec<Obstacle>, Failure> {
+    pub fn examine(
+        &self,
+        users: impl Iterator<Item = VolumeUser>,
+        leaving: &[VolumeId],
+        to: Slot,
+    ) -> Result<Vec<Obstacle>, Failure> {
         let (table, mut used, mut obstacles) = (self.tasks.peers.members.table(), BTreeMap::new(), Vec::new());
         if table.register.volumes.is_empty() {
             return Ok(obstacles);
@@ -326,25 +296,25 @@ impl Volumes {
             let Some(&(pid, root)) = used.get(&volume.id) else {
                 continue;
             };
-            let asked = self
-                .tasks
-                .peers
-                .ask_within(to, &ExamineVolume(volume.id, root), WORK_WITHIN);
+            let asked = self.tasks.peers.ask_within(
+                to,
+                &ExamineVolume(volume.id, root, leaving.contains(&volume.id)),
+                WORK_WITHIN,
+            );
             let why = asked.map_err(|error| unreachable(&error))?;
             obstacles.extend(why.map(|why| {
                 let why = format!("it cannot go to {}: {why}", self.tasks.peers.name(to));
-                obstacle(pid, "volume", path, why, handover::MAKE_WAY)
+                obstacle(pid, "volume", path, why, departure::MAKE_WAY)
             }));
         }
         Ok(obstacles)
     }
 
-    fn examine_here(&self, id: VolumeId, file_root: Option<Slot>) -> io::Result<()> {
+    fn examine_here(&self, id: VolumeId, file_root: Option<Slot>, is_leaving: bool) -> io::Result<()> {
         self.mount(id)?;
         self.roots
             .check_volume(id, Some(self.roots.open(file_root)?.namespace()))?;
-        let Some(owner) = self.owner(id).filter(|it| *it != self.tasks.peers.own()) else {
-            self.cover_for_arrival(id);
+        let Some(owner) = self.owner(id).filter(|it| is_leaving && *it != self.tasks.peers.own()) else {
             return Ok(());
         };
         let taken = self.tasks.peers.ask(owner, &MeasureVolume(id));

@@ -63,7 +63,7 @@ impl Mounted {
 
     /// The device and the node of a directory of the other node. The kernel takes off a mount there that is outdated.
     pub fn directory_at(&self, path: &Path) -> io::Result<(u64, u64)> {
-        let (device, node, kind) = identify(self.look_up(path)?)?;
+        let (device, node, kind) = identify(look_up(&self.root, path)?)?;
         (kind.is_dir() && self.has(device))
             .then_some((device, node))
             .ok_or(Errno::NOTDIR.into())
@@ -111,7 +111,7 @@ impl Mounted {
     /// Shows a directory, and what is below it, with this device.
     pub fn mount_device(&self, device: u64, path: &Path) -> io::Result<()> {
         let (store, root) = self.in_store(device)?;
-        let (top, place) = (look_up(&root, path)?, self.look_up(path)?);
+        let (top, place) = (look_up(&root, path)?, look_up(&self.root, path)?);
         if !self.is_node(&top, identify(&place)?.1) {
             return Err(Errno::STALE.into());
         }

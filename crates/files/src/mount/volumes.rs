@@ -5,9 +5,10 @@ use crate::control::{FileSet, Order, VolumeOrder};
 use crate::link::Link;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::namespace::{attach_mount, in_mounts};
+use dunlin_sys::procfs::mounts;
 use rustix::fs::{self, AtFlags, Mode, OFlags, StatVfsMountFlags, StatxAttributes, StatxFlags};
 use rustix::mount::{self, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags};
-use rustix::process::{fchdir, pivot_root};
+use rustix::process::fchdir;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -54,24 +55,15 @@ impl Mounted {
         in_mounts(self.namespace.as_fd(), || Ok(slide()?))
     }
 
-    /// Mounts a part of this volume on top of a mount that shows the same without the view, and with its flags.
-    /// The files that programs have of that mount keep their paths.
-    pub fn cover_again(&self, part: &Path, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
-        stack(&self.copy_of(&look_up(&self.root, part)?)?, (place, namespace))
+    /// Mounts this volume on top of a mount of it, and with its flags. The files that programs have of that mount keep their paths.
+    pub fn cover_again(&self, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
+        stack(&self.copy_of(&self.root)?, (place, namespace))
     }
 
     /// A new mount of a file of the nest, which is in no directory yet.
     pub fn copy_of(&self, file: &OwnedFd) -> io::Result<OwnedFd> {
         let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         in_mounts(self.namespace.as_fd(), || Ok(mount::open_tree(file, "", how)?))
-    }
-
-    /// Like [`Mounted::seen_from`], for a nest in which the plain directory is on top.
-    pub fn seen_below(&self, root: BorrowedFd<'_>, path: &Path) -> io::Result<Mounted> {
-        Ok(Mounted {
-            hidden: Some((path.into(), self.root.try_clone()?)),
-            ..self.seen_from(self.namespace.as_fd(), root)?
-        })
     }
 
     /// The top of this volume, if a path below `root` leads to it.
@@ -87,17 +79,16 @@ impl Mounted {
             namespace: namespace.try_clone_to_owned()?,
             root: root.try_clone_to_owned()?,
             others: self.others.clone(),
-            hidden: None,
             ..*self
         })
     }
 
-    /// Mounts this volume in the view of a node, unless it is there.
-    pub fn show_in(&self, link: &Link, view: &Mounted, path: &Path) -> io::Result<()> {
+    /// Mounts this volume in the view of a node, unless it is there. `top` is that of its view, or its plain directory.
+    pub fn show_in(&self, link: &Link, view: &Mounted, path: &Path, top: &OwnedFd) -> io::Result<()> {
         if top_in(view, path).is_some() {
             return Ok(());
         }
-        view.graft(link, &self.copy_of(&self.root)?, path)
+        view.graft(link, &self.copy_of(top)?, path)
     }
 
     /// Undoes [`Mounted::show_in`].
@@ -132,26 +123,10 @@ pub fn stack(tree: &OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>)) -> 
     attach_like(tree, (place, namespace), |tree| attach_mount(tree, place))
 }
 
-/// The same in place of that one. A mount on a directory of the view would go with that directory's old number.
-pub fn replace(tree: &OwnedFd, (place, namespace): (&OwnedFd, BorrowedFd<'_>)) -> io::Result<()> {
+/// The same beneath that one.
+pub fn slide_beneath(tree: &OwnedFd, place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<()> {
     attach_like(tree, (place, namespace), |tree| {
         Ok(mount::move_mount(tree, "", place, "", BENEATH)?)
-    })?;
-    take_off(place, namespace)
-}
-
-/// The same for the root of a namespace. Its processes get the new one, and the mounts at these points move over.
-pub fn replace_root(tree: &OwnedFd, (root, namespace): (&OwnedFd, BorrowedFd<'_>), points: &[&Path]) -> io::Result<()> {
-    let pair = |point: &&Path| Ok((look_up(root, point)?, look_up(tree, point)?));
-    let pairs: Vec<_> = points.iter().map(pair).collect::<io::Result<_>>()?;
-    attach_like(tree, (root, namespace), |tree| {
-        let own = fs::open(".", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        attach_mount(tree, root)?;
-        pairs.iter().try_for_each(|(mount, place)| attach_mount(mount, place))?;
-        fchdir(tree)?;
-        pivot_root(".", ".")?;
-        mount::unmount(".", UnmountFlags::DETACH)?;
-        Ok(fchdir(own)?)
     })
 }
 
@@ -163,7 +138,7 @@ fn attach_like(
 ) -> io::Result<()> {
     let kept = StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOSUID | StatVfsMountFlags::NOEXEC;
     // mount(2) has the same bits.
-    let flags = MountFlags::from_bits_truncate((fs::fstatvfs(place)?.f_flag & kept).bits() as u32);
+    let flags = MountFlags::from_bits_truncate((flags_of(place, namespace)? & kept).bits() as u32);
     by_name(tree, namespace, |name| {
         attach(tree)?;
         Ok(mount::mount_remount(
@@ -172,6 +147,32 @@ fn attach_like(
             "",
         )?)
     })
+}
+
+/// fstatvfs(2) would ask the server of a view, which may be holding its calls.
+fn flags_of(place: &OwnedFd, namespace: BorrowedFd<'_>) -> io::Result<StatVfsMountFlags> {
+    let id = fs::statx(place, "", CACHED, StatxFlags::MNT_ID)?.stx_mnt_id;
+    let own = fs::open("/proc", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let listed = in_mounts(namespace, || {
+        let file = fs::openat(
+            &own,
+            "thread-self/mountinfo",
+            OFlags::RDONLY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+        let mut bytes = Vec::new();
+        io::Read::read_to_end(&mut std::fs::File::from(file), &mut bytes).map(|_| bytes)
+    })?;
+    let mount = mounts::parse(&listed)
+        .find(|mount| mount.id == id)
+        .ok_or(io::ErrorKind::NotFound)?;
+    let flag = |word| match word {
+        "ro" => StatVfsMountFlags::RDONLY,
+        "nosuid" => StatVfsMountFlags::NOSUID,
+        "noexec" => StatVfsMountFlags::NOEXEC,
+        _ => StatVfsMountFlags::empty(),
+    };
+    Ok(mount.flags.split(',').map(flag).collect())
 }
 
 fn detach(top: &OwnedFd, namespace: BorrowedFd<'_>, how: UnmountFlags) -> io::Result<()> {

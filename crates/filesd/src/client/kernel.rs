@@ -78,10 +78,6 @@ impl Kernel {
         self.0.state().expected.get(&request.pid()).cloned()
     }
 
-    fn is_echo(&self, request: &Request) -> bool {
-        matches!(self.expected(request), Some(Expectation::Echo(_)))
-    }
-
     fn sync(&self, request: &Request, handle: FileHandle, is_data_only: bool, reply: ReplyEmpty) {
         let opening = self.0.opening(handle.0);
         self.unchecked(
@@ -149,9 +145,6 @@ impl Filesystem for Kernel {
         _: bool,
         reply: ReplyAttr,
     ) {
-        if self.is_echo(request) {
-            return self.unchecked(request, FileCall::Attributes(node), replies::attributes(0, reply));
-        }
         let change = AttributeChange {
             owner: (user, group),
             mode,

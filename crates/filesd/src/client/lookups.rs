@@ -9,9 +9,6 @@ use std::time::Instant;
 
 impl View {
     pub(super) fn look_up(self: &Arc<Self>, caller: Caller, device: usize, at: EntryName, reply: fuser::ReplyEntry) {
-        if self.is_turned(caller, &at) {
-            return reply.error(fuser::Errno::ESTALE);
-        }
         let began = Instant::now();
         let renames = self.caches.ledger().renames;
         let (directory, done) = (at.parent, replies::entry(device, Some((at.clone(), renames)), reply));
@@ -27,9 +24,7 @@ impl View {
                 Some(rights.clone()),
                 FileCall::Lookup(at.clone()),
                 |view, result| {
-                    let result = view
-                        .guard((caller, began), &at, result)
-                        .and_then(|it| view.await_return(caller, &at, it));
+                    let result = view.guard((caller, began), &at, result);
                     let is_granted =
                         |it: &NodeAttributes| it.grant.is_some_and(|it| it.name) && !replies::is_directory(it);
                     let counts = matches!(&result, Ok(FileAnswer::Node(found)) if is_granted(found));

@@ -5,6 +5,7 @@
 
 use super::View;
 use super::callers::Caller;
+use super::limits::{AfarLimit, MAPPED_WITHIN};
 use super::pages::{PageRead, PageWrite, Pages};
 use dunlin_files::control::Wish;
 use dunlin_files::wire::{FileAnswer, FileCall};
@@ -229,6 +230,9 @@ impl View {
             || began.elapsed() > LAST_PATIENCE && (caller.cannot_wait(began, &self.daemon) || caller.is_gone());
         let ask = |writes| {
             match self.ask_for_oplock((node, handle), (writes, 0), &gives_up) {
+                Err(Errno::BUSY) if self.is_volume() && began.elapsed() > MAPPED_WITHIN => {
+                    return Err(self.refuse(caller, AfarLimit::Mapping));
+                }
                 Err(Errno::BUSY) => std::thread::sleep(pause),
                 other => return other,
             }

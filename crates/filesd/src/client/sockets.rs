@@ -7,10 +7,11 @@
 //! only this view has, in which a new socket file turns out to be that one.
 
 use super::callers::Caller;
+use super::limits::{AfarLimit, OPENS};
 use super::{View, replies};
 use dunlin_files::control::{self, FileSet, SocketAct, SocketCall, SocketVerdict};
 use dunlin_files::local::awaited_call;
-use dunlin_files::wire::{EntryName, FIRST_SCAFFOLD, FileAnswer, NodeAttributes};
+use dunlin_files::wire::{EntryName, FIRST_SCAFFOLD, NodeAttributes};
 use dunlin_sys::nr::{self, open_flags};
 use dunlin_sys::stall::unless_stalled;
 use dunlin_sys::vmcopy::{self, Span};
@@ -20,13 +21,10 @@ use rustix::fs::FileType;
 use rustix::io::{Errno, Result};
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// The pause before the daemon is asked again, and between looks whether the caller is being killed.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A held lookup can have the lock of the directory on which the return wants to mount.
-const HELD_AT_MOST: Duration = Duration::from_secs(10);
 /// The place and the size of `sun_path`.
 const PATH_AT: u64 = 2;
 const PATH_BYTES: usize = 108;
@@ -49,58 +47,14 @@ pub(super) fn new_scaffold(lasts: Duration, reply: ReplyEntry) {
 }
 
 /// The callers that wait while a volume returns to its plain directory.
-#[derive(Default)]
-pub(super) struct HeldCallers {
-    hold: Weak<()>,
-    /// The threads whose lookup of a name has failed once. The kernel repeats it before it walks the path again.
-    turned: Vec<(u32, EntryName)>,
-}
-
 impl View {
-    /// See [`VolumeOrder::HoldCallers`](control::VolumeOrder::HoldCallers).
-    pub fn hold_callers(&self) -> Arc<()> {
-        let hold = Arc::new(());
-        self.state().callers = HeldCallers {
-            hold: Arc::downgrade(&hold),
-            turned: Vec::new(),
-        };
-        hold
-    }
-
-    /// Holds the lookup of a socket file for connect(2). After ESTALE, the kernel walks the path again, and finds the plain directory.
-    pub(super) fn await_return(&self, caller: Caller, at: &EntryName, answer: FileAnswer) -> Result<FileAnswer> {
-        let is_socket = matches!(answer, FileAnswer::Node(it) if FileType::from_raw_mode(it.mode) == FileType::Socket);
-        let is_held = || self.state().callers.hold.strong_count() > 0;
-        if !is_socket || !is_held() || awaited_call(caller.thread as i32).is_none_or(|it| it.0 != nr::CONNECT) {
-            return Ok(answer);
-        }
-        // The daemon cannot stop a thread that waits here.
-        let is_untraced = || caller.dir().status().is_ok_and(|it| it.tracer == 0);
-        let deadline = Instant::now() + HELD_AT_MOST;
-        while is_held() && Instant::now() < deadline && !caller.is_killed() && is_untraced() {
-            std::thread::sleep(PAUSE / 4);
-        }
-        if !self.lanes.own_volume().is_some_and(|it| it.is_plain()) {
-            return Ok(answer);
-        }
-        self.undo(&answer);
-        self.state().callers.turned.push((caller.thread, at.clone()));
-        Err(Errno::STALE)
-    }
-
-    /// Whether a lookup is the second after that.
-    pub(super) fn is_turned(&self, caller: Caller, at: &EntryName) -> bool {
-        let turned = &mut self.state().callers.turned;
-        let place = turned.iter().position(|it| it.0 == caller.thread && it.1 == *at);
-        place.map(|it| turned.swap_remove(it)).is_some()
-    }
-
     /// If the caller connects or sends to this file or opens it as a pipe, returns when the daemon has prepared that. An error is that of
     /// the call.
     pub(super) fn before_use(&self, caller: Caller, node: u64, found: &NodeAttributes) -> Result<()> {
         let is_volume = matches!(self.set, FileSet::Volume(_));
         let call = match FileType::from_raw_mode(found.mode) {
-            _ if is_volume && !found.is_contested => None,
+            // The pipe of this kernel would have no partner on the owner.
+            FileType::Fifo if is_volume => return self.refuse_calls(caller, &OPENS, AfarLimit::NamedPipe),
             FileType::Socket => self.socket_call(caller, |number, arguments| match (number, arguments) {
                 (nr::CONNECT, _) => Some(SocketAct::Connect(node)),
                 _ if is_volume => None,
@@ -124,7 +78,7 @@ impl View {
             match self.consult(caller, &call) {
                 Ok(SocketVerdict::Local | SocketVerdict::Relayed) => return Ok(()),
                 Ok(SocketVerdict::Failed(number)) => return Err(Errno::from_raw_os_error(number)),
-                // Within one node, a pipe or a socket in a volume needs no daemon.
+                // Within one node, a socket in a volume needs no daemon.
                 Err(_) if is_volume => return Ok(()),
                 Ok(SocketVerdict::Again) | Err(_) => std::thread::sleep(PAUSE),
             }

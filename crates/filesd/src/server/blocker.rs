@@ -47,8 +47,6 @@ struct State {
     admitted: Vec<(FileId, i32, Instant)>,
     ends_at: Option<Instant>,
     before_others: Option<Arc<dyn Fn(Inode) + Send + Sync>>,
-    /// Whether the waiting calls fail at the end.
-    refuses: bool,
 }
 
 impl OpenBlocker {
@@ -96,12 +94,6 @@ impl OpenBlocker {
     pub fn block_with_reads(&self, file: &OwnedFd) -> io::Result<()> {
         lock(&self.shared.state).files.insert(identify(file)?);
         self.group()?.hold_opens_and_reads(file)
-    }
-
-    /// Blocks all files of a directory, also later ones.
-    pub fn block_entries(&self, directory: &OwnedFd) -> io::Result<()> {
-        lock(&self.shared.state).has_directories = true;
-        self.group()?.hold_opens(directory, true)
     }
 
     pub fn unblock(&self, id: FileId, file: &OwnedFd) {
@@ -162,11 +154,6 @@ impl OpenBlocker {
         let _ = rustix::io::write(&self.shared.bell, &1u64.to_ne_bytes());
     }
 
-    /// The calls that wait at the end will fail with EPERM.
-    pub fn refuse(&self) {
-        lock(&self.shared.state).refuses = true;
-    }
-
     fn group(&self) -> io::Result<Arc<AccessWatch>> {
         self.group.upgrade().ok_or(io::ErrorKind::TimedOut.into())
     }
@@ -221,8 +208,8 @@ impl Shared {
         let queued =
             std::iter::from_fn(|| group.take_any()).take(rustix::io::ioctl_fionread(group).unwrap_or(0) as usize);
         queued.for_each(|event| self.decide(group, event));
-        let State { waiting, refuses, .. } = &mut *lock(&self.state);
-        waiting.drain(..).for_each(|(_, event)| group.answer(&event, !*refuses));
+        let waiting = &mut lock(&self.state).waiting;
+        waiting.drain(..).for_each(|(_, event)| group.answer(&event, true));
     }
 
     fn decide(&self, group: &Arc<AccessWatch>, event: FileAccess) {

@@ -142,7 +142,7 @@ impl CallContext<'_> {
     pub(super) fn patch(&self, opening: u64, offset: u64, bytes: &[u8], mask: &[u8]) -> Result<u64> {
         let file = &self.table.held_opening(self.holder, opening)?.file;
         let (flags, end) = (fs::fcntl_getfl(file)?, offset.checked_add(bytes.len() as u64));
-        if self.movable.is_some() || !flags.contains(OFlags::RDWR) || end.is_none() || mask.len() * 8 < bytes.len() {
+        if !flags.contains(OFlags::RDWR) || end.is_none() || mask.len() * 8 < bytes.len() {
             return Err(Errno::INVAL);
         }
         let is_special = flags.intersects(OFlags::APPEND | OFlags::DIRECT | OFlags::SYNC);

@@ -6,11 +6,12 @@ use super::{Server, Session, link_of, locks};
 use dunlin_files::local::Inode;
 use dunlin_files::wire::{Locker, RangeLock};
 use dunlin_proto::ids::Slot;
+use dunlin_sys::holders;
 use dunlin_sys::mutex::lock;
 use rustix::fs::{self, FileType, Mode, OFlags};
 use rustix::io::{Errno, Result};
 use serde::{Deserialize, Serialize};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -41,9 +42,6 @@ pub enum SessionState {
         /// The holders that hear of its growth.
         #[serde(default)]
         mappers: Vec<u64>,
-        /// Whether lookups give its file another number.
-        #[serde(default)]
-        is_retired: bool,
     },
     /// It has an opening.
     Opening {
@@ -91,7 +89,7 @@ pub enum HeldFile {
 
 /// Such a state with its open file. To inherit it takes no system call.
 pub(crate) enum Staged {
-    Node(u64, InodeEntry, Holds, Vec<u64>, bool),
+    Node(u64, InodeEntry, Holds, Vec<u64>),
     Opening(u64, u64, OwnedFd, Holds),
 }
 
@@ -99,14 +97,9 @@ impl Staged {
     /// `selected` is opened with O_PATH.
     pub fn new(holding: SessionState, selected: &OwnedFd) -> Result<Staged> {
         match holding {
-            SessionState::Node {
-                number,
-                holds,
-                mappers,
-                is_retired,
-            } => {
+            SessionState::Node { number, holds, mappers } => {
                 let own = fs::open(link_of(selected), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-                Ok(Staged::Node(number, InodeEntry::of(own)?.0, holds, mappers, is_retired))
+                Ok(Staged::Node(number, InodeEntry::of(own)?.0, holds, mappers))
             }
             SessionState::Opening {
                 number,
@@ -162,13 +155,7 @@ impl Server {
         let mut all = Vec::new();
         for (number, node, holds) in self.table.all_nodes() {
             let mappers = self.oplocks.mappers(node.key.inode(), number);
-            let is_retired = self.table.is_retired(number, node.key);
-            let state = SessionState::Node {
-                number,
-                holds,
-                mappers,
-                is_retired,
-            };
+            let state = SessionState::Node { number, holds, mappers };
             all.push((HeldFile::Node(number), (node.key.inode(), state)));
         }
         for (number, opening, holds) in self.table.all_openings() {
@@ -231,13 +218,19 @@ impl Server {
         Ok(all)
     }
 
+    /// Whether a process of this node has the description of an opening too.
+    pub fn is_used_natively(&self, opening: u64) -> bool {
+        let opening = self.table.opening(opening);
+        opening.is_ok_and(|opening| holders::references(opening.file.as_fd()) != Some(1))
+    }
+
     pub fn inherit_staged(&self, staged: Staged) -> Result<()> {
         match staged {
-            Staged::Node(number, entry, holds, mappers, is_retired) => {
+            Staged::Node(number, entry, holds, mappers) => {
                 for holder in mappers.into_iter().filter(|it| self.table.has_holder(*it)) {
                     self.oplocks.send_sizes(entry.key.inode(), (holder, number));
                 }
-                self.table.inherit_node(number, entry, holds, is_retired)
+                self.table.inherit_node(number, entry, holds)
             }
             Staged::Opening(number, node, file, holds) => self.table.inherit_opening(number, node, file, holds),
         }
@@ -249,7 +242,6 @@ impl Server {
         match holding {
             SessionState::Session { node, client, holder } => {
                 self.table.inherit_holder(holder);
-                self.movable.iter().for_each(|it| it.echoes.greet(node, holder));
                 lock(&self.sessions).insert(node, Session::new(client, holder));
             }
             SessionState::Lane {

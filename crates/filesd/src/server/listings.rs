@@ -56,7 +56,7 @@ impl CallContext<'_> {
         /// An entry of FUSE without its name.
         const HEADER: usize = 24;
         let opening = self.table.held_opening(self.holder, number)?;
-        self.await_common_offsets(number, &opening.file)?;
+        self.check_common_offsets(number, &opening.file)?;
         let mut unlisted = lock(&opening.unlisted);
         unlisted.take_if(|_| offset == 0);
         let offset = unlisted.as_ref().filter(|it| it.offset == offset).map_or(offset, |_| 0);

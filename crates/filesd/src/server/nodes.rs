@@ -23,8 +23,6 @@ impl CallContext<'_> {
         let file = &held.file;
         Ok(NodeAttributes {
             node,
-            is_contested: matches!(held.kind, FileType::Fifo | FileType::Socket) && self.is_contested(node),
-            is_bypassed: self.is_bypassed(),
             ..self.describe(file, &stat_of(file)?)
         })
     }

@@ -3,12 +3,13 @@
 //! A *holder* is a client, or a connection of the daemon that has lent files for a move. An entry is closed when nobody
 //! holds it. Closing may block, so it never happens under the lock.
 
-mod change_times;
 mod inheritance;
+mod numbering;
 mod subvolumes;
 mod tops;
 
 pub use inheritance::Holds;
+pub use numbering::Numbering;
 
 use super::blocker::OpenBlocker;
 use super::rhythm::Rhythm;
@@ -131,8 +132,7 @@ struct Inner {
     holders: HashSet<u64>,
     nodes: HashMap<u64, Entry<InodeEntry>>,
     numbers: HashMap<Key, u64>,
-    change_times: change_times::ChangeTimes,
-    numbering: inheritance::Numbering,
+    numbering: Arc<Numbering>,
     tops: tops::Tops,
     openings: HashMap<u64, Entry<OpenFile>>,
     /// A description of ours for each process with record locks. It has them as locks of its own (F_OFD_SETLK).
@@ -277,18 +277,6 @@ impl Table {
             Some(number) => Ok(number),
             None => self.add_node(holder, 0, node),
         }
-    }
-
-    pub(super) fn has_several_holders(&self, number: u64) -> bool {
-        let inner = lock(&self.inner);
-        inner.nodes.get(&number).is_some_and(|it| it.holds.len() > 1)
-    }
-
-    pub(super) fn is_held_by(&self, holder: u64, number: u64) -> bool {
-        lock(&self.inner)
-            .nodes
-            .get(&number)
-            .is_some_and(|it| it.holds.contains_key(&holder))
     }
 
     pub(super) fn hold_node(&self, holder: u64, number: u64) -> Result<()> {

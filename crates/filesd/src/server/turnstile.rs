@@ -24,10 +24,6 @@ pub(crate) struct Turnstile {
 pub(super) struct Pass<'a>(&'a Turnstile);
 
 impl Turnstile {
-    pub fn has_ended(&self) -> bool {
-        lock(&self.state).0 == Passage::Ended
-    }
-
     pub fn set(&self, passage: Passage) {
         let mut state = lock(&self.state);
         if state.0 != Passage::Ended {

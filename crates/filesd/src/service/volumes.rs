@@ -2,13 +2,16 @@
 
 use super::{Service, Visit};
 use crate::client::Route;
-use crate::volumes::{Aim, Volume};
-use dunlin_files::control::{FileSet, Fulfilled, VolumeOrder};
+use crate::volumes::Volume;
+use dunlin_files::control::{CopyReport, FileSet, Fulfilled, VolumeOrder};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::description_locks::marks::Mark;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::stat_shim::renumbering::Renumbering;
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::{Errno, Result};
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +29,7 @@ impl Service {
         id: VolumeId,
         order: VolumeOrder,
         fd: Result<OwnedFd>,
-        Visit {
-            leader,
-            bypass,
-            callers,
-            ..
-        }: &mut Visit,
+        Visit { leader, .. }: &mut Visit,
         returned: &mut Option<OwnedFd>,
     ) -> io::Result<Fulfilled> {
         let volume = self.volume(id);
@@ -42,8 +40,14 @@ impl Service {
             }
             VolumeOrder::Directory => *returned = volume.ok().map(|it| it.directory()).transpose()?,
             VolumeOrder::Cover(device) => self.server.covers.add(id, device, volume?.directory()?)?,
-            VolumeOrder::Follow(owner, is_dead) => {
-                let (volume, lanes) = (volume?, &self.view(FileSet::Volume(id))?.lanes);
+            VolumeOrder::Follow {
+                owner,
+                is_dead,
+                whereabouts,
+            } => {
+                let (volume, view) = (volume?, self.view(FileSet::Volume(id))?);
+                view.set_whereabouts(whereabouts);
+                let lanes = &view.lanes;
                 let foreign = self.server.covers.device_of(id).filter(|_| owner != volume.own);
                 lock(&self.marks).insert(id, foreign.map(Mark::Device).and_then(crate::pids::mark));
                 lanes.set_route(if owner == volume.own {
@@ -61,40 +65,29 @@ impl Service {
             VolumeOrder::CheckRoom(taken) => volume?.check_room(taken)?,
             VolumeOrder::Prune => volume?.prune()?,
             VolumeOrder::Lead(to) => *leader = Some(volume?.lead(to)?),
-            VolumeOrder::AwaitLead => {
-                if !leader.as_ref().ok_or(Errno::INVAL)?.0.await_release(MOMENT) {
-                    return Ok(Fulfilled::Number(volume?.left()));
+            VolumeOrder::Offer(offer) => leader.as_mut().ok_or(Errno::INVAL)?.offer(offer)?,
+            VolumeOrder::Post(task) => {
+                if let Some(obstacle) = leader.as_ref().ok_or(Errno::INVAL)?.post(task)? {
+                    return Ok(Fulfilled::Copy(CopyReport::Hindered(obstacle)));
                 }
             }
-            VolumeOrder::EndLead(hands_over) => {
-                let aim = if hands_over { Aim::HandOver } else { Aim::Discard };
-                leader.take().ok_or(Errno::INVAL)?.0.decide(aim);
+            VolumeOrder::AwaitTasks => return Ok(Fulfilled::Copy(leader.as_ref().ok_or(Errno::INVAL)?.report(MOMENT))),
+            VolumeOrder::Discard => leader.take().ok_or(Errno::INVAL)?.discard(),
+            VolumeOrder::Withdraw(offer) => volume?.withdraw(offer)?,
+            VolumeOrder::Give(offer) => volume?.give(offer),
+            VolumeOrder::Numbers => *returned = Some(file_with(&volume?.numbers()?)?),
+            VolumeOrder::News => {
+                let (numbers, unnamed) = volume?.news()?;
+                *returned = Some(file_with(&numbers)?);
+                return Ok(unnamed.map_or(Fulfilled::Done, Fulfilled::Numbers));
             }
-            VolumeOrder::AwaitHandover => volume?.await_handover(MOMENT),
-            VolumeOrder::Bypass => *bypass = Some(volume?.bypass(false)?),
-            VolumeOrder::BypassAtStart => {
-                *bypass = Some(volume?.bypass(true)?);
-                // The pins of its last start may have the numbers of a server that was just replaced.
-                self.view(FileSet::Volume(id))?.unpin_all();
-            }
-            VolumeOrder::HoldCallers => *callers = Some(self.view(FileSet::Volume(id))?.hold_callers()),
-            VolumeOrder::AwaitEchoes => {
-                // Any other error of a volume's order becomes a text, but the program needs the number.
-                if let Err(error) = self.view(FileSet::Volume(id))?.prepare_watch() {
-                    return Ok(Fulfilled::Failed(error.raw_os_error()));
-                }
-            }
+            VolumeOrder::AwaitWhole(offer) => return Ok(Fulfilled::Copy(volume?.await_whole(offer, MOMENT))),
+            VolumeOrder::Take(offer) => volume?.take(offer)?,
             VolumeOrder::Unpin => self.view(FileSet::Volume(id))?.unpin_all(),
-            VolumeOrder::CheckBypass => return volume?.check_bypass().map(Fulfilled::Number),
-            VolumeOrder::Renumber => *returned = Some(volume?.renumber()?),
             VolumeOrder::ReclaimNode(node) => {
                 *returned = Some(volume?.server(Duration::ZERO)?.table.any_node(node)?.file.try_clone()?);
             }
             VolumeOrder::ReclaimOpening(opening) => *returned = Some(volume?.server(Duration::ZERO)?.reclaim(opening)?),
-            VolumeOrder::TakeEchoes => return Ok(Fulfilled::Echoes(volume?.take_echoes())),
-            VolumeOrder::Unwatched(node, ago_us) => volume?.echoes.note_unwatched(node, Duration::from_micros(ago_us)),
-            VolumeOrder::Watched => _ = volume?.note_conflict(false),
-            VolumeOrder::Covered(obstacle) => volume?.covered(obstacle)?,
             VolumeOrder::Forget => {
                 self.server.covers.remove(id);
                 lock(&self.marks).remove(&id);
@@ -107,4 +100,11 @@ impl Service {
         }
         Ok(Fulfilled::Done)
     }
+}
+
+/// A renumbering is too large for a message.
+fn file_with(numbers: &Renumbering) -> io::Result<OwnedFd> {
+    let mut file = File::from(memfd_create("dunlin-numbers", MemfdFlags::CLOEXEC)?);
+    file.write_all(numbers.bytes())?;
+    Ok(file.into())
 }

@@ -3,12 +3,13 @@
 //! Each directory is watched before it is read. So a name without an event is still as it was last seen. A look that races
 //! with a change may see anything, but the event of that change follows, and all below its name is read again.
 
+use super::record::Record;
 use super::steps::{Shape, Spot};
 use super::tree::{Inventory, Look, MAX_NAMES, Tree, names_in, reopen};
 use crate::server::Server;
 use dunlin_files::local::{Inode, is_reserved};
 use dunlin_sys::handle::Handle;
-use dunlin_sys::write_watch::{NameWatch, WriteWatch};
+use dunlin_sys::write_watch::NameWatch;
 use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
@@ -21,9 +22,11 @@ const MAX_NEW_BYTES: usize = 16 << 20;
 
 pub(super) struct Census {
     pub all: Inventory,
-    pub writes: WriteWatch,
-    /// Whether it is certain that no other process has changed a file since the first listing, or closed a writable one.
-    pub is_undisturbed: bool,
+    pub record: Record,
+    /// Counts the events of names.
+    pub changes: u64,
+    /// The names whose files have been written or truncated.
+    written: BTreeSet<Spot>,
     /// The files that clients hold and that have no name.
     pub nameless: HashMap<Inode, OwnedFd>,
     spots: BTreeSet<(Inode, Spot)>,
@@ -46,8 +49,9 @@ impl Census {
     pub fn new() -> io::Result<Census> {
         Ok(Census {
             all: Inventory::default(),
-            writes: WriteWatch::new().map_err(|error| io::Error::other(format!("fanotify: {error}")))?,
-            is_undisturbed: true,
+            record: Record::new()?,
+            changes: 0,
+            written: BTreeSet::new(),
             nameless: HashMap::new(),
             spots: BTreeSet::new(),
             watch: NameWatch::new().ok(),
@@ -72,16 +76,20 @@ impl Census {
         let (mut has_changed, touched) = (false, &mut self.touched);
         let is_complete = self.watch.as_ref().is_some_and(|watch| {
             watch.drain(|change| {
-                // A new directory is not watched at first.
-                self.is_undisturbed &= change.is_own && !(change.is_of_directory && change.is_of_entry);
                 let (directory, name) = match (self.directories.get(&change.directory), change.name) {
                     // It is reserved, or so new that its name has an event too.
                     (None, b".") => return,
-                    (None, _) => return *touched = None,
+                    (None, _) => {
+                        has_changed = true;
+                        return *touched = None;
+                    }
                     (Some(directory), name) if *directory == Spot::TOP && is_reserved(name) => return,
                     (Some(directory), name) => (directory, name),
                 };
                 has_changed = true;
+                if change.is_written && self.written.len() <= MAX_TOUCHED {
+                    self.written.insert(directory.join(name));
+                }
                 let Some(touched) = touched.as_mut() else { return };
                 touched.entry(directory.clone()).or_default();
                 if name != b"." {
@@ -89,9 +97,21 @@ impl Census {
                 }
             })
         });
-        self.is_undisturbed &= is_complete;
+        has_changed |= !is_complete && self.watch.is_some();
+        self.changes += u64::from(has_changed);
         self.touched.take_if(|it| !is_complete || it.len() > MAX_TOUCHED);
         has_changed
+    }
+
+    /// Empties both queues of the kernel.
+    pub fn read_events(&mut self) {
+        self.record.read_events();
+        self.note_events();
+    }
+
+    /// The names of the last difference whose files were written.
+    pub fn take_written(&mut self) -> BTreeSet<Spot> {
+        std::mem::take(&mut self.written)
     }
 
     /// Takes what may have changed out of the inventory, with the `written` files. [`Census::put`] must follow.
@@ -121,7 +141,6 @@ impl Census {
         if let Some(touched) = &mut self.touched {
             for spot in now.linked_outside() {
                 touched.entry(spot).or_default();
-                self.is_undisturbed = false;
             }
         }
         self.spots
@@ -135,7 +154,7 @@ impl Census {
             Some(Ok(handle)) => drop(self.directories.insert(handle, spot)),
             Some(Err(_)) | None => self.watch = None,
         }
-        self.writes.add(directory)
+        self.record.watch_directory(directory)
     }
 
     fn take_all(&mut self, tree: Tree<'_>) -> io::Result<Difference> {

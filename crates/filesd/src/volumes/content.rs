@@ -1,10 +1,11 @@
 //! Sends steps to the receiver of a volume, and with them the parts of a file that its copy lacks.
 
+use super::dirt::{BLOCK, Dirt};
+use super::lead::Lead;
 use super::packing::Packer;
-use super::steps::{CopyStep, MAX_COMPARED, Receipt};
-use super::tree::read_at;
+use super::steps::{CopyStep, FileProperties, MAX_COMPARED, Receipt};
+use super::tree::{has_rights_of, read_at};
 use super::window::Window;
-use crate::server::{BLOCK, Dirt};
 use dunlin_files::wire::MAX_FRAME;
 use dunlin_proto::frame;
 use dunlin_transport::Channel;
@@ -13,6 +14,7 @@ use rustix::io::Errno;
 use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Small steps are collected up to this size.
@@ -30,20 +32,55 @@ pub(super) struct Feed<'a> {
     packer: Packer,
     unsent: Vec<u8>,
     unchecked: usize,
-    /// Gets the number of bytes of content that were just sent or found equal. Its error ends the copy.
-    copied: &'a dyn Fn(u64) -> io::Result<()>,
+    lead: &'a Lead,
 }
 
 impl<'a> Feed<'a> {
-    pub fn new(channel: Channel, copied: &'a dyn Fn(u64) -> io::Result<()>) -> Feed<'a> {
+    pub fn new(channel: Channel, lead: &'a Lead) -> Feed<'a> {
         Feed {
             channel,
             window: Window::new(),
             packer: Packer::default(),
             unsent: Vec::new(),
             unchecked: 0,
-            copied,
+            lead,
         }
+    }
+
+    /// A round of so many bytes begins.
+    pub fn expect(&self, work: u64) {
+        self.lead.left.store(work, Ordering::Relaxed);
+    }
+
+    /// Counts work of the round as done. Fails if the copy is not wanted any more.
+    pub fn advance(&self, work: u64) -> io::Result<()> {
+        self.expect(self.lead.left.load(Ordering::Relaxed).saturating_sub(work));
+        match self.lead.ending() {
+            Some(_) => Err(io::Error::other("its move has ended")),
+            None => Ok(()),
+        }
+    }
+
+    /// What the selected copy has differently from a file with these properties. A regular one comes with its size.
+    pub fn find_difference(
+        &mut self,
+        properties: &FileProperties,
+        content: Option<(&OwnedFd, u64)>,
+    ) -> io::Result<Option<&'static str>> {
+        self.send(&CopyStep::Describe).and_then(|()| self.flush())?;
+        let ours = content.map(|(file, size)| digest(file, size)).transpose()?;
+        let Receipt::Described(theirs, digest) = self.receipt()? else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        let differences = [
+            (ours != digest, "its content"),
+            (!has_rights_of(properties, &theirs), "its owner, mode or attributes"),
+            (content.is_some() && properties.times[1] != theirs.times[1], "its time"),
+        ];
+        Ok(differences
+            .into_iter()
+            .find(|(differs, _)| *differs)
+            .map(|(_, what)| what))
     }
 
     pub fn set_patience(&self, patience: Duration) -> io::Result<()> {
@@ -64,7 +101,7 @@ impl<'a> Feed<'a> {
         }
     }
 
-    fn flush(&mut self) -> io::Result<()> {
+    pub fn flush(&mut self) -> io::Result<()> {
         self.unchecked += self.unsent.len();
         if self.window.is_slow()
             && self.unsent.len() >= PACK_FROM
@@ -137,7 +174,7 @@ impl<'a> Feed<'a> {
                     true => self.send_differences(file, offset, length)?,
                     false => self.send(&CopyStep::Write(offset, read_at(file, offset, length)?))?,
                 }
-                (self.copied)(length)?;
+                self.advance(length)?;
             }
         }
         Ok(())
@@ -160,4 +197,25 @@ impl<'a> Feed<'a> {
         }
         Ok(())
     }
+}
+
+/// Hashes the size of a file, and each block that is not all zeros with its place. So holes take no time.
+pub(super) fn digest(file: &OwnedFd, size: u64) -> io::Result<[u8; blake3::OUT_LEN]> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&size.to_le_bytes());
+    let mut offset = 0;
+    while offset < size {
+        offset = match seek(file, SeekFrom::Data(offset)) {
+            Err(Errno::NXIO) => break,
+            data => data? / BLOCK * BLOCK,
+        };
+        let bytes = read_at(file, offset, WRITE_AT_ONCE as u64)?;
+        for (index, block) in (offset / BLOCK..).zip(bytes.chunks(BLOCK as usize)) {
+            if block.iter().any(|byte| *byte != 0) {
+                hasher.update(&index.to_le_bytes()).update(block);
+            }
+        }
+        offset += WRITE_AT_ONCE as u64;
+    }
+    Ok(hasher.finalize().into())
 }

@@ -1,74 +1,109 @@
-//! Steers a copy that goes ahead of a move. The volume stays until the daemon says that the programs have left.
+//! Passes the daemon's tasks to the thread that copies a volume, and their results back.
 
+use dunlin_files::control::{CopyReport, CopyTask};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::{lock, lock_after};
-use std::sync::{Arc, Condvar, Mutex};
+use std::collections::VecDeque;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
-/// What becomes of the copy.
+/// How a copy ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Aim {
-    KeepClose,
-    HandOver,
+pub(crate) enum End {
     /// The move has failed.
     Discard,
-    /// The daemon is gone, and the move may still succeed. What has arrived is an old copy.
-    Stop,
+    /// What has arrived stays there: as the volume, or as an old copy.
+    Leave,
 }
 
 pub(crate) struct Lead {
     pub to: Slot,
-    /// With whether the move gains by waiting.
-    state: Mutex<(Aim, bool)>,
+    /// The bytes that are left of the present round.
+    pub left: AtomicU64,
+    state: Mutex<State>,
     changed: Condvar,
 }
 
-/// The daemon's end, which lasts as long as its connection.
-pub(crate) struct Leader(pub Arc<Lead>);
+#[derive(Default)]
+struct State {
+    /// The first one may be under way.
+    tasks: VecDeque<CopyTask>,
+    /// The first obstacle since the last report.
+    obstacle: Option<String>,
+    /// Why the copy has ended by itself.
+    failure: Option<String>,
+    end: Option<End>,
+    /// How long the last round took.
+    round: Duration,
+}
 
 impl Lead {
     pub fn new(to: Slot) -> Lead {
         Lead {
             to,
-            state: Mutex::new((Aim::KeepClose, true)),
+            left: AtomicU64::new(0),
+            state: Mutex::default(),
             changed: Condvar::new(),
         }
     }
 
-    /// The first decision counts.
-    pub fn decide(&self, aim: Aim) {
-        let mut state = lock(&self.state);
-        if state.0 == Aim::KeepClose {
-            state.0 = aim;
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        change(&mut lock(&self.state));
+        self.changed.notify_all();
+    }
+
+    pub fn post(&self, task: CopyTask) {
+        self.change(|state| state.tasks.push_back(task));
+    }
+
+    /// Waits a while until all tasks are done.
+    pub fn report(&self, within: Duration) -> CopyReport {
+        let is_working = |state: &State| !state.tasks.is_empty() && state.failure.is_none();
+        let mut state = lock_after(&self.state, &self.changed, within, is_working);
+        if let Some(why) = &state.failure {
+            CopyReport::Failed(why.clone())
+        } else if !state.tasks.is_empty() {
+            CopyReport::Working(self.left.load(Ordering::Relaxed))
+        } else if let Some(why) = state.obstacle.take() {
+            CopyReport::Hindered(why)
+        } else {
+            CopyReport::Done(state.round.as_micros() as u64)
         }
-        self.changed.notify_all();
     }
 
-    pub fn aim(&self) -> Aim {
-        lock(&self.state).0
+    /// The first decision counts.
+    pub fn end(&self, end: End) {
+        self.change(|state| state.end = state.end.or(Some(end)));
     }
 
-    /// Waits for a decision.
-    pub fn rest(&self, longest: Duration) {
-        drop(lock_after(&self.state, &self.changed, longest, |it| {
-            it.0 == Aim::KeepClose
-        }));
+    pub fn ending(&self) -> Option<End> {
+        lock(&self.state).end
     }
 
-    /// The copy is close, comes no closer, or has failed.
-    pub fn release_move(&self) {
-        lock(&self.state).1 = false;
-        self.changed.notify_all();
+    /// Waits for a task or the end. [`Lead::finish`] must follow a task.
+    pub fn next_task(&self, within: Duration) -> Option<CopyTask> {
+        let is_idle = |state: &State| state.tasks.is_empty() && state.end.is_none();
+        lock_after(&self.state, &self.changed, within, is_idle)
+            .tasks
+            .front()
+            .cloned()
     }
 
-    /// Returns whether the move is released in time.
-    pub fn await_release(&self, within: Duration) -> bool {
-        !lock_after(&self.state, &self.changed, within, |it| it.1).1
+    pub fn finish(&self, obstacle: Option<String>, round: Duration) {
+        self.change(|state| {
+            // What has hindered an attempt does not concern the next one.
+            let earlier = match state.tasks.pop_front() {
+                Some(CopyTask::Resume) => None,
+                _ => state.obstacle.take(),
+            };
+            state.obstacle = earlier.or(obstacle);
+            state.round = round;
+        });
     }
-}
 
-impl Drop for Leader {
-    fn drop(&mut self) {
-        self.0.decide(Aim::Stop);
+    pub fn fail(&self, error: &io::Error) {
+        self.change(|state| state.failure = Some(error.to_string()));
     }
 }

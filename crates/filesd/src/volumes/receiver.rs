@@ -1,44 +1,65 @@
-//! Carries out the steps of a volume's owner on the copy that is set aside here.
+//! Carries out the steps of a volume's owner on the copy in the directory here.
 
-use super::disk::{COPY, Disk, SPARE};
+use super::content::digest;
+use super::dirt::BLOCK;
+use super::disk::{Disk, SPARE};
 use super::packing::Unpacker;
-use super::steps::{CopyStep, HeldFile, MAX_COMPARED, Receipt, Shape, Spot};
+use super::steps::{CopyStep, FileProperties, HeldFile, MAX_COMPARED, Receipt, Shape, Spot};
 use super::tree::protections::{self, Protections};
-use super::tree::{Tree, is_like, read_at, reopen, set_properties};
+use super::tree::{Inventory, Tree, is_like, properties_of, read_at, reopen, set_properties};
 use super::writeback::Writeback;
-use crate::server::{BLOCK, Server, Staged};
+use crate::server::{Numbering, Server, Staged};
 use dunlin_files::local::{Inode, is_reserved, link_of, stat_at};
-use dunlin_files::wire::MAX_FRAME;
+use dunlin_files::wire::{FileTime, MAX_FRAME};
 use dunlin_proto::frame;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::rights::Rights;
 use dunlin_transport::Channel;
 use rustix::fs::{self, AtFlags, CWD, FallocateFlags, FileType, Mode, OFlags, Statx};
 use rustix::io::Errno;
 use rustix::thread::CapabilitySet;
-use std::collections::HashMap;
+use rustix::time::{ClockId, clock_gettime};
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 /// How many names one receipt has. Each may have a path and a target of the greatest length.
 const NAMES_AT_ONCE: usize = 100;
 
+/// How many files [`Arrived::unnamed`] lists.
+pub(super) const MOST_UNNAMED: usize = 1 << 14;
+/// For so many seconds, a new ctime of the top counts as that of storing the state.
+const STORED_WITHIN: i64 = 5;
+
+/// What the daemon must know of a copy, for the processes that arrive with it.
+pub(super) struct Arrived {
+    pub numbering: Arc<Numbering>,
+    /// The inode numbers of the files that have lost a name. A descriptor that was opened by that name is stale.
+    pub unnamed: Mutex<HashSet<u64>>,
+}
+
 pub(super) struct Receiver<'a> {
     disk: &'a Disk,
-    /// It takes over the clients.
-    server: &'a Server,
-    copy: OwnedFd,
-    spare: OwnedFd,
+    arrived: &'a Arrived,
+    /// `None` while the copy is whole.
+    spare: Option<OwnedFd>,
     /// Spare files of O_TMPFILE. Only those can get a name after they have had none.
     nameless: HashMap<Spot, OwnedFd>,
     /// The last spot that a step has named.
     spot: Spot,
     selected: Option<OwnedFd>,
-    /// The inode numbers that programs see, both ways. A file that was removed may be left in one of them.
-    numbers: HashMap<Inode, u64>,
-    files: HashMap<u64, Inode>,
+    /// The properties of the top, with its number. It gets them only when it is unveiled.
+    top: Option<(FileProperties, u64)>,
+    is_unveiled: bool,
     protections: Protections,
+    /// The files that get those, with their numbers and their original ctimes.
+    protected: HashMap<Inode, (Spot, u64, FileTime)>,
+    /// The latest ctime that the copy has got.
+    latest: FileTime,
     staged: HashMap<HeldFile, Staged>,
     unpacker: Unpacker,
     writeback: Writeback,
@@ -49,29 +70,40 @@ pub(super) fn tell(channel: &mut Channel, receipt: &Receipt) -> io::Result<()> {
     channel.flush()
 }
 
+fn tell_names(channel: &mut Channel, all: &Inventory) -> io::Result<()> {
+    let names = all
+        .names
+        .iter()
+        .map(|(spot, file)| (spot.clone(), *file, all.files[file].shape.clone()));
+    for some in Vec::from_iter(names).chunks(NAMES_AT_ONCE) {
+        tell(channel, &Receipt::Has(some.to_vec()))?;
+    }
+    tell(channel, &Receipt::Done)
+}
+
 impl<'a> Receiver<'a> {
-    pub fn new(disk: &'a Disk, server: &'a Server) -> io::Result<Receiver<'a>> {
-        disk.check_empty()?;
-        disk.keep_others_out()?;
-        disk.remove(SPARE)?;
+    /// The old copy must be [placed](Disk::place).
+    pub fn new(disk: &'a Disk, arrived: &'a Arrived) -> io::Result<Receiver<'a>> {
         Ok(Receiver {
             disk,
-            server,
-            copy: disk.aside(COPY)?,
-            spare: disk.aside(SPARE)?,
+            arrived,
+            spare: Some(disk.aside(SPARE)?),
             nameless: HashMap::new(),
             spot: Spot::TOP,
             selected: None,
-            numbers: HashMap::new(),
-            files: HashMap::new(),
+            top: None,
+            is_unveiled: false,
             protections: Protections::new(),
+            protected: HashMap::new(),
+            latest: (0, 0),
             staged: HashMap::new(),
             unpacker: Unpacker::default(),
             writeback: Writeback::new(disk.tree().top),
         })
     }
 
-    fn tell_of_old_copy(&mut self, channel: &mut Channel, taken: u64) -> io::Result<()> {
+    /// Answers [`CopyStep::Begin`].
+    pub fn tell_of_old_copy(&mut self, channel: &mut Channel, taken: u64) -> io::Result<()> {
         let mut old = self.tree().scan(|_| Ok(true))?;
         protections::lift_all(self.tree(), &old)?;
         // The copy is changed in place, which must not reach a backup that `cp -l` has made.
@@ -80,63 +112,86 @@ impl<'a> Receiver<'a> {
             old.names.remove(&spot).map(|file| old.files.remove(&file));
         }
         self.disk.check_room(taken, old.taken())?;
-        let names = old
-            .names
-            .into_iter()
-            .map(|(spot, file)| (spot, file, old.files[&file].shape.clone()));
-        for some in Vec::from_iter(names).chunks(NAMES_AT_ONCE) {
-            tell(channel, &Receipt::Has(some.to_vec()))?;
-        }
-        tell(channel, &Receipt::Done)
+        tell_names(channel, &old)
     }
 
-    /// Answers [`CopyStep::Begin`], and returns when the copy is whole and durable.
-    pub fn receive(mut self, channel: &mut Channel, epoch: u64, taken: u64) -> io::Result<()> {
-        let had_copy = self.disk.has_copy();
-        self.tell_of_old_copy(channel, taken)?;
+    /// Carries out steps, and returns the first one that concerns the state of the volume. `server` takes over the clients.
+    pub fn receive(&mut self, channel: &mut Channel, server: &Server) -> io::Result<CopyStep> {
         loop {
             let step = self.rights().lend(|| self.copy_files(channel))?;
             match step.map_err(|error| self.spot.blame(error))? {
-                CopyStep::Approach => {
-                    self.disk.place(epoch)?;
-                    if self.disk.is_placed() {
-                        self.writeback.changes_any();
-                    }
+                CopyStep::Unveil => {
+                    self.is_unveiled = true;
+                    self.finish_top()?;
                 }
-                CopyStep::Discard => {
-                    if !had_copy {
-                        self.disk.remove(COPY)?;
-                    }
-                    return self
-                        .disk
-                        .remove(SPARE)
-                        .and(Err(io::ErrorKind::ConnectionAborted.into()));
+                step @ (CopyStep::Inherit(_) | CopyStep::Stage(..) | CopyStep::InheritStaged) => {
+                    self.take_over(step, server).map_err(|error| self.spot.blame(error))?;
                 }
-                CopyStep::Seal => break,
-                other => self.take_over(other).map_err(|error| self.spot.blame(error))?,
+                other => return Ok(other),
             }
         }
-        self.server.table.inherit_numbers(self.numbers, epoch);
-        self.disk.remove(SPARE)?;
-        if !self.disk.is_placed() {
-            self.disk.check_empty()?;
+    }
+
+    /// The first step after [`Receiver::seal`].
+    pub fn next_step(&mut self, channel: &mut Channel) -> io::Result<CopyStep> {
+        self.unpacker.next(channel)
+    }
+
+    /// Makes the copy ready for programs. It is durable, but for the changes of its top, which the state's sync covers.
+    pub fn seal(&mut self) -> io::Result<()> {
+        self.writeback.sync(self.disk.tree().top)?;
+        self.spare = None;
+        self.disk.tidy()?;
+        self.finish_top()?;
+        protections::apply(self.tree(), &self.protections)?;
+        for (file, (spot, number, original)) in &self.protected {
+            if let Some((.., look)) = self.tree().find(spot)?.filter(|(_, found, _)| found == file) {
+                self.arrived
+                    .numbering
+                    .inherit(*file, *number, look.changed..=look.changed, *original);
+            }
         }
-        if self.disk.note_protections(&self.protections)? {
-            self.writeback.changes_any();
+        outlast(self.latest);
+        Ok(())
+    }
+
+    /// Undoes that.
+    pub fn reopen(&mut self) -> io::Result<()> {
+        if !self.protections.is_empty() {
+            protections::lift_all(self.tree(), &self.tree().scan(|_| Ok(true))?)?;
         }
-        self.writeback.sync(&self.copy)
+        self.staged.clear();
+        self.spare = Some(self.disk.aside(SPARE)?);
+        Ok(())
+    }
+
+    fn finish_top(&mut self) -> io::Result<()> {
+        let Some((properties, number)) = self.top.as_ref().filter(|_| self.is_unveiled) else {
+            return Ok(());
+        };
+        let top = self.tree().top;
+        set_properties(top, properties)?;
+        let stat = stat_at(top, b"")?;
+        let (seconds, rest) = (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec);
+        let own = (seconds, rest)..=(seconds + STORED_WITHIN, rest);
+        self.arrived
+            .numbering
+            .inherit(Inode::of(&stat), *number, own, properties.changed.unwrap_or_default());
+        Ok(())
     }
 
     /// Carries out a step about what the clients hold.
-    fn take_over(&mut self, step: CopyStep) -> Result<(), Errno> {
-        let top = (self.spot == Spot::TOP).then_some(self.disk.tree().top);
-        let selected = top.or(self.selected.as_ref()).ok_or(Errno::BADF);
+    fn take_over(&mut self, step: CopyStep, server: &Server) -> Result<(), Errno> {
+        let selected = self.selected.as_ref().ok_or(Errno::BADF);
         match step {
-            CopyStep::Inherit(holding) => self.server.inherit(holding, selected),
+            CopyStep::Inherit(holding) => server.inherit(holding, selected),
             CopyStep::Stage(key, holding) => {
-                Staged::new(holding, selected?).map(|it| drop(self.staged.insert(key, it)))
+                Staged::new(holding, selected?).map(|staged| drop(self.staged.insert(key, staged)))
             }
-            CopyStep::InheritStaged => self.staged.drain().try_for_each(|it| self.server.inherit_staged(it.1)),
+            CopyStep::InheritStaged => self
+                .staged
+                .drain()
+                .try_for_each(|(_, staged)| server.inherit_staged(staged)),
             _ => Err(Errno::PROTO),
         }
     }
@@ -166,10 +221,7 @@ impl<'a> Receiver<'a> {
                 CopyStep::Remove(spot) => self.remove(&spot)?,
                 CopyStep::Select(spot) => {
                     self.spot = spot;
-                    self.selected = Some(match self.spot == Spot::TOP {
-                        true => self.copy.try_clone()?,
-                        false => self.open(&self.spot)?,
-                    });
+                    self.selected = Some(self.open(&self.spot)?);
                 }
                 // A layer would copy the file of its image to open it for writing.
                 CopyStep::Resize(size) if self.regular()?.1.stx_size == size => {}
@@ -198,37 +250,13 @@ impl<'a> Receiver<'a> {
                         .flat_map(|block| *blake3::hash(block).as_bytes());
                     tell(channel, &Receipt::Digests(each.collect()))?;
                 }
-                CopyStep::Finish(properties, number) => {
-                    let selected = self.selected.as_ref().ok_or(Errno::BADF)?;
-                    self.tree().check_owner(properties.owner.0)?;
-                    // Each change of content ends with this step.
-                    self.writeback.changes(selected)?;
-                    if !(self.disk.is_layer && is_like(selected, &properties)?) {
-                        set_properties(selected, &properties)?;
-                    }
-                    let stat = stat_at(selected, b"")?;
-                    let (file, own) = (Inode::of(&stat), (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec));
-                    if let Some(original) = properties.changed {
-                        let served = match self.spot == Spot::TOP {
-                            true => Inode::of(&stat_at(self.disk.tree().top, b"")?),
-                            false => file,
-                        };
-                        self.server.table.inherit_change_time(served, own, original);
-                    }
-                    self.numbers.insert(file, number);
-                    if let Some(removed) = self.files.insert(number, file).filter(|it| *it != file)
-                        && self.numbers.get(&removed) == Some(&number)
-                    {
-                        self.numbers.remove(&removed);
-                    }
-                    match properties.protection {
-                        0 => self.protections.remove(&file.1),
-                        flags => self.protections.insert(file.1, flags),
-                    };
-                }
+                CopyStep::Finish(properties, number) => self.finish(properties, number)?,
+                CopyStep::List => tell_names(channel, &self.tree().scan(|_| Ok(true))?)?,
+                CopyStep::Describe => tell(channel, &self.describe()?)?,
+                CopyStep::BeginSync => self.writeback.sync(self.disk.tree().top)?,
                 CopyStep::Check => tell(channel, &Receipt::Done)?,
                 CopyStep::Sync => {
-                    self.writeback.sync(&self.copy)?;
+                    self.writeback.sync(self.disk.tree().top)?;
                     tell(channel, &Receipt::Done)?;
                 }
                 CopyStep::Unstage(key) => drop(self.staged.remove(&key)),
@@ -237,20 +265,59 @@ impl<'a> Receiver<'a> {
         }
     }
 
-    fn tree(&self) -> Tree<'_> {
-        let placed = self.disk.tree();
-        let top = if self.disk.is_placed() { placed.top } else { &self.copy };
-        Tree { top, ..placed }
+    /// Each change of a file ends with this step.
+    fn finish(&mut self, properties: FileProperties, number: u64) -> io::Result<()> {
+        let selected = self.selected.as_ref().ok_or(Errno::BADF)?;
+        self.tree().check_owner(properties.owner.0)?;
+        self.writeback.changes(selected)?;
+        if self.spot != Spot::TOP && !(self.disk.is_layer && is_like(selected, &properties)?) {
+            set_properties(selected, &properties)?;
+        }
+        let stat = stat_at(selected, b"")?;
+        let file = Inode::of(&stat);
+        let own = (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec);
+        let original = properties.changed.unwrap_or(own);
+        self.latest = self.latest.max(own);
+        self.arrived.numbering.inherit(file, number, own..=own, original);
+        if properties.protection == 0 {
+            self.protections.remove(&file.1);
+            self.protected.remove(&file);
+        } else {
+            self.protections.insert(file.1, properties.protection);
+            self.protected.insert(file, (self.spot.clone(), number, original));
+        }
+        if self.spot == Spot::TOP {
+            self.top = Some((properties, number));
+            self.finish_top()?;
+        }
+        Ok(())
+    }
+
+    fn describe(&self) -> io::Result<Receipt> {
+        let properties = properties_of(self.selected.as_ref().ok_or(Errno::BADF)?)?;
+        let hash = |(file, stat): (&OwnedFd, Statx)| digest(&reopen(file, OFlags::RDONLY)?, stat.stx_size);
+        Ok(Receipt::Described(
+            properties,
+            self.regular().ok().map(hash).transpose()?,
+        ))
+    }
+
+    fn tree(&self) -> Tree<'a> {
+        self.disk.tree()
+    }
+
+    fn spare(&self) -> io::Result<&OwnedFd> {
+        self.spare.as_ref().ok_or(io::ErrorKind::InvalidData.into())
     }
 
     fn open(&self, spot: &Spot) -> io::Result<OwnedFd> {
         match (spot, self.nameless.get(spot)) {
             (_, Some(file)) => file.try_clone(),
-            // A placed copy is beside the reserved names.
+            // The copy is beside the reserved names.
             (Spot::Named(path), _) if !is_plain(path) => Err(io::ErrorKind::InvalidData.into()),
             (Spot::Named(path), _) => Ok(self.tree().open(path)?.0),
             (Spot::Spare(file), _) => Ok(Tree {
-                top: &self.spare,
+                top: self.spare()?,
                 ..self.tree()
             }
             .open(&spare_name(*file))?
@@ -261,7 +328,7 @@ impl<'a> Receiver<'a> {
     fn place_of(&mut self, spot: &Spot) -> io::Result<(OwnedFd, Vec<u8>)> {
         (self.spot, self.selected) = (spot.clone(), None);
         let (directory, name) = match (spot, spot.split()) {
-            (Spot::Spare(file), _) => (self.spare.try_clone()?, spare_name(*file)),
+            (Spot::Spare(file), _) => (self.spare()?.try_clone()?, spare_name(*file)),
             (_, Some((above, name))) if above != Spot::TOP || !is_reserved(name) => (self.open(&above)?, name.into()),
             _ => return Err(io::ErrorKind::InvalidData.into()),
         };
@@ -308,10 +375,26 @@ impl<'a> Receiver<'a> {
             return Ok(());
         }
         let (directory, name) = self.place_of(spot)?;
+        let mut unnamed = lock(&self.arrived.unnamed);
+        if unnamed.len() <= MOST_UNNAMED {
+            unnamed.insert(stat_at(&directory, &name)?.stx_ino);
+        }
         Ok(match fs::unlinkat(&directory, &name[..], AtFlags::empty()) {
             Err(Errno::ISDIR) => fs::unlinkat(&directory, &name[..], AtFlags::REMOVEDIR),
             removed => removed,
         }?)
+    }
+}
+
+/// Returns when each change gets a later ctime than this one. The clock by which Linux stamps files ticks at least every 10 ms.
+fn outlast(time: FileTime) {
+    const MAX_WAIT_MS: usize = 20;
+    let is_over = || {
+        let now = clock_gettime(ClockId::RealtimeCoarse);
+        (now.tv_sec, now.tv_nsec as u32) > time
+    };
+    for _ in (0..MAX_WAIT_MS).take_while(|_| !is_over()) {
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 

@@ -7,6 +7,7 @@ pub use crate::server::{HeldFile, SessionState};
 pub use dunlin_files::local::Inode;
 
 use dunlin_files::wire::FileTime;
+use dunlin_proto::volumes::Offer;
 use serde::{Deserialize, Serialize};
 use std::{fmt, io};
 
@@ -39,6 +40,11 @@ impl Spot {
             Spot::Named(path) if !path.is_empty() => Spot::Named([&path[..], b"/", name].concat()),
             Spot::Named(_) | Spot::Spare(_) => Spot::Named(name.into()),
         }
+    }
+
+    /// Whether it has the name of a file that a move is making.
+    pub(super) fn is_hidden(&self) -> bool {
+        self.split().is_some_and(|(_, name)| name.starts_with(b".dunlin-"))
     }
 
     /// Adds the file's name to an error.
@@ -125,12 +131,22 @@ pub enum CopyStep {
     Sync,
     /// Takes over something that a client holds.
     Inherit(SessionState),
-    /// The copy is whole. The receipt is `Done`, when that is stored.
-    Seal,
+    /// Like `Sync`, without a receipt.
+    BeginSync,
+    /// The copy is whole. The receipt is `Done`, when that is stored with this offer.
+    Seal(Offer),
+    /// In place of that: why the copy will not be whole for this offer. The receipt is `Done`.
+    Withhold(Offer, String),
+    /// The move was aborted, and the rounds go on. The receipt is `Done`, when the copy is an old one again.
+    Reopen,
+    /// The receipts are `Has`… and `Done`.
+    List,
+    /// The receipt is `Described`.
+    Describe,
     /// The frames of other steps, with their length, as a block of LZ4.
     Packed(u32, #[serde(with = "dunlin_proto::bytes")] Vec<u8>),
-    /// The last round is near. Does now what would take long after the vote.
-    Approach,
+    /// The directory gets its own owner and mode, because arriving processes are about to make files there.
+    Unveil,
     /// Opens the selected file for a node or an opening, and keeps it.
     Stage(HeldFile, SessionState),
     /// Undoes that.
@@ -150,6 +166,8 @@ pub enum Receipt {
     Failed(String),
     /// Some names of its old copy.
     Has(Vec<(Spot, Inode, Shape)>),
+    /// The properties of the selected file, and a hash of the content of a regular one.
+    Described(FileProperties, Option<[u8; 32]>),
     /// The BLAKE3 hash of each block.
     Digests(#[serde(with = "dunlin_proto::bytes")] Vec<u8>),
 }

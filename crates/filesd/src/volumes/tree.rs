@@ -24,10 +24,10 @@ const OF_DISK: [&[u8]; 4] = [
     b"security.selinux",
     b"trusted.SGI_ACL_FILE",
     b"trusted.SGI_ACL_DEFAULT",
-    FOLDED.as_bytes(),
+    STATE_ATTRIBUTE.as_bytes(),
 ];
-/// It has the state of a volume that is [folded](super::disk).
-pub(super) const FOLDED: &str = "trusted.dunlin.volume";
+/// It has the [state](super::disk) of a volume.
+pub(super) const STATE_ATTRIBUTE: &str = "trusted.dunlin.volume";
 /// How the attributes begin that only tell one kind of file system how to store a file.
 const HINTS: [&[u8]; 3] = [b"btrfs.", b"bcachefs.", b"bcachefs_effective."];
 
@@ -297,10 +297,19 @@ fn protection_of(stat: &Statx) -> u32 {
 /// Whether a file has these properties, but for its time of access.
 pub(super) fn is_like(file: &OwnedFd, wanted: &FileProperties) -> io::Result<bool> {
     let found = properties_of(file)?;
-    Ok(
-        (found.owner, found.mode, found.times[1]) == (wanted.owner, wanted.mode, wanted.times[1])
-            && BTreeSet::from_iter(&found.extended) == BTreeSet::from_iter(&wanted.extended),
-    )
+    Ok(found.times[1] == wanted.times[1] && has_rights_of(&found, wanted))
+}
+
+/// Whether two files have the same owner, mode and extended attributes.
+pub(super) fn has_rights_of(one: &FileProperties, other: &FileProperties) -> bool {
+    let extended = |properties: &FileProperties| {
+        let all = properties.extended.iter();
+        BTreeSet::from_iter(
+            all.filter(|(name, _)| !HINTS.iter().any(|start| name.starts_with(start)))
+                .cloned(),
+        )
+    };
+    (one.owner, one.mode) == (other.owner, other.mode) && extended(one) == extended(other)
 }
 
 /// The owner comes first, because chown(2) clears set-user-ID bits and capabilities.

@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 const BATCH: (u64, usize) = (1 << 20, 32);
 const UNDER_WAY: usize = 3;
 /// More files than this are synced with their whole file system.
-const MAX_SINGLE: usize = 16;
+const MAX_SINGLE: usize = 64;
 /// On overlayfs, so many bytes are synced at once. Shorter writes do not count, because each file costs a commit.
 const SYNC_AFTER: u64 = 8 << 20;
 const LONG_WRITE: u64 = 128 << 10;
@@ -103,10 +103,6 @@ impl Writeback {
         self.changed
             .take_if(|all| all.len() > MAX_SINGLE || !(kind.is_file() || kind.is_dir()));
         Ok(())
-    }
-
-    pub fn changes_any(&mut self) {
-        self.changed = None;
     }
 
     /// syncfs(2) would also wait for what other programs have written.

@@ -303,8 +303,9 @@ impl Recorder {
                 starts.note_open(run, &Name::of(change));
             }
         });
-        let has_all_writes = watches.writes.drain_with_writers(|file, pid| {
-            if let Some((run, directory)) = run_of(pid).zip(mounts::directory_of(&file)) {
+        let has_all_writes = watches.writes.drain(|write| {
+            let run = run_of(write.pid).filter(|_| write.pid.cast_unsigned() != std::process::id());
+            if let Some((run, directory)) = run.zip(mounts::directory_of(&write.file)) {
                 owners
                     .record(owners.of_run(run))
                     .note_path(directory, Marks::UNRECORDED);

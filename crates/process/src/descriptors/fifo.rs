@@ -13,7 +13,7 @@ use crate::descriptors::{Kit, Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileRef, Renaming, hidden_name, identify, is_silly, proc_fd};
 use crate::hint::Hint;
-use crate::obstacle::{obstacle, passing};
+use crate::obstacle::{MOVE_WITH_VOLUME, obstacle, passing};
 use crate::surroundings::is_open_on_machine;
 use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
@@ -74,12 +74,18 @@ impl Kind for Fifo {
             return look.not_now("a process that does not move has the named pipe open");
         }
         if let Some(file) = &file {
-            if !look.around.may_leave_objects() {
+            if file.served.is_some() && file.volume.is_some() {
+                return look.refuse(
+                    "a named pipe of a volume works only on the volume's node",
+                    MOVE_WITH_VOLUME,
+                );
+            }
+            if !look.around.may_leave_objects() && !file.is_copied() {
                 return look.refuse("processes of this node may open the named pipe", "use `dunlin move`");
             }
             let has_acl = || fs::getxattr(&link, "system.posix_acl_access", &mut [0; 0]).is_ok();
             let has_one_name = stat.st_nlink == 1 && !look.target().ends_with(b" (deleted)");
-            if file.served.is_none() && (!has_one_name || has_acl()) {
+            if file.served.is_none() && !file.is_copied() && (!has_one_name || has_acl()) {
                 return look.refuse("the named pipe has another name or an ACL", "keep it in a volume");
             }
         }
@@ -130,7 +136,11 @@ impl Kind for Fifo {
             )));
         }
         let mut found = None;
-        if let Some(file) = self.file.as_ref().filter(|file| file.served.is_some()) {
+        if let Some(file) = self
+            .file
+            .as_ref()
+            .filter(|file| file.served.is_some() || file.is_copied())
+        {
             match making.kit.files.path(file, OFlags::NOFOLLOW, making.rights) {
                 Ok(path) => found = Some(path),
                 Err(error) => return Ok(Err(Box::new(missing(making.tracee.pid, file, &error)))),
@@ -190,7 +200,10 @@ impl Fifo {
 
     /// The path of its new file until the commit, if the destination makes one.
     pub fn hidden_path(&self, tag: &str) -> Option<Vec<u8>> {
-        let file = self.file.as_ref().filter(|file| file.served.is_none())?;
+        let file = self
+            .file
+            .as_ref()
+            .filter(|file| file.served.is_none() && !file.is_copied())?;
         Some(beside(&file.path, &hidden_name(tag, self.id)))
     }
 
@@ -237,7 +250,14 @@ impl Fifo {
         };
         Ok(match making.rights.lend(open)? {
             // The user could have put another pipe in the place of a hidden one.
-            Err(Errno::ACCESS) if self.file.as_ref().is_none_or(|file| file.served.is_some()) => open()?,
+            Err(Errno::ACCESS)
+                if self
+                    .file
+                    .as_ref()
+                    .is_none_or(|file| file.served.is_some() || file.is_copied()) =>
+            {
+                open()?
+            }
             opened => opened?,
         })
     }

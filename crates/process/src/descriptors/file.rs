@@ -9,7 +9,9 @@ use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::offset;
 use crate::descriptors::{Look, Refusal, nameless};
 use crate::error::RestoreError;
-use crate::files::{FileError, FileHandle, FileRef, Name, NestFiles, Use, is_everywhere, is_in_shm, name_of};
+use crate::files::{
+    ArrivingCopies, FileError, FileHandle, FileRef, Name, NestFiles, Use, is_everywhere, is_in_shm, name_of,
+};
 use crate::namespaces::has_own_users;
 use crate::obstacle::{obstacle, passing};
 use dunlin_proto::control::Obstacle;
@@ -17,7 +19,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_sys::fdcalls::flush;
 use dunlin_sys::rights::Rights;
 pub(crate) use rustix::fs::FileType;
-use rustix::fs::{OFlags, SeekFrom, seek};
+use rustix::fs::{MemfdFlags, Mode, OFlags, RawDir, SeekFrom, memfd_create, seek};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -73,7 +75,13 @@ impl Kind for Named {
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
         let (flags, kit) = (making.flags - OFlags::LARGEFILE, &making.kit);
         let open = || self.open(flags, making.rights, &kit.files);
-        let opened = kit.common.deleted_directories.reopen_or(&self.file, flags, open);
+        let opened = match kit.common.deleted_directories.reopen_or(&self.file, flags, open) {
+            // It holds the place until the freeze.
+            Err(FileError::Uncopied) if kit.files.arriving().is_some_and(ArrivingCopies::may_grow) => {
+                memfd_create("dunlin-blank", MemfdFlags::CLOEXEC).map_err(|error| FileError::Open(error.into()))
+            }
+            opened => opened,
+        };
         let opened = opened.and_then(|opened| match self.kind {
             NamedKind::Kernel => {
                 let place = (kit.files.root(), &self.file, flags);
@@ -99,11 +107,12 @@ impl Kind for Named {
     fn set_offset(&self, fd: &OwnedFd, offset: u64) -> io::Result<()> {
         match self.kind {
             NamedKind::Path | NamedKind::Device => return Ok(()),
+            NamedKind::Directory if self.file.is_copied() => return go_on_listing(fd, offset),
             // If a description of an ext4 directory is set to its end before it was ever read, it returns no entries
             // any more, not even from the start. So read it once before.
             NamedKind::Directory if offset != 0 => {
                 let mut entries = [std::mem::MaybeUninit::uninit(); 512];
-                let _ = rustix::fs::RawDir::new(fd, &mut entries).next();
+                let _ = RawDir::new(fd, &mut entries).next();
             }
             NamedKind::Directory | NamedKind::Regular | NamedKind::Kernel => {}
         }
@@ -240,6 +249,31 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
     }
 }
 
+/// Whether a description of the directory behind a link in /proc has entries left at this offset.
+pub fn is_listed_in_part(link: &Path, offset: u64) -> bool {
+    let has_more = || {
+        let directory = rustix::fs::open(link, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        let mut entries = [std::mem::MaybeUninit::uninit(); 512];
+        seek(&directory, SeekFrom::Start(offset))?;
+        RawDir::new(&directory, &mut entries)
+            .next()
+            .transpose()
+            .map(|entry| entry.is_some())
+    };
+    has_more().unwrap_or(true)
+}
+
+/// Sets a directory of a volume to its start or to its end. Another file system knows no other offset of the original.
+pub(super) fn go_on_listing(directory: &OwnedFd, offset: u64) -> io::Result<()> {
+    seek(directory, SeekFrom::Start(0))?;
+    if offset != 0 && crate::files::cached_type(std::os::fd::AsFd::as_fd(directory))? == FileType::Directory {
+        let mut buffer = vec![std::mem::MaybeUninit::uninit(); 64 << 10];
+        let mut entries = RawDir::new(directory, &mut buffer);
+        while entries.next().transpose()?.is_some() {}
+    }
+    Ok(())
+}
+
 fn named(file: FileRef, kind: NamedKind) -> Captured<Named> {
     Captured::State(Named { file, kind })
 }
@@ -280,7 +314,7 @@ pub fn unwritten(error: &io::Error) -> (String, &'static str) {
 pub fn missing(pid: Pid, file: &FileRef, error: &FileError) -> Obstacle {
     Obstacle {
         // The next attempt will describe the new file.
-        is_passing: matches!(error, FileError::Replaced | FileError::Gone),
+        is_passing: matches!(error, FileError::Replaced | FileError::Gone | FileError::Uncopied),
         ..obstacle(
             pid,
             "file",

@@ -4,12 +4,7 @@
 //! changes of its own node, so an instance that watches the file root stays there, and is [relayed].
 
 mod relayed;
-mod rewatch;
 mod search;
-mod witness;
-
-pub use rewatch::rewatch;
-pub use witness::Witness;
 
 use crate::descriptors::file::missing;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
@@ -17,7 +12,7 @@ use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
 use crate::files::{FileError, FileRef, NestFiles, identify, proc_fd};
 use crate::hint::Hint;
-use crate::obstacle::obstacle;
+use crate::obstacle::{MOVE_WITH_VOLUME, obstacle};
 use crate::relaying::Original;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::bpf::fields::last_watch_number;
@@ -143,7 +138,7 @@ struct FoundWatches {
 
 fn find_watches(look: &Look<'_>, marks: &[Mark]) -> Found<FoundWatches> {
     let (mut watches, mut written) = (Vec::new(), None);
-    let lost = search::each(look.dir, look.around.files.file_root(), marks, |mark, found| {
+    let lost = search::each(look.dir, marks, |mark, found| {
         let (number, mask, link) = (mark.number, mark.mask, proc_fd(found));
         let file = look.around.files.describe(&link)?;
         if let Some(writer) = identify(&link).and_then(|id| look.around.opener(id, true)) {
@@ -159,6 +154,16 @@ fn find_watches(look: &Look<'_>, marks: &[Mark]) -> Found<FoundWatches> {
         let why = format!("it watches inode {}, whose name was deleted or not found", mark.inode);
         return look.refuse(&why, "let the program remove the watch, or keep it on this node");
     }
+    if let Some(watch) = watches
+        .iter()
+        .find(|watch| watch.file.volume.is_some() && !watch.file.is_copied())
+    {
+        let why = format!(
+            "it watches {}, whose volume stays on this node",
+            watch.file.as_path().display()
+        );
+        return look.refuse(&why, MOVE_WITH_VOLUME);
+    }
     watches.sort_unstable_by_key(|watch| watch.number);
     Ok(Ok(FoundWatches { watches, written }))
 }
@@ -166,7 +171,7 @@ fn find_watches(look: &Look<'_>, marks: &[Mark]) -> Found<FoundWatches> {
 impl FoundWatches {
     /// An instance that has them in the kernel of the destination.
     fn made_anew(self, look: &Look<'_>) -> Found<Inotify> {
-        if !self.watches.is_empty() && !look.around.may_leave_objects() {
+        if !self.watches.iter().all(|watch| watch.file.is_copied()) && !look.around.may_leave_objects() {
             return look.refuse(
                 "it would miss the changes that are made on this node",
                 "use `dunlin move`",

@@ -222,3 +222,14 @@ fn refuse_stray(look: &Look<'_>, kind: &DescriptionKind) -> io::Result<Option<&'
         _ => None,
     })
 }
+
+impl DescriptionKind {
+    /// The volume in which its file lies.
+    pub fn volume(&self) -> Option<dunlin_proto::volumes::VolumeId> {
+        match self {
+            DescriptionKind::Served(served) => served.file.volume,
+            DescriptionKind::Named(named) => named.file.volume,
+            _ => None,
+        }
+    }
+}

@@ -55,14 +55,14 @@ impl PassedFile {
         }
         let volume = identify(&link).and_then(|(device, _)| root.volume_of(device, &path));
         let files = volume.map_or(Ok(of_node.clone()), |volume| root.of_volume(volume))?;
-        // The plain directory is another mount than the server's, and a move or a change to the view must find the same opening.
+        // The plain directory is another mount than the server's, and a move must find the same opening.
         let file = Box::new(match volume {
             Some(_) => in_nest.describe(&link)?,
             None => NestFiles::lend(&*files, &link)?,
         });
         // The log of a volume spares each barrier the question for its offset.
         let only_appends = volume.is_some() && fcntl_getfl(fd)?.contains(OFlags::WRONLY | OFlags::APPEND);
-        let is_opening = files.view().is_none() || files.is_native(fd);
+        let is_opening = files.is_native(fd);
         let shares_offset = !only_appends;
         if shares_offset && !is_opening {
             files.share_offset(fd, true)?;

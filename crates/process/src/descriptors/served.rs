@@ -5,7 +5,7 @@
 //!
 //! A description with a [shared offset](super::offset) stays on its node in the same way, whatever its file.
 
-use crate::descriptors::file::{FileType, missing};
+use crate::descriptors::file::{FileType, go_on_listing, missing};
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal, offset};
 use crate::error::RestoreError;
@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 /// Each found file costs the daemon a descriptor.
 const MOST_FOUND: usize = 256;
+const FUSE_MAGIC: i64 = 0x6573_5546;
 
 /// The files of views that a move has found (O_PATH). A lookup asks the file's node for each directory of the path.
 #[derive(Default)]
@@ -126,9 +127,7 @@ impl Served {
     /// A description that returns is of a mount outside the sandbox, so the file is opened again inside. One with a lock or
     /// without a name is kept, if its program could write the file anyway.
     fn enclose(&self, kept: OwnedFd, sandbox: &Sandbox, flags: OFlags) -> io::Result<OwnedFd> {
-        let has_locks = !FdInfo::parse(&ProcDir::own().text(&format!("fdinfo/{}", kept.as_raw_fd()))?)?
-            .locks
-            .is_empty();
+        let has_locks = has_locks(&kept)? || self.shares_offset;
         let is_privileged =
             self.file.mode & 0o6000 != 0 || rustix::fs::fgetxattr(&kept, "security.capability", &mut [0u8; 0]).is_ok();
         // statvfs(3) has the same bits.
@@ -175,12 +174,21 @@ impl Served {
         let mut fd = root.reclaim(opening)?;
         if let Some(sandbox) = root.sandbox() {
             fd = self.enclose(fd, sandbox, flags)?;
+        } else if self.file.volume.is_some() && !self.shares_offset && !has_locks(&fd)? {
+            // The server has it on another mount than the plain directory of the programs.
+            let found = root.find(self.file.served.ok_or(io::ErrorKind::InvalidData)?, &self.file.path)?;
+            fd = reopen(&found, flags)?;
         }
         if self.shared_at.is_none() {
             fcntl_setfl(&fd, flags)?;
         }
         Ok(fd)
     }
+}
+
+fn has_locks(description: &OwnedFd) -> io::Result<bool> {
+    let info = FdInfo::parse(&ProcDir::own().text(&format!("fdinfo/{}", description.as_raw_fd()))?)?;
+    Ok(!info.locks.is_empty())
 }
 
 impl Kind for Served {
@@ -228,9 +236,9 @@ impl Kind for Served {
         };
         let (root, number) = (served.root(&look.around.files)?, served.file.served);
         let is_native = root.is_native(look.handle()?);
-        let is_native_file = is_native && served.file.kind() == FileType::RegularFile.as_raw_mode();
         served.shares_offset = root.shares_offset(look.handle()?)?;
-        if root.view().is_none() || is_native_file {
+        // The server of a volume notes how far a directory has been listed.
+        if is_native && !(served.file.volume.is_some() && served.file.is_directory()) {
             frozen.lend_later(
                 root,
                 (served.file.volume, number.unwrap_or_default()),
@@ -258,9 +266,13 @@ impl Kind for Served {
     }
 
     fn set_offset(&self, fd: &OwnedFd, offset: u64) -> io::Result<()> {
-        // The view would take any other copy than 0 for a seek.
-        if self.shared_at.is_none() {
-            seek(fd, SeekFrom::Start(if self.shares_offset { 0 } else { offset }))?;
+        let is_of_view = || rustix::fs::fstatfs(fd).map_or(true, |found| found.f_type == FUSE_MAGIC);
+        match self.file.volume {
+            _ if self.shared_at.is_some() => {}
+            // The view would take any other copy than 0 for a seek.
+            _ if self.shares_offset => _ = is_of_view().then(|| seek(fd, SeekFrom::Start(0))).transpose()?,
+            Some(_) if self.file.is_directory() && !is_of_view() => go_on_listing(fd, offset)?,
+            Some(_) | None => _ = seek(fd, SeekFrom::Start(offset))?,
         }
         Ok(())
     }

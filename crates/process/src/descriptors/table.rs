@@ -13,7 +13,6 @@ use crate::descriptors::unix::make::{Open, Sockets};
 use crate::files::{FileId, FileRef};
 use crate::tracee::Tracee;
 use dunlin_proto::ids::{Pid, RunId, Slot};
-use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::parted_offset::OffsetTicket;
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
@@ -176,11 +175,6 @@ impl Files {
                 DescriptionKind::Inotify(instance) => &instance.watches[..],
                 _ => &[],
             })
-    }
-
-    /// The volume of each of those watches that has one.
-    pub fn watched_volumes(&self) -> impl Iterator<Item = VolumeId> {
-        self.file_watches().filter_map(|it| it.file.volume)
     }
 
     /// The files of unix sockets.

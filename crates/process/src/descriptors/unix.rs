@@ -104,12 +104,10 @@ mod logger;
 pub mod make;
 mod name;
 mod proxy;
-mod rebind;
 mod shared;
 
 pub use logger::SystemLogger;
 pub use name::{SocketFile, UnixName};
-pub use rebind::Rebound;
 pub(super) use shared::{is_datagram_server, template, template_with};
 
 const SO_PASSCRED: i32 = 16;

@@ -138,7 +138,8 @@ impl NestFiles<'_> {
     pub(super) fn locate(&self, path: &[u8]) -> Option<OwnedFd> {
         let how = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-        openat2(self.root, relative(path), how, Mode::empty(), resolve).ok()
+        let (start, rest) = self.start_of(path);
+        openat2(start, rest, how, Mode::empty(), resolve).ok()
     }
 
     /// Gives a hidden file its own name.
@@ -226,18 +227,12 @@ impl NestFiles<'_> {
 
     /// The directory of a path, and the name in it.
     pub fn place<'p>(&self, path: &'p [u8]) -> io::Result<(OwnedFd, &'p OsStr)> {
-        let path = relative(path);
+        let (start, path) = self.start_of(path);
         let how = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
         let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
         let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let directory = openat2(
-            self.root(),
-            directory.unwrap_or(Path::new(".")),
-            how,
-            Mode::empty(),
-            resolve,
-        )?;
+        let directory = openat2(start, directory.unwrap_or(Path::new(".")), how, Mode::empty(), resolve)?;
         Ok((directory, name))
     }
 

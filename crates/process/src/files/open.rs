@@ -50,6 +50,9 @@ pub enum FileError {
     /// The node that has the file does not give it out.
     #[error("cannot be had from the node that has it: {0}")]
     Unserved(io::Error),
+    /// It is too new for the copy of its volume, or has lost its name since. The next attempt may succeed.
+    #[error("has been renamed or deleted during the move")]
+    Uncopied,
     /// A deleted directory cannot be made again.
     #[error("was deleted, and its user cannot make a directory there on the destination: {0}")]
     NotRemade(io::Error),
@@ -71,6 +74,7 @@ impl FileError {
                 "keep the file in a volume (`dunlin volumes add`), on NFS, or on another shared file system whose mount \
                  point `shared` of both nodes names"
             }
+            FileError::Uncopied => "try again",
             FileError::NotRemade(_) => "let the program close it, or change to another directory",
             FileError::Apart(apart) => apart.hint(),
             FileError::OldSource => "upgrade dunlin on the source; its programs run on meanwhile",
@@ -125,6 +129,14 @@ impl NestFiles<'_> {
         }
         if let Some(copy) = self.open_copy(file, flags) {
             return copy;
+        }
+        if file.is_copied() {
+            // The freeze proves that the process has the file at that path.
+            let found = self.find_copy(file)?;
+            let open = || reopen(&found, flags);
+            return lend(rights, open)?
+                .or_else(|_| open())
+                .map_err(|error| refused(error, rights));
         }
         let is_served = file.served.is_some() && file.kind() == S_IFREG;
         // An equal file of this node is quicker, and outlives the other node. A directory must be the view's: its `..` is.
@@ -215,6 +227,7 @@ impl NestFiles<'_> {
         }
         let found = match directory.served {
             Some(_) => self.find_served(directory)?,
+            None if directory.is_copied() => self.find_copy(directory)?,
             None if directory.is_deleted_directory() => return self.open(directory, OFlags::RDONLY, Use::Name, rights),
             None => {
                 // A view shows the other node's directory where this node lacks a shared one.
@@ -265,6 +278,9 @@ impl NestFiles<'_> {
         }
         if file.served.is_some() {
             return self.find_served(file);
+        }
+        if file.is_copied() {
+            return self.find_copy(file);
         }
         let found = self.find(file, flags & (OFlags::NOFOLLOW | OFlags::DIRECTORY), rights)?;
         found.check_kind(file)?;

@@ -3,10 +3,12 @@
 //! On that node, the process has the nest's mount namespace. On any other it has that of a *view*. Files of the root are
 //! not found by their paths: the node that has them gives each a number.
 
+use crate::files::ArrivingCopies;
 use crate::files::sandbox::Sandbox;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::holders::FuseHandle;
+use dunlin_sys::procfs::mounts::MountInfo;
 use dunlin_sys::rights::Rights;
 use rustix::fs::OFlags;
 use std::io;
@@ -95,11 +97,19 @@ pub trait FileRoot: std::fmt::Debug {
     fn volume_of(&self, device: u64, path: &[u8]) -> Option<VolumeId>;
     /// The top of a volume's own directory on this node, and its path in the nest. `None` for the device of its view.
     fn plain_top(&self, volume: VolumeId, device: u64) -> Option<(OwnedFd, PathBuf)>;
-    /// The volumes whose own directory is on this device, and is covered by the view. Each is its top, and the device of its view.
-    fn covered_volumes(&self, device: u64) -> Vec<(OwnedFd, u64)>;
-    /// Whether a file of a volume was opened past its view.
+    /// The volume that a mount shows, and whether it shows the plain directory.
+    fn volume_at(&self, mount: &MountInfo) -> Option<(VolumeId, bool)>;
+
+    /// The volumes that move with the processes.
+    fn copied(&self) -> &[VolumeId];
+
+    /// At the destination: their copies, if there are any.
+    fn arriving(&self) -> Option<&ArrivingCopies>;
+
+    /// Whether a file is of this node's kernel, and not of the view.
     fn is_native(&self, file: BorrowedFd<'_>) -> bool;
-    /// The files of a volume, as the processes see them. That is a view on each node.
+
+    /// The files of a volume, as the processes see them. That is a view, except on its owner.
     fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>>;
     /// In a view: a description uses the offset of the one that it stands for. That first gets its offset, if it `is_newer`.
     fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()>;

@@ -327,7 +327,7 @@ fn loaded<T>(result: &io::Result<T>) -> io::Result<&T> {
 }
 
 /// Runs a program in the calling thread.
-fn run(program: &io::Result<OwnedFd>, file: BorrowedFd<'_>, [a, b, c]: [u64; 3]) -> io::Result<u32> {
+pub(crate) fn run(program: &io::Result<OwnedFd>, file: BorrowedFd<'_>, [a, b, c]: [u64; 3]) -> io::Result<u32> {
     const TEST_RUN: u32 = 10;
     let arguments = [file.as_raw_fd() as u64, a, b, c];
     // The first word has the program and its result. The last two are the size and the address of its arguments.

@@ -1,9 +1,10 @@
 //! The inode numbers and ctimes that a program knows of the files of a volume, by those of the volume's present copy.
 
 use super::table::word;
+use std::collections::BTreeSet;
 
 /// The digit is the version of the layout.
-const SIGNATURE: [u8; 8] = *b"dnlnnum1";
+const SIGNATURE: [u8; 8] = *b"dnlnnum2";
 /// The length of a row, and of the head before them.
 pub const ROW_BYTES: usize = 40;
 /// A volume has half as many names at most.
@@ -14,10 +15,36 @@ const MAX_FILES: u64 = 4_000_000;
 /// It is kept in the form that a shim reads, because programs stand still while it is passed on. The head has the number of rows,
 /// and an *offset*. That is added to the number of any other file, and keeps new files apart from those that were copied.
 /// The rows are in the order of the files' own numbers.
+///
+/// In a process, the head also has a [place](Place).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Renumbering(Vec<u8>);
 
 type Row = [u8; ROW_BYTES];
+
+/// What the head of a renumbering in a process has beside its size and its offset.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Place {
+    /// Processes whose renumberings have the same tag have equal ones.
+    pub tag: u64,
+    /// The address of another renumbering, for the files that this one lacks, or 0. So the rows of a freeze need not be sorted
+    /// into those that were written before.
+    pub next: u64,
+}
+
+impl Place {
+    /// That of a head, with the length of its renumbering. `None` if it is no head.
+    pub fn read(head: &[u8]) -> Option<(Place, usize)> {
+        let is_head = head.len() >= ROW_BYTES && head.starts_with(&SIGNATURE) && word(head, 1) <= MAX_FILES;
+        is_head.then(|| {
+            let place = Place {
+                tag: word(head, 3),
+                next: word(head, 4),
+            };
+            (place, (1 + word(head, 1) as usize) * ROW_BYTES)
+        })
+    }
+}
 
 /// One file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -91,86 +118,96 @@ impl Renumbering {
         Renumbering(bytes)
     }
 
-    fn offset(&self) -> u64 {
+    /// What is added to the number of a file without a row.
+    pub fn offset(&self) -> u64 {
         word(&self.0, 2)
     }
 
-    fn files(&self) -> impl ExactSizeIterator<Item = Renumbered> {
+    /// Its rows.
+    pub fn files(&self) -> impl ExactSizeIterator<Item = Renumbered> {
         self.0[ROW_BYTES..].as_chunks().0.iter().map(Renumbered::read)
     }
 
-    /// The row of a file, and its place.
-    fn find(&self, own: u64) -> Option<(usize, &Row)> {
+    fn find(&self, own: u64) -> Option<Renumbered> {
         let rows: &[Row] = self.0[ROW_BYTES..].as_chunks().0;
-        let at = rows.binary_search_by_key(&own, |it| word(it, 0)).ok()?;
-        Some(((1 + at) * ROW_BYTES, &rows[at]))
+        let at = rows.binary_search_by_key(&own, |row| word(row, 0)).ok()?;
+        Some(Renumbered::read(&rows[at]))
     }
 
-    /// Whether the files are still those whose numbers are shown.
-    pub fn keeps_numbers(&self) -> bool {
-        self.offset() == 0
+    /// Whether it shows each file as it is.
+    pub fn is_empty(&self) -> bool {
+        self.offset() == 0 && self.files().len() == 0
     }
 
     /// How a file with this number on the disk is shown.
     pub fn of(&self, own: u64) -> Renumbered {
-        let (shown, time) = (own.wrapping_add(self.offset()), None);
-        let found = self.find(own).map(|it| Renumbered::read(it.1));
-        found.unwrap_or(Renumbered { own, shown, time })
+        self.find(own).unwrap_or(Renumbered {
+            own,
+            shown: own.wrapping_add(self.offset()),
+            time: None,
+        })
     }
 
-    /// Gives some files these rows. That is quick if each has had one.
-    pub fn with(mut self, mut files: Vec<Renumbered>) -> Renumbering {
-        files.retain(|it| match self.find(it.own) {
-            Some((at, _)) => {
-                self.0[at..at + ROW_BYTES].copy_from_slice(&it.write());
-                false
-            }
-            None => true,
-        });
-        match files.is_empty() {
-            true => self,
-            false => Renumbering::new(self.files().chain(files).collect(), self.offset()),
-        }
+    /// These rows, and the other ones of an `older` renumbering.
+    pub fn over(&self, older: &Renumbering) -> Renumbering {
+        Renumbering::new(self.files().chain(older.files()).collect(), older.offset())
     }
 
-    /// Shows each copy as its original was shown. A pair has the numbers of both on the disk, the original's first.
-    pub fn with_copies(self, all: impl Iterator<Item = (u64, u64)>) -> Renumbering {
-        let (mut originals, mut files) = (Vec::new(), Vec::new());
-        for (original, own) in all {
-            originals.push(original);
-            files.push(Renumbered {
-                own,
-                time: None,
-                ..self.of(original)
-            });
-        }
-        if files.is_empty() {
-            return self;
-        }
-        // The next file with the place of an original gets a new number.
-        files.extend(self.files().filter(|it| !originals.contains(&it.own)));
-        Renumbering::new(files, self.offset())
+    /// The renumbering that undoes this one.
+    pub fn inverse(&self) -> Renumbering {
+        let invert = |file: Renumbered| Renumbered {
+            own: file.shown,
+            shown: file.own,
+            time: file.time.map(|time| OldTime {
+                own: (time.shown, time.shown),
+                shown: time.own.0,
+            }),
+        };
+        Renumbering::new(self.files().map(invert).collect(), self.offset().wrapping_neg())
     }
 
-    /// What a program sees that takes each number of this one through `between`, and then through `earlier`.
-    pub fn before(&self, between: impl Fn(u64) -> u64, earlier: &Renumbering) -> Renumbering {
-        let each = self.files().map(|it| {
-            let then = earlier.of(between(it.shown));
+    /// Only the files of this renumbering, each as `next` shows what this one shows.
+    pub fn rows_through(&self, next: &Renumbering) -> Renumbering {
+        let pass = |file: Renumbered| {
+            let then = next.of(file.shown);
             let older = |time: OldTime| OldTime {
-                shown: then.time.and_then(|it| it.instead_of(time.shown)).unwrap_or(time.shown),
+                shown: then
+                    .time
+                    .and_then(|old| old.instead_of(time.shown))
+                    .unwrap_or(time.shown),
                 ..time
             };
             Renumbered {
-                own: it.own,
+                own: file.own,
                 shown: then.shown,
-                time: it.time.map(older).or(then.time.filter(|_| self.keeps_numbers())),
+                time: file.time.map(older).or(then.time),
             }
+        };
+        Renumbering::of_sorted(self.files().map(pass), self.offset().wrapping_add(next.offset()))
+    }
+
+    /// What a program sees that takes each number through this renumbering, and then through `next`.
+    pub fn then(&self, next: &Renumbering) -> Renumbering {
+        let through = self.rows_through(next);
+        let reached = BTreeSet::from_iter(self.files().map(|file| file.shown));
+        let others = next.files().filter(|file| !reached.contains(&file.own));
+        let shifted = others.map(|file| Renumbered {
+            own: file.own.wrapping_sub(self.offset()),
+            ..file
         });
-        let offset = self.offset().wrapping_add(earlier.offset());
-        match self.keeps_numbers() {
-            true => Renumbering::new(each.chain(earlier.files()).collect(), offset),
-            false => Renumbering::of_sorted(each, offset),
-        }
+        // A row below the offset is that of a file which was deleted before the last copy.
+        let possible = shifted.filter(|file| file.own.cast_signed() >= 0);
+        let all = Renumbering::new(through.files().chain(possible).collect(), through.offset());
+        let matters = |file: &Renumbered| {
+            file.shown != file.own.wrapping_add(all.offset()) || file.time.is_some_and(|time| time.own.0 != time.shown)
+        };
+        Renumbering::of_sorted(Vec::from_iter(all.files().filter(matters)).into_iter(), all.offset())
+    }
+
+    /// The head that it has at this place in a process. Its rows follow.
+    pub fn head(&self, place: Place) -> [u8; ROW_BYTES] {
+        let [signature, files, offset] = [0, 1, 2].map(|at| word(&self.0, at));
+        row([signature, files, offset, place.tag, place.next])
     }
 
     /// The form that a shim reads.
@@ -180,8 +217,8 @@ impl Renumbering {
 
     /// `fetch` gives so many bytes of that form. `None` if it is none.
     pub fn read(fetch: impl Fn(usize) -> Option<Vec<u8>>) -> Option<Renumbering> {
-        let head = fetch(ROW_BYTES).filter(|head| head.starts_with(&SIGNATURE) && word(head, 1) <= MAX_FILES)?;
-        let length = (1 + word(&head, 1) as usize) * ROW_BYTES;
+        let head = fetch(ROW_BYTES)?;
+        let (_, length) = Place::read(&head)?;
         // A program can change its memory between the two reads.
         let bytes = fetch(length).filter(|it| it.len() == length && it.starts_with(&head));
         bytes.map(Renumbering)

@@ -236,6 +236,7 @@ impl Incoming {
             }
             DestinationAction::Resume => {
                 destination.commits.add(id);
+                self.site.parts.iter_mut().for_each(|part| part.decided());
                 self.site.name_files();
                 match &mut self.stage {
                     // The machine asks for the commit only after the rebuild.

@@ -245,6 +245,9 @@ impl Site {
             Arc::make_mut(table).show_groups(&self.destination.tasks.nest.limited_group(quota)?.directories());
         }
         make_namespaces(plan, &mut self.common)?;
+        self.parts
+            .iter_mut()
+            .try_for_each(|part| part.expect(plan, &mut self.common))?;
         let opened = self.open_files(host, plan);
         Ok(opened.map_err(|error| Box::new(self.destination.without_files(plan, &error)))?)
     }
@@ -254,7 +257,11 @@ impl Site {
         let destination = &self.destination;
         let root = match &mut self.file_root {
             Some(root) => root,
-            none => none.insert(destination.roots.open(plan.file_root)?),
+            none => {
+                let mut root = destination.roots.open(plan.file_root)?;
+                root.expect(&plan.copied)?;
+                none.insert(root)
+            }
         };
         let Some(table) = plan.mounts.as_ref().filter(|_| root.sandbox().is_none()) else {
             return Ok(());

@@ -99,7 +99,6 @@ impl Preflight {
         terms @ (asker, _): (Asker, bool),
         notes: &mut Notes,
     ) -> Result<(), MoveOutcome> {
-        self.volumes.cover_for_split(process_set);
         let root = self.files.root_of(process_set, asker);
         let known = (&mut Met::default(), root.as_ref());
         let mut sources = self.prepare_sources(process_set, 0, known, Purpose::Examine(asker))?;
@@ -238,7 +237,9 @@ impl Preflight {
                 volumes: mounted.chain(source.plan.image.volumes()).collect(),
             }
         });
-        let of_volumes = self.volumes.examine(users, to)?;
+        let of_volumes =
+            self.volumes
+                .examine(users, sources.first().map_or(&[][..], |first| &first.plan.copied), to)?;
         // Each of their files would be named too.
         if !of_volumes.is_empty() {
             return Ok([all, of_volumes].concat());

@@ -14,6 +14,7 @@ use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::capture::{Run, demanded};
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::error::CaptureError;
+use dunlin_process::files::FileId;
 use dunlin_process::image::Essence;
 use dunlin_process::memory::runs::without;
 use dunlin_process::steps;
@@ -21,6 +22,9 @@ use dunlin_process::surroundings::{Namespace, Surroundings};
 use dunlin_proto::control::MoveMode;
 use dunlin_proto::relocation::Member;
 use dunlin_tasks::surrogates::registry::HiddenKind;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::Duration;
 
 /// A move in its freeze.
@@ -256,7 +260,7 @@ impl FrozenMove {
     }
 
     /// Sends the captured state, which a message has announced. Returns its size in bytes.
-    pub(crate) fn send_captured(&mut self) -> Result<u64, CaptureError> {
+    pub(crate) fn send_captured(&mut self, verifies: bool) -> Result<u64, CaptureError> {
         /// The destination reads everything before it does anything else.
         const PATIENCE: Duration = Duration::from_secs(10);
         let Captured {
@@ -283,6 +287,10 @@ impl FrozenMove {
         // Keep the connection, to know later whether everything was received.
         self.prepared.state = Some(state);
         steps::mark("sending the essence");
+        self.held
+            .parts
+            .iter_mut()
+            .try_for_each(|part| part.recorded(verifies))?;
         Ok(bytes as u64)
     }
 
@@ -307,7 +315,7 @@ impl FrozenMove {
             image: self.held.images.get(&pid).copied(),
             regions: self.held.regions.get(&pid).cloned().unwrap_or_default(),
             shared: self.held.shared.get(&pid).cloned().unwrap_or_default(),
-            names: frozen.source.plan.image.files.names(),
+            names: self.names_to_remove(frozen),
             rights: Some(frozen.source.plan.image.traits.rights()),
             segments: frozen
                 .source
@@ -321,6 +329,25 @@ impl FrozenMove {
             adjusted: frozen.adjusted.clone(),
             is_keeperless: self.prepared.process_set.is_keeperless,
         }
+    }
+
+    /// The names in a volume that leaves are those of its old copy.
+    fn names_to_remove(&self, frozen: &Frozen) -> Vec<(Vec<u8>, FileId)> {
+        let mut names = frozen.source.plan.image.files.names();
+        let tops = Vec::from_iter(
+            frozen
+                .source
+                .plan
+                .copied
+                .iter()
+                .filter_map(|id| self.held.mover.preflight.volumes.path_of(*id)),
+        );
+        names.retain(|(path, _)| {
+            !tops
+                .iter()
+                .any(|top| Path::new(OsStr::from_bytes(path)).starts_with(top))
+        });
+        names
     }
 
     /// Undoes the freeze, and lets the processes continue here.

@@ -96,7 +96,6 @@ impl<'a> Outgoing<'a> {
             home,
             destination: to,
         };
-        mover.preflight.volumes.cover_for_move(&history.needed_views, &members);
         let mut process_set = ProcessSet::new(mover.clone(), id, members, request.tree, asker);
         process_set.is_keeperless = history.is_keeperless && request.mode == MoveMode::Precopy;
         process_set.avoids_children = history.was_hindered && !request.tree;
@@ -237,8 +236,6 @@ impl<'a> Outgoing<'a> {
             Stage::Frozen(frozen) => *frozen,
             other => return self.stage = other,
         };
-        let volumes = &self.context.mover.preflight.volumes;
-        volumes.finish_copies(&mut self.progress.history.copies, &self.members);
         self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context, driver)));
         steps::mark("making the image (not waited for)");
     }
@@ -257,10 +254,6 @@ impl Work for Outgoing<'_> {
     fn act(&mut self, action: SourceAction, driver: &mut Driver<'_>) -> Result<(), MoveOutcome> {
         match (action, &mut self.stage) {
             (SourceAction::Prepare(_), Stage::Prepared(prepared)) => {
-                if let Err(error) = self.progress.copy_volumes(&self.context, prepared, &self.members) {
-                    driver.push(SourceEvent::Failed(error.into()));
-                    return Ok(());
-                }
                 self.progress.history.pre_copies += u32::from(self.context.request.mode != MoveMode::Demand);
                 let event = match prepared.open(&self.context) {
                     Ok(payload) => SourceEvent::Prepared(payload),
@@ -325,7 +318,7 @@ impl Work for Outgoing<'_> {
                 prepared.send_plans(&self.context.mover.tasks.nest, self.context.request.mode)
             }
             (State::Essences, Stage::Frozen(frozen)) => {
-                self.progress.essence_bytes += frozen.send_captured()?;
+                self.progress.essence_bytes += frozen.send_captured(self.context.request.verify)?;
                 Ok(())
             }
             _ => Ok(()),

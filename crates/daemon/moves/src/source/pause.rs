@@ -69,16 +69,21 @@ impl Mover {
         let processes = dirs(&self.preflight.process_set(request.pid, request.tree, asker)?);
         let is_ahead = request.mode != MoveMode::Demand;
         let left = (is_ahead && !is_held).then_some(0);
-        self.check_pause(request, (&processes, &Extent::of(&processes, is_ahead)), left, is_held)
-            .map_err(MoveOutcome::Refused)
+        self.check_pause(
+            request,
+            (&processes, &Extent::of(&processes, is_ahead)),
+            (left, Duration::ZERO),
+            is_held,
+        )
+        .map_err(MoveOutcome::Refused)
     }
 
-    /// `left` is the number of pages that have not gone ahead, or `None` for all.
+    /// `left` is the number of pages that have not gone ahead, or `None` for all. `of_volumes` is the time of their last round.
     pub(super) fn check_pause(
         &self,
         request: &MoveRequest,
         (processes, extent): (&[ProcDir], &Extent),
-        left: Option<u64>,
+        (left, of_volumes): (Option<u64>, Duration),
         is_held: bool,
     ) -> Result<(), Vec<Obstacle>> {
         let to = self.tasks.peers.slot_of(&request.to).filter(|to| *to != self.here);
@@ -100,6 +105,9 @@ impl Mover {
         };
         let mut forecast = self.forecaster.freeze(extent, Some((to, speed)));
         let freeze = Duration::from_secs_f64(forecast.pause_ms() / 1e3);
+        if !of_volumes.is_zero() {
+            forecast.add("the last round of its volumes", of_volumes);
+        }
         if is_held {
             forecast.add(
                 "the examination of a tree that keeps changing",

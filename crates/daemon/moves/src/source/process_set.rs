@@ -75,7 +75,6 @@ impl ProcessSet {
         is_tree: bool,
         asker: Asker,
     ) -> ProcessSet {
-        mover.preflight.volumes.cover_for_split(&members);
         ProcessSet {
             file_root: mover.files.root_of(&members, asker).map(Arc::new),
             mover,

@@ -17,11 +17,8 @@ use dunlin_proto::control::{
 };
 use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::PostCopy;
-use dunlin_proto::volumes::VolumeId;
 use dunlin_storage::roots::waits::GetFileWaits;
-use dunlin_storage::volumes::CopiesAhead;
 use dunlin_tasks::processes::forecast::Extent;
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// How long a destination may be silent after the commit until the one who asked for the move gets an answer.
@@ -42,14 +39,10 @@ pub(crate) struct MoveHistory {
     pub(crate) is_for_forks: bool,
     /// Whether an attempt has met an obstacle that passes.
     pub(crate) was_hindered: bool,
-    /// The volumes whose programs change to the view before the processes are examined.
-    pub(crate) needed_views: BTreeSet<VolumeId>,
     /// Whether the move is aborted in place of its commit.
     pub(super) is_trial: bool,
     /// The processes for which the mode was chosen, and when they were found.
     pub(super) found: Option<(Instant, Vec<(Pid, i32)>)>,
-    /// The volumes that go ahead.
-    pub(super) copies: CopiesAhead,
     /// The process, as events name it.
     program: Program,
 }
@@ -64,11 +57,9 @@ impl MoveHistory {
             tie: None,
             found: None,
             pre_copies: 0,
-            copies: CopiesAhead::default(),
             is_keeperless: false,
             is_for_forks: false,
             was_hindered: false,
-            needed_views: BTreeSet::new(),
         }
     }
 }
@@ -113,82 +104,49 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// Begins to copy the volumes of processes that the destination has accepted. The balancer cannot wait for that.
-    /// Fails the attempt if they must change to the view of a volume first.
-    pub(super) fn copy_volumes(
-        &mut self,
-        context: &Context,
-        prepared: &PreparedMove,
-        members: &[Pid],
-    ) -> Result<(), CaptureError> {
-        let (set, volumes) = (&prepared.process_set, &context.mover.preflight.volumes);
-        if self.history.is_trial {
-            return Ok(());
-        }
-        let goes_ahead = !set.is_stopped_first && set.asker != Asker::Balancer;
-        let watched = set.plans().flat_map(|it| it.image.files.watched_volumes());
-        let mut needed = volumes.plain_with_writers(watched.collect(), members);
-        if goes_ahead {
-            needed.extend(volumes.large_plain(members));
-        }
-        if !needed.is_subset(&self.history.needed_views) {
-            self.history.needed_views.extend(needed);
-            return Err(CaptureError::Changed("its volume has to leave the plain directory"));
-        }
-        if goes_ahead {
-            volumes.copy_ahead(&mut self.history.copies, members, context.plan.destination);
-        }
-        Ok(())
-    }
-
-    /// Waits for the volumes, and sends memory ahead. Fails if the pause would then be longer than the request allows.
+    /// Sends memory ahead. Fails if the pause would then be longer than the request allows.
     pub(super) fn approach(&mut self, context: &Context, prepared: &mut PreparedMove) -> Result<(), CaptureError> {
         let (request, processes) = (&context.request, dirs(&prepared.process_set.members));
         let are_running = !prepared.process_set.is_stopped_first;
-        if are_running {
-            let tell = |progress| drop(self.reporter.send(Report::Progress(progress)));
-            let volumes = &context.mover.preflight.volumes;
-            volumes.await_copies(&mut self.history.copies, request.pid, tell);
-        }
         self.check_shutdown(context, prepared)?;
         let extent = are_running.then(|| Extent::of(&processes, request.mode != MoveMode::Demand));
         let left = prepared.send_ahead(context, self.reporter)?;
+        let mut of_parts = Duration::ZERO;
+        for part in &mut prepared.parts {
+            of_parts += part.last_round()?;
+        }
         self.check_shutdown(context, prepared)?;
         self.extent = extent.filter(|_| !request.verify && request.mode != MoveMode::Precopy);
         let Some(extent) = extent.filter(|_| request.max_pause_ms.is_some()) else {
             return Ok(());
         };
         let left = left.filter(|_| !prepared.process_set.examined().any(|source| source.reads_directly()));
-        let checked = context.mover.check_pause(request, (&processes, &extent), left, false);
+        let checked = context
+            .mover
+            .check_pause(request, (&processes, &extent), (left, of_parts), false);
         checked.map_err(CaptureError::Obstacles)
     }
 
-    /// Fails if a shutdown would move these processes too late, or without a volume.
+    /// Fails if a shutdown would move these processes too late.
     fn check_shutdown(&self, context: &Context, prepared: &PreparedMove) -> Result<(), CaptureError> {
         let intake = &context.mover.tasks.intake;
         let set = &prepared.process_set;
         if !intake.shuts_down() || !matches!(set.asker, Asker::Drain { .. }) {
             return Ok(());
         }
-        let refuse = |kind, object: &str, why: &str| {
-            let hint = "give `dunlin drain` before a shutdown";
-            let refusal = obstacle(context.request.pid, kind, object, why, hint);
-            Err(CaptureError::Obstacles(vec![refusal]))
+        let hint = "give `dunlin drain` before a shutdown";
+        let late = || {
+            vec![obstacle(
+                context.request.pid,
+                "drain",
+                "of the shutdown",
+                "its time is over",
+                hint,
+            )]
         };
-        if intake.ends_programs() {
-            return refuse("drain", "of the shutdown", "its time is over");
-        }
-        let members = Vec::from_iter(set.members.iter().map(|(pid, _)| *pid));
-        let open = set.plans().flat_map(|plan| plan.image.volumes()).collect();
-        match context
-            .mover
-            .preflight
-            .volumes
-            .lagging(&self.history.copies, &members, open)
-        {
-            Some(path) => refuse("volume", &path, "it cannot go ahead of the program"),
-            None => Ok(()),
-        }
+        (!intake.ends_programs())
+            .then_some(())
+            .ok_or_else(|| CaptureError::Obstacles(late()))
     }
 
     /// Asks the destination how many pages have come, and reports that. If the destination has been silent for

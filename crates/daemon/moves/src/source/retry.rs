@@ -74,11 +74,16 @@ impl Mover {
 
     fn make_attempts(self: &Arc<Self>, mut request: MoveRequest, asker: Asker, is_trial: bool, sender: &Reporter) {
         request.tree |= self.preflight.needs_tree(request.pid);
-        if let Some(to) = self.tasks.peers.slot_of(&request.to).filter(|_| !is_trial) {
+        if let Some(to) = self.tasks.peers.slot_of(&request.to) {
             self.preflight.send_image(request.pid, to, asker);
         }
         let mut history = MoveHistory::new(program(&self.tasks.nest, request.pid), is_trial);
         self.add_hard_ties(&mut request, asker, &mut history);
+        // The copies serve all attempts.
+        let _departures = match self.copy_volumes(&request, asker, sender) {
+            Ok(departures) => departures,
+            Err(outcome) => return drop(sender.send(Report::Outcome(outcome))),
+        };
         if request.is_auto
             && let Ok(members) = self.preflight.process_set(request.pid, request.tree, asker)
         {
@@ -121,10 +126,6 @@ impl Mover {
                 continue;
             }
             history.was_hindered |= matches!(&outcome, MoveOutcome::Refused(all) if all.iter().all(|it| it.is_passing));
-            // The time for a volume does not count.
-            if history.copies.take_waited() {
-                attempts = Attempts::new(request.tree);
-            }
             let next = attempts.next(&outcome);
             let has_sent = history.pre_copies > sent_before;
             if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {

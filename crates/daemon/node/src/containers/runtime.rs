@@ -16,7 +16,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{attach_mount, detached_mount, in_copy_of_mounts, in_mounts};
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::FileType;
-use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
+use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use rustix::process::{Signal, pidfd_send_signal};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -53,10 +53,9 @@ impl Containers {
         );
         self.await_rest(*first, patience)?;
         // All programs of a container must have the same mounts, or they would not find each other's sockets.
-        let bypass = first.is_none().then(|| self.volumes.bypass(bundle.id)).flatten();
         let is_native = match first {
             Some(first) => self.roots.has_native_root(self.host_of(*first)?),
-            None => bypass.is_some(),
+            None => self.volumes.has_plain_layer(bundle.id),
         };
         let trees = match first {
             Some(first) => bundle.mounts_of(&ProcDir::process(self.host_of(*first)?))?,
@@ -66,9 +65,6 @@ impl Containers {
             )?,
         };
         let (mounts, (groups, staged)) = in_copy_of_mounts(nests.as_fd(), || {
-            if is_native {
-                unmount(bundle.id.directory(), UnmountFlags::DETACH)?;
-            }
             attach_mount(&desk, File::open(DESK)?)?;
             let mut groups = Vec::new();
             // The next mount would hide them.

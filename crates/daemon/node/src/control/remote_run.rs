@@ -27,12 +27,13 @@ pub fn start(node: &Node, launch: Launch, stream: &UnixStream, to: Slot) -> Resu
         starter,
         bounds,
         mut spec,
+        is_by_root,
     } = launch;
     let peers = &node.tasks.peers;
     spec.takes_files &= !node.storage.roots.shares_all();
     peers.await_caches();
     let mut there = peers.open(to, Purpose::Run(starter)).map_err(|e| unreachable(&e))?;
-    let asked = frame::write(&mut there, &bounds).and_then(|()| frame::write(&mut there, &spec));
+    let asked = frame::write(&mut there, &(bounds, is_by_root)).and_then(|()| frame::write(&mut there, &spec));
     asked.map_err(|e| {
         let message = format!("node {} was lost before the program was started: {e}", peers.name(to));
         failure(
@@ -49,7 +50,7 @@ pub fn start(node: &Node, launch: Launch, stream: &UnixStream, to: Slot) -> Resu
 
 /// Serves a run whose caller is on another node.
 pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel) -> io::Result<()> {
-    let bounds: Bounds = frame::read(&mut stream)?;
+    let (bounds, is_by_root): (Bounds, bool) = frame::read(&mut stream)?;
     let spec: RunSpec = frame::read(&mut stream)?;
     let mut mounts = None;
     if spec.takes_files {
@@ -64,7 +65,17 @@ pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel
         // The run ends when its stream does, whatever the reason.
         let _ = pass_on(&stream, &theirs);
     })?;
-    if let Err(refused) = run::serve(node, Launch { starter, bounds, spec }, (files, mounts), &ours) {
+    if let Err(refused) = run::serve(
+        node,
+        Launch {
+            starter,
+            bounds,
+            spec,
+            is_by_root,
+        },
+        (files, mounts),
+        &ours,
+    ) {
         frame::write(&mut &ours, &Reply::Error(refused))?;
     }
     drop(ours);

@@ -213,7 +213,16 @@ fn next_launch(node: &Node, user: &Starter, program: &Program, stream: &UnixStre
         user.clone(),
         bounds::of_caller(stream, user.uid).map_err(|e| bounds::unreadable(&e))?,
     );
-    Ok((Launch { starter, bounds, spec }, place))
+    let is_by_root = user.uid == 0;
+    Ok((
+        Launch {
+            starter,
+            bounds,
+            spec,
+            is_by_root,
+        },
+        place,
+    ))
 }
 
 /// A start on another node tells its result only to the connection. So this one gets a connection of its own.

@@ -107,6 +107,7 @@ pub fn check_service(node: &Node, program: &Program, (name, service): (&str, &Se
 }
 
 fn check_here(node: &Node, CheckStart { launch, files }: CheckStart) -> Result<(), Failure> {
+    let volume_user = launch.volume_user();
     let Launch { starter, spec, .. } = launch;
     node.policy.launcher.check_open()?;
     let is_afar = files != node.slot() && spec.container.is_none();
@@ -119,7 +120,7 @@ fn check_here(node: &Node, CheckStart { launch, files }: CheckStart) -> Result<(
     };
     let view = is_afar.then(view).transpose().map_err(nest_failure)?;
     let mounts = view.as_ref().map(AsFd::as_fd);
-    node.storage.volumes.for_start(&spec.volumes, starter.uid, mounts)?;
+    node.storage.volumes.check_start(&spec.volumes, volume_user, mounts)?;
     if spec.container.is_some() {
         return Ok(());
     }

@@ -1,9 +1,12 @@
 //! Carries out `dunlin volumes`, and the removal of containers.
 
+use super::programs::volumes_of;
 use crate::node::Node;
+use dunlin_cluster::services::is_open;
 use dunlin_peers::failure::{nest_failure, no_process};
 use dunlin_proto::containers::ContainerRequest;
 use dunlin_proto::control::{Failure, Reply};
+use dunlin_proto::control::{Placement, RunSpec};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::volumes::VolumeRequest;
@@ -16,7 +19,13 @@ pub fn serve(node: &Node, user: &Starter, request: &VolumeRequest) -> Result<Rep
         VolumeRequest::Release(path) => (vec![node.storage.volumes.release(path, user)?], Vec::new()),
         VolumeRequest::Add(pid, path) => {
             let at = node_of(node, *pid)?;
-            return node.storage.volumes.add((at, *pid), path, user).map(|()| Reply::Done);
+            let row = node.storage.volumes.add((at, *pid), path, user)?;
+            if let Some(instance) = row.instance {
+                node.policy
+                    .supervisor
+                    .add_volumes(instance, volumes_of(node, &row), user.uid == 0)?;
+            }
+            return Ok(Reply::Done);
         }
     };
     Ok(Reply::Volumes { rows, silent })
@@ -46,4 +55,40 @@ pub fn node_of(node: &Node, pid: Pid) -> Result<Slot, Failure> {
         Place::At(slot) => Ok(slot),
         Place::Ended { .. } | Place::Nowhere => Err(no_process(pid)),
     }
+}
+
+/// The node on which a command in the foreground has the plain directory of a volume that it names, unless it is placed by its user.
+pub fn owner_for(node: &Node, spec: &RunSpec) -> Option<Slot> {
+    if spec.detach || spec.container.is_some() || !matches!(spec.placement, Placement::Here) {
+        return None;
+    }
+    let table = node.tasks.peers.members.table();
+    let words = spec
+        .volumes
+        .iter()
+        .map(String::as_bytes)
+        .chain([&spec.cwd[..]])
+        .chain(spec.argv.iter().map(Vec::as_slice));
+    let mut named = words.filter_map(|word| {
+        table
+            .register
+            .volumes
+            .iter()
+            .find(|(path, _)| mentions(word, path.as_bytes()))
+    });
+    let owner = node.storage.volumes.owner(named.next()?.1.id)?;
+    is_open(&table, owner).then_some(owner)
+}
+
+/// Whether a word has this path or one below it, as an argument or a script for a shell may.
+fn mentions(word: &[u8], path: &[u8]) -> bool {
+    let is_of_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte) || !byte.is_ascii();
+    let mut starts = word
+        .windows(path.len())
+        .enumerate()
+        .filter(|(_, part)| *part == path)
+        .map(|(start, _)| start);
+    starts.any(|start| {
+        !word[..start].last().is_some_and(is_of_name) && !word.get(start + path.len()).is_some_and(is_of_name)
+    })
 }

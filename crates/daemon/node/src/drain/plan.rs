@@ -30,7 +30,7 @@ impl Drain {
                 processes: pids.len() as u32,
                 to: None,
                 memory_bytes: group.memory_bytes(),
-                volume_bytes: self.moves.preflight.volumes.bytes_leaving_with(&pids),
+                volume_bytes: self.moves.preflight.volumes.bytes_leaving_with(&group.members),
                 pause: None,
                 obstacles: self.kept(&group, scope),
             };

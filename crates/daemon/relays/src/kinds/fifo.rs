@@ -7,7 +7,6 @@ pub(crate) mod origin;
 mod rendezvous;
 mod spill;
 pub(crate) mod unread;
-pub(crate) mod volumes;
 pub(crate) mod waiters;
 
 pub(super) use rendezvous::FifoRendezvous;
@@ -156,9 +155,6 @@ impl Relays {
 
 /// Returns when the open(2) of a program can find its partner on another node.
 pub(crate) fn before_open(relays: &Relays, call: &SocketCall, number: u64, flags: OFlags) -> SocketVerdict {
-    if let Some(volume) = call.volume {
-        return volumes::before_open(relays, call.thread, (volume, number), flags);
-    }
     let (opener, user) = (Opener::new(call.thread, flags), call.rights.user);
     let prepare = || -> io::Result<()> {
         let (file, [reads, writes], mut access) = (

@@ -137,9 +137,9 @@ fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<N
         connect_to(relays, relay, request.kind, &to, &request.rights, request.name.as_ref())
     };
     let connection = match request.volume {
-        Some(volume) => relays.roots.calling(volume, || {
-            connect(super::volumes::server_file(relays, volume, request.file)?.ok_or(Errno::CONNREFUSED)?)
-        }),
+        Some(volume) => {
+            (|| connect(super::volumes::server_file(relays, volume, request.file)?.ok_or(Errno::CONNREFUSED)?))()
+        }
         None => connect(relays.roots.own_file(request.file)?),
     }?;
     if let Some(export) = relays.export(request.id, from).filter(|_| request.is_lasting) {

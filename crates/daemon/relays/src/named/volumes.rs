@@ -23,8 +23,7 @@ request!(HasServer, "relay-has-server", bool);
 
 pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
     handlers.add(relays, |relays, _, HasServer(volume, file)| {
-        // No file leads to the server for a moment, while it returns to the plain directory.
-        let found = relays.roots.calling(volume, || server_file(relays, volume, file));
+        let found = server_file(relays, volume, file);
         let found = found.map_err(|error| failure(FailureKind::Other, error.to_string(), None))?;
         Ok(found.is_some())
     });

@@ -31,7 +31,8 @@ impl Root {
                     && let Some(opening) = served.opening
                     && match served.file.volume {
                         // Only the kernel lists a lock that was taken past the view.
-                        Some(_) => is_leaving && description.locks.contains(&held),
+                        Some(_) if is_leaving => description.locks.contains(&held),
+                        Some(id) => self.roots.volume(id).is_ok_and(|volume| volume.is_plain()),
                         None => self.view().is_none() && self.is_own(served.shared_at.or(self.node())),
                     }
                 {
@@ -76,15 +77,9 @@ impl Root {
         };
         for (host, opening) in &openers {
             let (pid, file, can_share) = *guarded.get(opening).ok_or(io::ErrorKind::InvalidData)?;
-            let stat = rustix::fs::fstat(
-                file.volume
-                    .map_or_else(|| self.reclaim(*opening), |it| self.roots.directory_of(it))?,
-            )?;
-            let waits = waiting::for_locks(
-                *host,
-                (stat.st_dev, file.volume.map_or(stat.st_ino, |_| file.inode)),
-                Default::default(),
-            );
+            let files = file.volume.map(|id| self.of_volume(id)).transpose()?;
+            let stat = rustix::fs::fstat(files.as_deref().unwrap_or(self).reclaim(*opening)?)?;
+            let waits = waiting::for_locks(*host, (stat.st_dev, stat.st_ino), Default::default());
             let why = match &waits[..] {
                 [] => "another process on the node of the file has it open, and could get its lock in the move",
                 // A shared lock keeps a writer out.

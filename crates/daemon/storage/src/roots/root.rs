@@ -1,16 +1,17 @@
 //! The file root of the processes of one move, at its source or at its destination.
 
-use super::{FileRoots, View};
+use super::{FileRoots, View, Way};
 use dunlin_files::control::{FileSet, Fulfilled, Order, VolumeOrder};
 use dunlin_files::link::Link;
 use dunlin_files::mount::{Mounted, handle_of};
-use dunlin_process::files::sandbox::Sandbox;
-use dunlin_process::files::{FileRoot, OffsetPlace, Record, RootView, proc_fd};
+use dunlin_process::files::sandbox::{Sandbox, open_same};
+use dunlin_process::files::{ArrivingCopies, FileRoot, OffsetPlace, Record, RootView, proc_fd, relative};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::holders::{self, FuseHandle};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::mounts::MountInfo;
 use dunlin_sys::rights::Rights;
 use rustix::fs::{AtFlags, OFlags, StatxFlags, makedev, statx};
 use std::collections::{HashMap, HashSet};
@@ -33,6 +34,10 @@ pub struct Root {
     bound: Vec<PathBuf>,
     /// With it, the numbers are those of this volume.
     volume: Option<Mounted>,
+    /// Whether arriving descriptions of that volume are those of its plain directory.
+    is_plain: bool,
+    copied: Vec<VolumeId>,
+    arriving: Option<Arc<ArrivingCopies>>,
     /// Whether the processes may go on using descriptions of this node.
     pub(super) may_lend: bool,
     loans: Arc<Loans>,
@@ -59,6 +64,9 @@ impl Root {
             view,
             may_lend: true,
             volume: None,
+            is_plain: false,
+            copied: Vec::new(),
+            arriving: None,
             loans: Arc::default(),
             has_guard: AtomicBool::new(false),
             sandbox: None,
@@ -71,10 +79,69 @@ impl Root {
         self.outer = Some(Box::new(Root {
             loans: self.loans.clone(),
             may_lend: self.may_lend,
+            copied: self.copied.clone(),
+            arriving: self.arriving.clone(),
             ..Root::new(self.roots.clone(), self.node, self.view.clone())
         }));
         // A description that stays would be opened outside the sandbox.
         (self.sandbox, self.may_lend) = (Some(Arc::new(sandbox)), false);
+    }
+
+    /// These volumes leave with the processes.
+    pub fn take_along(&mut self, volumes: Vec<VolumeId>) {
+        if let Some(outer) = &mut self.outer {
+            outer.copied.clone_from(&volumes);
+        }
+        self.copied = volumes;
+    }
+
+    /// These volumes arrive with the processes, which must have no sandbox yet.
+    pub fn expect(&mut self, volumes: &[VolumeId]) -> io::Result<()> {
+        let mut tops = Vec::new();
+        for id in volumes {
+            let path = self.roots.volume(*id)?.path.clone();
+            self.view.iter().for_each(|view| self.roots.show_volumes_in(view));
+            tops.push((path, self.roots.plain_beneath(*id, self.namespace())?));
+        }
+        self.copied = volumes.to_vec();
+        self.arriving = (!tops.is_empty()).then(|| Arc::new(ArrivingCopies::new(tops)));
+        Ok(())
+    }
+
+    /// Whether processes that arrive get the plain directory of a volume.
+    pub(super) fn gets_plain(&self, id: VolumeId) -> bool {
+        self.copied.contains(&id) || self.roots.volume(id).is_ok_and(|volume| volume.is_plain())
+    }
+
+    fn in_volume(&self, id: VolumeId, is_plain: bool) -> io::Result<Arc<dyn FileRoot>> {
+        let root = self.sandbox.as_ref().map_or(self.top(), |sandbox| sandbox.root.as_fd());
+        let mount = self.roots.volume(id)?;
+        let seen = match mount.is_plain() && !is_plain {
+            // No path leads to the view.
+            true => mount.mounted.seen_from(self.namespace(), mount.mounted.root.as_fd())?,
+            false => mount.mounted.seen_from(self.namespace(), root)?,
+        };
+        Ok(Arc::new(Root {
+            sandbox: self.sandbox.clone(),
+            volume: Some(seen),
+            is_plain,
+            loans: self.loans.clone(),
+            ..Root::new(self.roots.clone(), self.node, self.view.clone())
+        }))
+    }
+
+    fn top(&self) -> BorrowedFd<'_> {
+        self.view
+            .as_ref()
+            .map_or(self.roots.nest.root(), |view| view.mounted.root.as_fd())
+    }
+
+    /// An order about a number of this node's own files, or of the volume.
+    fn own_order(&self, of_root: Order, of_volume: VolumeOrder) -> Order {
+        match self.own_set() {
+            FileSet::Volume(id) => Order::Volume(id, of_volume),
+            FileSet::Root(_) => of_root,
+        }
     }
 
     pub(super) fn is_own(&self, node: Option<Slot>) -> bool {
@@ -144,21 +211,6 @@ impl Root {
             .map_or(FileSet::Root(self.roots.peers.own()), |it| it.set)
     }
 
-    /// A container that has returned to its overlay executes files of the view, which have had other numbers then.
-    fn present_number(&self, node: u64) -> io::Result<u64> {
-        let layer = || {
-            self.roots
-                .volume_in_layer(device_of(self.sandbox.as_ref()?.root.as_fd())?)
-        };
-        let Some(id) = layer().filter(|id| self.own_set() == FileSet::Volume(*id)) else {
-            return Ok(node);
-        };
-        let file = self
-            .link()?
-            .reclaim(&Order::Volume(id, VolumeOrder::ReclaimNode(node)))?;
-        self.link()?.lend(&Order::LendNode(self.own_set()), file.as_fd())
-    }
-
     fn in_view(&self) -> io::Result<(&Mounted, &Link)> {
         Ok((self.mounted().ok_or(io::ErrorKind::InvalidInput)?, self.link()?))
     }
@@ -204,7 +256,7 @@ impl FileRoot for Root {
     }
 
     fn view(&self) -> Option<RootView<'_>> {
-        self.mounted().map(|view| RootView {
+        self.mounted().filter(|_| !self.is_plain).map(|view| RootView {
             root: view.root.as_fd(),
             device: view.device,
             bound: &self.bound,
@@ -231,7 +283,7 @@ impl FileRoot for Root {
             return Ok(*number);
         }
         let (number, kept) = match self.mounted().filter(|_| !self.is_native(file.as_fd())) {
-            Some(_) => (self.present_number(inode)?, Some(file)),
+            Some(_) => (inode, Some(file)),
             None => (self.link()?.lend(&Order::LendNode(self.own_set()), file.as_fd())?, None),
         };
         lent.insert(identity, (number, kept));
@@ -264,14 +316,21 @@ impl FileRoot for Root {
     }
 
     fn find(&self, number: u64, path: &[u8]) -> io::Result<OwnedFd> {
-        let reclaim = || self.link()?.reclaim(&Order::ReclaimNode(number));
-        match (self.mounted(), &self.sandbox) {
+        let reclaim = || {
+            self.link()?
+                .reclaim(&self.own_order(Order::ReclaimNode(number), VolumeOrder::ReclaimNode(number)))
+        };
+        match (self.mounted().filter(|_| !self.is_plain), &self.sandbox) {
             (Some(view), Some(sandbox)) => {
                 view.seen_from(self.namespace(), sandbox.root.as_fd())?
                     .find_at(self.link()?, number, path)
             }
             (Some(view), None) => view.find(self.link()?, number, path),
             (None, Some(sandbox)) => sandbox.find(&reclaim()?, path),
+            // The server has it on another mount than the plain directory of the programs.
+            (None, None) if self.is_plain => {
+                reclaim().map(|file| open_same(self.top(), relative(path), &file).unwrap_or(file))
+            }
             (None, None) => reclaim(),
         }
     }
@@ -291,11 +350,12 @@ impl FileRoot for Root {
     }
 
     fn reclaim(&self, number: u64) -> io::Result<OwnedFd> {
-        self.link()?.reclaim(&Order::ReclaimOpening(number))
+        self.link()?
+            .reclaim(&self.own_order(Order::ReclaimOpening(number), VolumeOrder::ReclaimOpening(number)))
     }
 
     fn take_home(&self, number: u64, from: Slot) -> io::Result<bool> {
-        match self.link()?.tell(&Order::TakeHome(number, from), None) {
+        match self.link()?.tell(&Order::TakeHome(self.own_set(), number, from), None) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(false),
             told => told.map(|()| true),
         }
@@ -306,6 +366,9 @@ impl FileRoot for Root {
         const NOWHERE: Slot = Slot(0);
         if self.take_home(number, NOWHERE)? {
             return Ok(None);
+        }
+        if let FileSet::Volume(id) = self.own_set() {
+            return self.in_volume(id, false).map(Some);
         }
         let own = self.roots.peers.own();
         Ok(Some(Arc::new(Root {
@@ -365,17 +428,23 @@ impl FileRoot for Root {
     }
 
     fn volume_of(&self, device: u64, path: &[u8]) -> Option<VolumeId> {
-        let (mounted, peers) = (self.roots.mounted_volumes(), &self.roots.peers);
-        if let Some((id, _)) = mounted.iter().find(|it| it.1 == device) {
-            return Some(*id);
+        if let Some((id, _)) = self
+            .roots
+            .mounted_volumes()
+            .into_iter()
+            .find(|(_, view)| *view == device)
+        {
+            return Some(id);
         }
         if let layered @ Some(_) = self.roots.volume_in_layer(device) {
             return layered;
         }
-        let (table, path) = (peers.members.table(), Path::new(OsStr::from_bytes(path)));
-        let (_, volume) = table.register.volumes.iter().find(|(top, _)| path.starts_with(top))?;
-        let is_covered = volume.owner == peers.own() && mounted.iter().any(|it| it.0 == volume.id);
-        (is_covered && !self.is_view(device) && self.sandbox.is_none()).then_some(volume.id)
+        let path = Path::new(OsStr::from_bytes(path));
+        let all = lock(&self.roots.volumes).clone();
+        let (id, _) = all
+            .iter()
+            .find(|(_, volume)| volume.is_plain() && path.starts_with(&volume.path))?;
+        (!self.is_view(device) && self.sandbox.is_none()).then_some(*id)
     }
 
     fn plain_top(&self, volume: VolumeId, device: u64) -> Option<(OwnedFd, PathBuf)> {
@@ -387,40 +456,29 @@ impl FileRoot for Root {
         Some((self.roots.directory_of(volume).ok()?, mount.path.clone()))
     }
 
-    fn covered_volumes(&self, device: u64) -> Vec<(OwnedFd, u64)> {
-        let is_covered = |id| {
-            self.roots
-                .volume(id)
-                .is_ok_and(|it| !it.is_plain() && it.below.0 == device)
-        };
-        let all = self.roots.mounted_volumes().into_iter().filter(|it| is_covered(it.0));
-        all.filter_map(|(id, view)| Some((self.roots.directory_of(id).ok()?, view)))
-            .collect()
+    fn volume_at(&self, mount: &MountInfo) -> Option<(VolumeId, bool)> {
+        let all = lock(&self.roots.volumes);
+        all.iter()
+            .find_map(|(id, volume)| Some((*id, volume.way_of(mount)? != Way::View)))
+    }
+
+    fn copied(&self) -> &[VolumeId] {
+        &self.copied
+    }
+
+    fn arriving(&self) -> Option<&ArrivingCopies> {
+        self.arriving.as_deref()
     }
 
     fn is_native(&self, file: BorrowedFd<'_>) -> bool {
-        self.volume
-            .as_ref()
-            .is_some_and(|it| device_of(file) != Some(it.device))
+        match &self.volume {
+            Some(view) => device_of(file) != Some(view.device),
+            None => self.view.is_none(),
+        }
     }
 
     fn of_volume(&self, volume: VolumeId) -> io::Result<Arc<dyn FileRoot>> {
-        let root = self
-            .view
-            .as_ref()
-            .map_or(self.roots.nest.root(), |view| view.mounted.root.as_fd());
-        let root = self.sandbox.as_ref().map_or(root, |it| it.root.as_fd());
-        let mount = self.roots.volume(volume)?;
-        let seen = match mount.is_plain() && self.sandbox.is_none() {
-            true => mount.mounted.seen_below(root, &mount.path)?,
-            false => mount.mounted.seen_from(self.namespace(), root)?,
-        };
-        Ok(Arc::new(Root {
-            sandbox: self.sandbox.clone(),
-            volume: Some(seen),
-            loans: self.loans.clone(),
-            ..Root::new(self.roots.clone(), self.node, self.view.clone())
-        }))
+        self.in_volume(volume, self.roots.volume(volume)?.is_plain())
     }
 
     fn share_offset(&self, description: BorrowedFd<'_>, is_newer: bool) -> io::Result<()> {

@@ -3,7 +3,7 @@
 use super::{FileRoots, Root, View};
 use dunlin_files::control::{FileSet, Order};
 use dunlin_process::files::sandbox::{MountTable, NestMounts, Sandbox, Viewers, is_confined};
-use dunlin_process::files::{FileRoot, NestFiles, identify, proc_fd};
+use dunlin_process::files::{FileRoot, NestFiles, relative};
 use dunlin_process::namespaces::may_have;
 use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::ids::Slot;
@@ -12,6 +12,7 @@ use dunlin_sys::namespace::users::owner_of;
 use dunlin_sys::procfs::{ProcDir, mounts};
 use dunlin_sys::rights::Rights;
 use dunlin_tasks::processes::census;
+use rustix::fs::{AtFlags, StatxFlags};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -99,6 +100,17 @@ impl Root {
     ) -> io::Result<()> {
         let _names = self.keep_mount_points(table)?;
         let sandbox = self.with_mounts(|nest| Sandbox::build(table, nest, rights, contexts, owner))?;
+        if let Some(copies) = self.arriving() {
+            for point in table.volume_points() {
+                let top = rustix::fs::statx(
+                    &sandbox.root,
+                    relative(point),
+                    AtFlags::STATX_DONT_SYNC | AtFlags::SYMLINK_NOFOLLOW,
+                    StatxFlags::INO,
+                );
+                top.into_iter().for_each(|top| copies.note(point, Some(top.stx_ino)));
+            }
+        }
         self.enclose(sandbox);
         Ok(())
     }
@@ -107,9 +119,10 @@ impl Root {
     /// containers get any. Other names are kept while the result or a mount holds them.
     pub fn keep_mount_points(&self, table: &MountTable) -> io::Result<Vec<OwnedFd>> {
         let mut held = Vec::new();
-        let root = self.sandbox().and_then(|it| identify(proc_fd(&it.root)));
-        let native = root.and_then(|(device, _)| self.roots.volume_in_layer(device));
-        for (id, path) in table.served_points().filter(|it| it.0.is_none() || it.0 != native) {
+        for (id, path) in table
+            .served_points()
+            .filter(|(id, _)| !id.is_some_and(|id| self.gets_plain(id)))
+        {
             match (id.zip(id.map(|id| self.roots.volume(id)).transpose()?), &self.view) {
                 (Some((id, volume)), _) if volume.path.starts_with(CONTAINERS) => self
                     .link()?
@@ -127,15 +140,20 @@ impl Root {
         let views = all
             .iter()
             .map(|(id, it)| (*id, it.mounted.device, it.mounted.root.as_fd()));
-        let (table, own) = (roots.peers.members.table(), roots.peers.own());
-        let owned = table.register.volumes.values().filter(|it| it.owner == own);
-        let plain = owned.filter_map(|it| all.get(&it.id).map(|mount| (it.id, mount.below.0, &*mount.below.1)));
+        let plain = all.iter().map(|(id, mount)| (*id, mount.below.0, &*mount.below.1));
+        let here = all.iter().filter(|(id, _)| self.gets_plain(**id));
+        let tops =
+            Vec::from_iter(here.filter_map(|(id, mount)| Some((*id, mount.below.0, roots.directory_of(*id).ok()?))));
         act(&NestMounts {
             namespace: roots.mounts.as_fd(),
             root: roots.nest.root(),
             outer: &NestFiles::new(roots.nest.root(), &roots.config.shared).with_root(Some(self)),
             volumes: views.collect(),
             plain: plain.collect(),
+            plain_tops: tops
+                .iter()
+                .map(|(id, device, top)| (*id, *device, top.as_fd()))
+                .collect(),
         })
     }
 }

@@ -15,11 +15,9 @@ use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
-use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use rustix::event::PollFlags;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -65,8 +63,6 @@ pub(super) struct Service {
     /// Held while its traces are on their way to init.
     pub(super) passing: Mutex<()>,
     volume_news: Trigger,
-    /// The volumes with a [`Wish::Echoes`], and what fires for each.
-    changed_volumes: (Mutex<BTreeSet<VolumeId>>, Trigger),
 }
 
 impl Service {
@@ -79,7 +75,6 @@ impl Service {
             telling: Mutex::default(),
             passing: Mutex::default(),
             volume_news: Trigger::default(),
-            changed_volumes: Default::default(),
         }
     }
 }
@@ -216,28 +211,11 @@ impl FileRoots {
         &self.service.volume_news
     }
 
-    pub(super) fn announce_volumes(&self) {
+    pub(crate) fn announce_volumes(&self) {
         self.service.volume_news.fire();
     }
 
-    /// Fires when the service has collected changes of a volume for other nodes.
-    pub fn news_of_changes(&self) -> &Trigger {
-        &self.service.changed_volumes.1
-    }
-
-    pub(crate) fn note_changed_volume(&self, id: VolumeId) {
-        lock(&self.service.changed_volumes.0).insert(id);
-    }
-
-    pub(crate) fn take_changed_volumes(&self) -> BTreeSet<VolumeId> {
-        std::mem::take(&mut lock(&self.service.changed_volumes.0))
-    }
-
     fn begin(self: Arc<Self>, wish: Wish) {
-        if let Wish::Echoes(id) = wish {
-            self.note_changed_volume(id);
-            return self.news_of_changes().fire();
-        }
         let mut under_way = lock(&self.service.under_way);
         if under_way.iter().filter(|other| **other == wish).count() >= AT_ONCE {
             return;
@@ -247,7 +225,7 @@ impl FileRoots {
             let done = match wish {
                 Wish::Connection(node, set) => this.connect(node, Traffic::Calls(set)),
                 Wish::Socket => Err(io::Error::other("the relays do not run yet")),
-                Wish::Recalls | Wish::MountPoints | Wish::Devices(..) | Wish::Echoes(_) => Ok(()),
+                Wish::Recalls | Wish::MountPoints | Wish::Devices(..) => Ok(()),
                 Wish::Volumes => {
                     this.announce_volumes();
                     Ok(())

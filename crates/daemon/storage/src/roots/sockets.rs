@@ -6,39 +6,9 @@ use dunlin_files::link::WaitingCall;
 use dunlin_files::mount::Mounted;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
-use dunlin_sys::mutex::{IgnorePoison, lock};
-use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
-use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, RwLock, RwLockWriteGuard};
-
-/// What the callers of other nodes need while the listeners of a volume get new files.
-#[derive(Debug, Default)]
-pub(crate) struct Listeners {
-    /// A return to the plain directory has it for writing.
-    returning: RwLock<()>,
-    /// The path of each new file from the top of the volume, with the number of the former one. A caller may wait for any time
-    /// between its lookup and its connection.
-    renewed: Mutex<BTreeMap<PathBuf, u64>>,
-}
-
-impl Listeners {
-    /// Those callers wait while this lasts.
-    pub fn hold_callers(&self) -> RwLockWriteGuard<'_, ()> {
-        self.returning.write().ignore_poison()
-    }
-
-    pub fn note_renewed(&self, number: u64, within: PathBuf) {
-        lock(&self.renewed).insert(within, number);
-    }
-
-    fn renewed(&self, number: u64) -> Option<PathBuf> {
-        let all = lock(&self.renewed);
-        all.iter().find(|it| *it.1 == number).map(|it| it.0.clone())
-    }
-}
+use std::sync::Arc;
 
 impl FileRoots {
     /// `take` gets each connect(2) and bind(2) in a view from now on. It must not block.
@@ -74,38 +44,13 @@ impl FileRoots {
         volume.find(&self.link()?, number, b"/")
     }
 
-    /// The files by which a socket of this node can be bound to a node of a volume (O_PATH): that of the disk, that of the view, and
-    /// the one that has just taken its place.
+    /// The files by which a socket of this node can be bound to a node of a volume (O_PATH): that of the disk, and that of the view.
     pub fn socket_files(self: &Arc<Self>, id: VolumeId, number: u64) -> impl Iterator<Item = OwnedFd> {
         let own = self
             .link()
-            .and_then(|it| it.reclaim(&Order::Volume(id, VolumeOrder::ReclaimNode(number))));
-        // A file that has a name has got the number since.
-        let is_former = own.as_ref().is_ok_and(|it| fstat(it).is_ok_and(|it| it.st_nlink == 0));
+            .and_then(|link| link.reclaim(&Order::Volume(id, VolumeOrder::ReclaimNode(number))));
         let viewed = std::iter::once_with(move || self.file_in_volume(id, number));
-        let renewed = std::iter::once_with(move || {
-            let within = self.volume(id)?.listeners.renewed(number).filter(|_| is_former);
-            let within = within.ok_or(io::ErrorKind::NotFound)?;
-            let (how, resolve) = (
-                OFlags::PATH | OFlags::CLOEXEC,
-                ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
-            );
-            Ok(openat2(self.directory_of(id)?, within, how, Mode::empty(), resolve)?)
-        });
-        [own].into_iter().chain(viewed).chain(renewed).flatten()
-    }
-
-    /// Calls `call` for a caller on another node, while no listener of this volume is replaced.
-    pub fn calling<T>(&self, id: VolumeId, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let volume = self.volume(id)?;
-        let _turn = volume.listeners.returning.read().ignore_poison();
-        call()
-    }
-
-    /// Whether the programs of this node use a volume without its view, or are stopped for that.
-    pub fn is_plain(&self, id: VolumeId) -> bool {
-        self.volume(id)
-            .is_ok_and(|it| it.listeners.returning.try_read().is_err() || it.is_plain())
+        [own].into_iter().chain(viewed).flatten()
     }
 
     /// Opens a file of this node that a view has (O_PATH).

@@ -2,24 +2,25 @@
 
 use super::{FileRoots, View};
 use dunlin_files::control::{FileSet, Fulfilled, Order, VolumeOrder, VolumeSetup};
-use dunlin_files::mount::{Mounted, unmount};
+use dunlin_files::mount::{Mounted, stack, take_off, unmount};
 use dunlin_nest::{Nest, Record};
 use dunlin_peers::failure::log;
 use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
+use dunlin_process::files::sandbox::mounts_of;
 use dunlin_process::files::{identify, proc_fd};
 use dunlin_proto::containers::CONTAINERS;
 use dunlin_proto::members::NodeKey;
-use dunlin_proto::volumes::{Volume, VolumeId};
+use dunlin_proto::volumes::{CopyKind, Volume, VolumeId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, mounts};
 use rustix::fs::{AtFlags, StatxFlags, statx};
-use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// Asks a node which volumes its nest has.
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,7 +54,8 @@ pub(crate) struct VolumeMount {
     pub is_layer: bool,
     /// Whether the nest has that directory on top of the view.
     pub is_plain: AtomicBool,
-    pub listeners: super::sockets::Listeners,
+    /// The mounts of that directory that this daemon has made, by the names of their namespaces.
+    pub(super) plain_mounts: Mutex<BTreeMap<PathBuf, OwnedFd>>,
     top: OnceLock<OwnedFd>,
 }
 
@@ -77,7 +79,7 @@ impl VolumeMount {
             is_layer: below.kind == "overlay" && below.point == path && path.starts_with(CONTAINERS),
             below: (below.device, below.top.join(rest)),
             is_plain: AtomicBool::new(mounted.found_at(nest.root(), &path).is_none()),
-            listeners: Default::default(),
+            plain_mounts: Mutex::default(),
             top: OnceLock::new(),
             mounted,
             path,
@@ -153,13 +155,9 @@ impl FileRoots {
         Ok(self.link()?.ask(&Order::Volume(id, order), None)?.0)
     }
 
-    /// Precedes a watch of a file on this device. Fails if that is a volume, and the watch would miss changes of its owner.
-    pub fn prepare_watch(self: &Arc<Self>, device: u64) -> Result<(), Errno> {
-        let volume = self.mounted_volumes().into_iter().find(|it| it.1 == device);
-        match volume.and_then(|it| self.tend(it.0, VolumeOrder::AwaitEchoes).err()) {
-            Some(error) if Errno::from_io_error(&error) == Some(Errno::NOSPC) => Err(Errno::NOSPC),
-            Some(_) | None => Ok(()),
-        }
+    /// Whether this is the device of a volume's view. A watch there would miss the changes of the other nodes.
+    pub fn is_view_of_volume(&self, device: u64) -> bool {
+        self.mounted_volumes().iter().any(|(_, of)| *of == device)
     }
 
     /// The directory that a mounted volume covers.
@@ -182,7 +180,7 @@ impl FileRoots {
         let (id, own, service) = (volume.id, self.peers.own(), self.service()?.key);
         let known = self.volume(id).ok();
         // Programs on the plain directory notice nothing of a new service. The dead view stays below it.
-        let stays_plain = known.as_ref().is_some_and(|it| it.is_plain());
+        let mut stays_plain = known.as_ref().is_some_and(|it| it.is_plain());
         match known {
             Some(known) if known.service == service => return Ok(()),
             Some(known) if stays_plain => self.hide_volume(id, &known)?,
@@ -215,6 +213,15 @@ impl FileRoots {
             &[mounted.root.as_fd()],
         )?;
         super::mount_points::tell_outside(self);
+        // The programs that use the directory of a new volume must never find the view there.
+        let standing = match link.ask(&Order::Volume(id, VolumeOrder::Status), None)?.0 {
+            Fulfilled::Volume(status) => status.standing,
+            _ => return Err(io::ErrorKind::InvalidData.into()),
+        };
+        if !stays_plain && volume.owner == own && (standing.copy, standing.offer) == (CopyKind::Live, None) {
+            stack(&mounted.copy_of(&directory)?, (&directory, self.mounts.as_fd()))?;
+            stays_plain = true;
+        }
         match stays_plain {
             true => mounted.slide_beneath(&directory)?,
             false => mounted.cover(&directory)?,
@@ -243,15 +250,36 @@ impl FileRoots {
         let (volume, link) = (self.volume(id)?, self.link()?);
         lock(&self.volumes).remove(&id);
         self.hide_volume(id, &volume)?;
-        log(
-            "unmounting a volume",
-            unmount(&volume.mounted.root, self.mounts.as_fd()),
-        );
+        log("unmounting a volume", self.take_all_off(&volume));
         log(
             "tidying the directory of a volume",
             link.tell(&Order::Volume(id, VolumeOrder::Forget), None),
         );
         self.nest.shelf::<VolumeRecord>().forget(id.0)
+    }
+
+    /// Each visit of a volume may have left mounts in the nest, and so may each file service.
+    fn take_all_off(&self, volume: &VolumeMount) -> io::Result<()> {
+        let nest = self.mounts.as_fd();
+        let is_view = |mount: &mounts::MountInfo| mount.point == volume.path && mount.kind == "fuse.dunlin";
+        loop {
+            let all = mounts_of(nest)?;
+            if !all.iter().any(is_view) {
+                return Ok(());
+            }
+            let top = super::ways::top_at(&volume.path, nest)?;
+            let id = statx(
+                &top,
+                "",
+                AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+                StatxFlags::MNT_ID,
+            )?
+            .stx_mnt_id;
+            match all.iter().any(|mount| mount.id == id && is_view(mount)) {
+                true => unmount(&top, nest)?,
+                false => take_off(&top, nest)?,
+            }
+        }
     }
 
     /// The mount namespaces that are no sandboxes: those of the nest and of the file views.
@@ -286,12 +314,22 @@ impl FileRoots {
             .unwrap_or_default();
         let _mounting = lock(&self.mounting);
         for (id, _) in missing.into_iter().filter(|it| theirs.contains(&it.0)) {
-            match self
-                .volume(id)
-                .and_then(|it| it.mounted.show_in(&self.link()?, &view.mounted, &it.path))
-            {
-                Ok(()) => drop(lock(&view.volumes).insert(id)),
-                Err(error) => tracing::debug!(%error, "a view lacks a volume"),
+            let show = |volume: Arc<VolumeMount>| {
+                // The way to its files must not change meanwhile.
+                let _turn = lock(&volume.plain_mounts);
+                let top = if volume.is_plain() {
+                    self.directory_of(id)?
+                } else {
+                    volume.mounted.root.try_clone()?
+                };
+                volume
+                    .mounted
+                    .show_in(&self.link()?, &view.mounted, &volume.path, &top)?;
+                lock(&view.volumes).insert(id);
+                Ok(())
+            };
+            if let Err(error) = self.volume(id).and_then(show) {
+                tracing::debug!(%error, "a view lacks a volume");
             }
         }
     }

@@ -3,8 +3,10 @@
 use super::{SEE_LIST, Volumes, WORK_WITHIN, failed, paths};
 use dunlin_cluster::register::{Amendment, overlapping};
 use dunlin_files::control::{VolumeOrder, VolumeStatus};
+use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
 use dunlin_peers::failure::{failure, invalid, unreachable};
 use dunlin_peers::{ANSWER_WITHIN, RequestHandlers, request};
+use dunlin_process::files::proc_fd;
 use dunlin_proto::control::{Failure, FailureKind, RunRow};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Starter;
@@ -32,7 +34,7 @@ request!(ReportVolumes, "volumes", Vec<(VolumeId, VolumeReport)>);
 #[derive(Debug, Serialize, Deserialize)]
 struct AddVolume(Pid, String, Starter);
 
-request!(AddVolume, "add-volume", ());
+request!(AddVolume, "add-volume", RunRow);
 
 /// Has a node remove its old copy.
 #[derive(Debug, Serialize, Deserialize)]
@@ -106,13 +108,25 @@ impl Volumes {
         self.tasks.consensus.amend(amendment)
     }
 
-    /// Makes directories of this node volumes, unless they are. Returns their resolved paths.
-    pub fn define(&self, paths: &[String], user: &Starter) -> Result<Vec<String>, Failure> {
-        self.define_for(paths, user, false)
+    /// Makes directories of this node volumes of a user, unless they are. Returns their resolved paths. A missing directory is
+    /// made for the user of the `program`.
+    pub fn define(&self, paths: &[String], user: &Starter, program: &Starter) -> Result<Vec<String>, Failure> {
+        self.define_for(
+            paths,
+            user,
+            Some(program).filter(|program| program.uid != user.uid),
+            false,
+        )
     }
 
     /// A drained node gets a volume only for a program that `is_running` there, and is to leave with it.
-    fn define_for(&self, paths: &[String], user: &Starter, is_running: bool) -> Result<Vec<String>, Failure> {
+    fn define_for(
+        &self,
+        paths: &[String],
+        user: &Starter,
+        program: Option<&Starter>,
+        is_running: bool,
+    ) -> Result<Vec<String>, Failure> {
         let resolved = paths
             .iter()
             .map(|path| self.resolve(path, user))
@@ -154,7 +168,25 @@ impl Volumes {
                     "give the command on another node",
                 );
             }
-            paths::open(&self.tasks.nest, &self.tasks.config, path, volume).map_err(|error| unfit(path, &error))?;
+            let is_missing = !paths::exists(&self.tasks.nest, path);
+            let directory =
+                paths::open(&self.tasks.nest, &self.tasks.config, path, volume).map_err(|error| unfit(path, &error))?;
+            if let Some(program) = program.filter(|_| is_missing) {
+                std::os::unix::fs::chown(proc_fd(&directory), Some(program.uid), Some(program.gid))
+                    .map_err(|error| unfit(path, &error))?;
+            }
+            let copy = proc_fd(&directory).join(VOLUME_DIRECTORY).join(VOLUME_COPY);
+            if volume.uid == 0 && std::fs::read_dir(copy).is_ok_and(|mut entries| entries.next().is_some()) {
+                let aside = format!("{path}/{VOLUME_DIRECTORY}");
+                return invalid(
+                    format!(
+                        "{path} cannot be a volume: it has the old copy of an earlier one in {aside}/{VOLUME_COPY}"
+                    ),
+                    &format!(
+                        "keep what you need of that copy; then, on each node that has one: dunlin run -- rm -r {aside}"
+                    ),
+                );
+            }
         }
         new.into_iter()
             .try_for_each(|(path, volume)| self.register(path, volume))?;
@@ -173,13 +205,13 @@ impl Volumes {
             self.roots.tend(id, VolumeOrder::Forget).map_err(failed)?;
             return Err(unfit(path, &error));
         }
-        self.for_start(&[path.into()], uid, None)?;
+        self.check_start(&[path.into()], uid, None)?;
         self.reports();
         Ok(())
     }
 
-    /// Has a directory follow a program that runs on this node.
-    pub fn add(&self, (node, pid): (Slot, Pid), path: &str, user: &Starter) -> Result<(), Failure> {
+    /// Has a directory follow a program that runs on this node. Returns its row, with only that volume.
+    pub fn add(&self, (node, pid): (Slot, Pid), path: &str, user: &Starter) -> Result<RunRow, Failure> {
         let added = self
             .tasks
             .peers
@@ -187,7 +219,7 @@ impl Volumes {
         added.map_err(|error| unreachable(&error))
     }
 
-    fn add_here(&self, pid: Pid, path: &str, user: &Starter) -> Result<(), Failure> {
+    fn add_here(&self, pid: Pid, path: &str, user: &Starter) -> Result<RunRow, Failure> {
         let Some(row) = self.catalog.bound(pid) else {
             return invalid(
                 format!("process {pid} is not the first of a run"),
@@ -207,9 +239,10 @@ impl Volumes {
                 &format!("first: dunlin move {pid} {files} --tree"),
             );
         }
-        let volumes = self.for_start(&self.define_for(&[path.into()], user, true)?, user.uid, None)?;
-        self.catalog.add(&RunRow { volumes, ..row }, false);
-        Ok(())
+        let volumes = self.check_start(&self.define_for(&[path.into()], user, None, true)?, user.uid, None)?;
+        let row = RunRow { volumes, ..row };
+        self.catalog.add(&row, false);
+        Ok(row)
     }
 
     fn report(&self) -> Vec<(VolumeId, VolumeReport)> {
@@ -287,10 +320,6 @@ impl Volumes {
             }
             row.is_served = status.standing.role != VolumeRole::Idle && report.fault.is_none();
             row.copying = status.sending.map(|(to, left)| (name(to), left));
-            let is_wanted = |to: Slot| reports.iter().any(|(node, it)| *node == to && !it.programs.is_empty());
-            let failure = status.failure.iter().filter(|it| is_wanted(it.0));
-            row.faults
-                .extend(failure.map(|(to, why)| (name(*node), format!("it cannot go to {}: {why}", name(*to)))));
         }
         row
     }

@@ -2,9 +2,7 @@
 //! container's volume there, so only what the container has changed is sent.
 
 use super::{Volumes, failed};
-use dunlin_files::control::VolumeOrder;
 use dunlin_files::control::VolumeStatus;
-use dunlin_files::link::Link;
 use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
 use dunlin_images::Image;
 use dunlin_images::bundle::Bundle;
@@ -116,23 +114,22 @@ impl Volumes {
         Layer::new(self.tasks.nest.init_pid(), container)
     }
 
-    /// Lets a container that is about to start use its layer without the view, if this node serves it. The volume does not leave
-    /// before the result is dropped, and afterwards not while the container is here.
-    pub fn bypass(&self, container: ContainerId) -> Option<Link> {
-        let id = self
-            .tasks
-            .peers
-            .members
-            .table()
+    /// The same for a volume that is to come here without a program.
+    pub(super) fn expect_container(&self, id: VolumeId, from: Slot) {
+        if let Some(container) = self.find(id).ok().and_then(|(path, _)| ContainerId::at(&path)) {
+            dunlin_peers::failure::log("fetching the image of a container", self.expect(from, container, id));
+        }
+    }
+
+    /// Whether a container that starts here gets its layer without the view.
+    pub fn has_plain_layer(&self, container: ContainerId) -> bool {
+        let table = self.tasks.peers.members.table();
+        let volume = table
             .register
             .volumes
-            .get(&container.directory())?
-            .id;
-        self.roots.volume(id).ok().filter(|it| it.is_layer)?;
-        let announced = self.announce_bypass(id, VolumeOrder::BypassAtStart);
-        announced
-            .inspect_err(|error| tracing::info!(%error, "a container uses the view of its files"))
-            .ok()
+            .get(&container.directory())
+            .and_then(|volume| self.roots.volume(volume.id).ok());
+        volume.is_some_and(|volume| volume.is_layer && volume.is_plain())
     }
 
     pub(super) fn store(&self) -> io::Result<Store> {
@@ -144,10 +141,12 @@ impl Volumes {
         dunlin_images::apparmor::load()?;
         self.mount(id)?;
         let has_no_files = || {
-            let VolumeStatus { standing, .. } = self.status(id)?;
+            let VolumeStatus {
+                standing, is_receiving, ..
+            } = self.status(id)?;
             let top = self.roots.directory_of(id)?;
             let copy = proc_fd(&top).join(VOLUME_DIRECTORY).join(VOLUME_COPY);
-            io::Result::Ok(standing.copy == CopyKind::Old && !fs::exists(copy)?)
+            io::Result::Ok(standing.copy == CopyKind::Old && !is_receiving && !fs::exists(copy)?)
         };
         if self.owner(id) == Some(self.tasks.peers.own()) || !self.catalog.users_of(id).is_empty() || !has_no_files()? {
             return Ok(());

@@ -59,6 +59,17 @@ pub(super) fn resolve(nest: &Nest, path: &str, uid: u32, groups: &[u32]) -> io::
     Err(io::Error::other("its path is not absolute"))
 }
 
+pub(super) fn exists(nest: &Nest, path: &str) -> bool {
+    fs::openat2(
+        nest.root(),
+        path,
+        HOW,
+        Mode::empty(),
+        ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+    )
+    .is_ok()
+}
+
 /// Opens the directory of a volume with O_PATH, and makes what is missing of its path.
 pub(super) fn open(nest: &Nest, config: &NodeConfig, path: &str, volume: &Volume) -> io::Result<OwnedFd> {
     let (path, own) = (Path::new(path), [&*config.state_dir, &*config.disk_dir]);

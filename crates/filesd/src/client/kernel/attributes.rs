@@ -3,9 +3,11 @@
 use super::Kernel;
 use crate::client::boundaries::WALK_PATIENCE;
 use crate::client::callers::Caller;
+use crate::client::limits::AfarLimit;
 use crate::client::{replies, sockets};
 use dunlin_files::wire::{FIRST_SCAFFOLD, FileAnswer, FileCall};
 use dunlin_sys::description_locks::served::{LOCKED_HANDLES, LOCKED_NODES, MAPPED_NODES};
+use dunlin_sys::nr;
 use fuser::{Errno, FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyXattr, Request};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -26,7 +28,9 @@ impl Kernel {
                     view.boundaries.await_mounts(caller, WALK_PATIENCE);
                 }
                 let prepared = view.before_use(caller, node.0, found);
-                result = prepared.and_then(|()| view.before_watch(caller, found)).and(result);
+                result = prepared
+                    .and_then(|()| view.refuse_calls(caller, &[nr::INOTIFY_ADD_WATCH], AfarLimit::Watch))
+                    .and(result);
             }
             replies::attributes(node.0, reply)(view, result);
         });

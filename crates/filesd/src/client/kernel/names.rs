@@ -3,7 +3,7 @@
 use super::Kernel;
 use crate::client::callers::Caller;
 use crate::client::{replies, sockets};
-use dunlin_files::control::{Echo, Expectation};
+use dunlin_files::control::Expectation;
 use dunlin_files::wire::{EntryName, FileCall, NewEntry, ROOT};
 use fuser::{Errno, FileType, Generation, RenameFlags, ReplyEmpty, ReplyEntry, Request};
 use std::time::Duration;
@@ -37,13 +37,6 @@ impl Kernel {
             Some(Expectation::Name(name, node) | Expectation::Rename([name, _], node)) if name == at => {
                 self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
             }
-            Some(Expectation::Echo(echo)) => match echo.before().find(|it| *it.0 == at).map(|it| it.1) {
-                Some(Some(node)) if kept.is_none_or(|it| it == node) => {
-                    self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
-                }
-                Some(None) if kept.is_none() => reply.error(Errno::ENOENT),
-                _ => reply.error(Errno::ENOMEM),
-            },
             Some(Expectation::Socket(_)) if at.parent == ROOT => sockets::new_scaffold(Duration::ZERO, reply),
             Some(Expectation::Socket(_)) => reply.error(Errno::ENOENT),
             _ => self.0.look_up(Caller::of(request), self.1, at, reply),
@@ -53,7 +46,7 @@ impl Kernel {
     pub(super) fn make(&self, request: &Request, at: EntryName, what: NewEntry, umask: u32, reply: ReplyEntry) {
         match (self.expected(request), what) {
             (Some(Expectation::Socket(_)), NewEntry::Directory(_)) => sockets::new_scaffold(replies::FOR_EVER, reply),
-            (Some(Expectation::Socket(node) | Expectation::Echo(Echo { node, .. })), _) => {
+            (Some(Expectation::Socket(node)), _) => {
                 self.unchecked(request, FileCall::Hold(node), replies::entry(self.1, None, reply))
             }
             (_, what @ NewEntry::Special(mode, _)) if replies::kind(mode) == FileType::Socket => {
@@ -75,9 +68,6 @@ impl Kernel {
     }
 
     pub(super) fn remove(&self, request: &Request, at: EntryName, is_directory: bool, reply: ReplyEmpty) {
-        if self.is_echo(request) {
-            return reply.ok();
-        }
         let caller = Caller::of(request);
         self.0.run(
             move |view| match is_directory.then(|| view.check_removal(caller, &at)) {
@@ -94,7 +84,7 @@ impl Kernel {
 
     pub(super) fn rename_as(&self, request: &Request, names: [EntryName; 2], flags: RenameFlags, reply: ReplyEmpty) {
         let caller = Caller::of(request);
-        if let Some(Expectation::Rename(..) | Expectation::Echo(_)) = self.expected(request) {
+        if let Some(Expectation::Rename(..)) = self.expected(request) {
             self.0.note_rename(&names);
             return reply.ok();
         }

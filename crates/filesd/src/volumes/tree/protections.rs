@@ -28,12 +28,27 @@ pub fn set(tree: Tree<'_>, spot: &Spot, wanted: u32) -> io::Result<()> {
     change().map_err(|error| spot.blame(error))
 }
 
+/// Calls `change` while a file lacks these flags.
+pub fn without(tree: Tree<'_>, spot: &Spot, change: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    let flags = match (change(), spot) {
+        (Err(error), Spot::Named(path)) if error.kind() == io::ErrorKind::PermissionDenied => {
+            protection_of(&tree.open(path)?.1)
+        }
+        (changed, _) => return changed,
+    };
+    set(tree, spot, 0)?;
+    change().and(set(tree, spot, flags))
+}
+
 pub fn lift_all(tree: Tree<'_>, all: &Inventory) -> io::Result<()> {
     let mut protected = all.names.iter().filter(|(_, file)| all.files[*file].is_protected);
     protected.try_for_each(|(spot, _)| set(tree, spot, 0))
 }
 
 pub fn apply(tree: Tree<'_>, wanted: &Protections) -> io::Result<()> {
+    if wanted.is_empty() {
+        return Ok(());
+    }
     for (spot, file) in tree.scan(|_| Ok(true))?.names {
         wanted.get(&file.1).map_or(Ok(()), |flags| set(tree, &spot, *flags))?;
     }

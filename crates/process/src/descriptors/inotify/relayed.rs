@@ -1,14 +1,18 @@
 //! An instance that stays on the node of the file root. The process has a proxy. See docs/design/relays.md.
 
-use super::{FileWatch, Inotify, UNREAD, find_watches, not_made, own_marks, rewatch};
+use super::{FileWatch, Inotify, UNREAD, find_watches, not_made, own_marks, search};
 use crate::descriptors::kind::{Found, Making};
 use crate::descriptors::{Look, Refusal};
+use crate::files::proc_fd;
 use crate::hint::Hint;
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::{Inode, Original, Role};
 use dunlin_sys::bpf::fields::last_watch_number;
+use dunlin_sys::fdcalls::set_next_watch;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::special::Mark;
 use rustix::event::{EventfdFlags, eventfd};
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::ioctl_fionread;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -85,8 +89,21 @@ pub(super) fn recapture_proxy(look: &Look<'_>, original: Original) -> Found<Inot
 /// A new instance with the watches of an original that has no events.
 fn copy_of(original: &OwnedFd, making: &Making<'_, '_>) -> io::Result<OwnedFd> {
     let (marks, process) = (own_marks(original)?, ProcDir::process(making.tracee.host));
-    let no_file = |_| Err(io::ErrorKind::NotFound.into());
-    let copy = rewatch((original.as_fd(), &marks), (&process, making.rights), 0, no_file)?;
+    // It counts for the limits of the user.
+    let copy = making.rights.run(|| Ok(inotify::init(CreateFlags::CLOEXEC)?))?;
+    let add = |mark: &Mark, file: &OwnedFd| {
+        set_next_watch(copy.as_fd(), mark.number)?;
+        Ok(inotify::add_watch(&copy, proc_fd(file), WatchFlags::from_bits_retain(mark.mask)).map(drop)?)
+    };
+    if search::each(&process, &marks, add)?.is_some() {
+        return Err(io::Error::other("it watches a file whose name was not found"));
+    }
+    let last = marks
+        .iter()
+        .map(|mark| mark.number)
+        .chain(last_watch_number(original.as_fd()))
+        .max();
+    set_next_watch(copy.as_fd(), last.and_then(|last| last.checked_add(1)).unwrap_or(1))?;
     match ioctl_fionread(original)? {
         0 => Ok(copy),
         _ => Err(io::Error::other(UNREAD)),
@@ -111,7 +128,7 @@ pub(super) fn make(instance: &Inotify, original: &Original, making: &Making<'_, 
     };
     if original.origin == relays.here() {
         let mut fd = relays.reclaim(original).map_err(refused)?;
-        // A change in a volume may still abort the move. The original would then report the added watches a second time.
+        // The last round of a volume may still abort the move. The original would then report the added watches a second time.
         if instance.watches_volume() {
             fd = copy_of(&fd, making).map_err(refused)?;
         }

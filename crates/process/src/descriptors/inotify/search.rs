@@ -5,10 +5,10 @@
 //!
 //! A watch of a volume's plain directory stays there when the view covers that. It is then found as the same name in the view.
 
-use crate::files::{DELETED, FileRoot, identify, mount_points, proc_fd};
+use crate::files::{DELETED, mount_points, proc_fd};
 use dunlin_sys::handle::{self, Handle};
 use dunlin_sys::procfs::special::Mark;
-use dunlin_sys::procfs::{ProcDir, mounts};
+use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, StatxFlags, makedev, open, openat2, statx};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsStr;
@@ -25,7 +25,6 @@ const LISTING: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 /// Calls `found` with the file (O_PATH) of each mark of a process. Returns a mark whose file was not found.
 pub(super) fn each<'a>(
     process: &ProcDir,
-    file_root: Option<&dyn FileRoot>,
     marks: &'a [Mark],
     mut found: impl FnMut(&Mark, &OwnedFd) -> io::Result<()>,
 ) -> io::Result<Option<&'a Mark>> {
@@ -44,12 +43,8 @@ pub(super) fn each<'a>(
             found: &mut found,
         };
         search.by_handles()?;
-        let volumes = file_root.filter(|_| !search.left.is_empty());
-        let covered = volumes.map_or(Vec::new(), |it| it.covered_volumes(device));
-        search.below_views(&covered, &mountinfo, |it| it.by_handles())?;
         search.among_open_files(process)?;
         search.in_directories(process.link("cwd")?)?;
-        search.below_views(&covered, &mountinfo, |it| it.in_directories("/".into()))?;
         if let Some((_, lost)) = search.left.pop_first() {
             return Ok(Some(lost));
         }
@@ -59,7 +54,7 @@ pub(super) fn each<'a>(
 
 /// The search in one file system.
 struct Search<'a, 'b> {
-    /// The root directory of the process, or the top of a volume.
+    /// The root directory of the process.
     root: &'b OwnedFd,
     /// What the links in /proc call that directory.
     base: PathBuf,
@@ -89,39 +84,6 @@ impl<'a> Search<'a, '_> {
                     self.offer(&named)?;
                 }
             }
-        }
-        Ok(())
-    }
-
-    /// Has `look` search each [covered volume](FileRoot::covered_volumes), and reports its files as the process sees them.
-    fn below_views(
-        &mut self,
-        covered: &[(OwnedFd, u64)],
-        mountinfo: &[u8],
-        look: impl Fn(&mut Search<'a, '_>) -> io::Result<()>,
-    ) -> io::Result<()> {
-        for (top, view) in covered {
-            let (base, device, left) = (std::fs::read_link(proc_fd(top))?, self.device, self.left.clone());
-            let mut report = |mark: &Mark, file: &OwnedFd| {
-                let path = std::fs::read_link(proc_fd(file))?;
-                let within = Path::new("/").join(path.strip_prefix(&base).map_err(io::Error::other)?);
-                let shown = mounts::parse(mountinfo).filter(|it| it.device == *view).find_map(|it| {
-                    let file = self.open(&it.point.join(within.strip_prefix(&it.top).ok()?))?;
-                    (identify(proc_fd(&file))?.0 == *view).then_some(file)
-                });
-                shown.map_or(Ok(()), |file| {
-                    self.left.remove(&(mark.inode, mark.number));
-                    (self.found)(mark, &file)
-                })
-            };
-            look(&mut Search {
-                root: top,
-                base: base.clone(),
-                device,
-                mounts: BTreeMap::new(),
-                left,
-                found: &mut report,
-            })?;
         }
         Ok(())
     }

@@ -59,7 +59,7 @@ pub(super) fn namespace(
     // The nest's /proc does not show the daemon.
     let (descriptors, own) = (
         fs::open("/proc/self/fd", AS_PATH, Mode::empty())?,
-        (nest.root, &nest.volumes[..]),
+        (nest.root, &[&nest.plain_tops[..], &nest.volumes].concat()[..]),
     );
     let (systems, null) = in_mounts(nest.namespace, || {
         let systems = table

@@ -116,8 +116,8 @@ impl<'a> Reader<'a> {
         plain.find_map(|(id, _, base)| Some((*id, Path::new("/").join(mount.top.strip_prefix(base).ok()?))))
     }
 
-    /// The mount that shows the same part of a volume on top of this one. Each change between the view and the plain directory
-    /// can add one, and only the last travels.
+    /// The mount that shows the same part of a volume on top of this one. A volume that has left was covered by
+    /// its view, and only that travels.
     fn successor(&self, mount: &MountInfo) -> Option<&'a MountInfo> {
         let part = |mount: &MountInfo| {
             let view = self.nest.volumes.iter().find(|it| it.1 == mount.device);

@@ -25,10 +25,12 @@ pub struct NestMounts<'a> {
     pub root: BorrowedFd<'a>,
     /// The files around the sandbox.
     pub outer: &'a NestFiles<'a>,
-    /// Its volumes.
+    /// The views of its volumes.
     pub volumes: Vec<VolumeTop<'a>>,
     /// Those that this node owns, each with the device of its own directory, and its path on that file system.
     pub plain: Vec<(VolumeId, u64, &'a Path)>,
+    /// The directories of those that a new sandbox gets without the view.
+    pub plain_tops: Vec<VolumeTop<'a>>,
 }
 
 /// The mounts of a namespace.
@@ -107,6 +109,12 @@ impl MountTable {
     /// The volumes that it shows.
     pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
         (0..self.systems.len()).filter_map(|system| self.volume(system))
+    }
+
+    /// The points of the mounts that show those.
+    pub fn volume_points(&self) -> impl Iterator<Item = &[u8]> {
+        let of_volumes = self.mounts.iter().filter(|mount| self.volume(mount.system).is_some());
+        of_volumes.map(|mount| mount.point.as_os_str().as_bytes())
     }
 
     /// The mount points that lie in volumes or in the file root, each with its path there.

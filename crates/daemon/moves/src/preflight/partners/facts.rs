@@ -23,7 +23,7 @@ pub(super) struct NodeFacts<'a> {
     pub(super) shared: Option<&'static str>,
     runs: OnceCell<BTreeMap<Member, Pid>>,
     ties: OnceCell<Ties>,
-    /// Pairs of runs of which one has called the other, or watches a volume of both.
+    /// Pairs of runs of which one has called the other.
     calls: OnceCell<BTreeSet<[Pid; 2]>>,
 }
 
@@ -139,7 +139,6 @@ impl<'a> NodeFacts<'a> {
                     .map_or(&[][..], Vec::as_slice);
                 pairs.extend(self.runs_of(servers).into_keys().map(|server| [caller, server]));
             }
-            pairs.extend(self.partners.volumes.watching_pairs(self.runs()));
             Ok(pairs)
         })?;
         let own = self.runs_of(members);
@@ -165,6 +164,20 @@ impl Facts for NodeFacts<'_> {
                 let found = hard::ties(self.partners, members);
                 self.shared = self.shared.or(found.values().next().copied());
                 found.into_keys().collect()
+            }
+            Tie::Volume => {
+                let (runs, mut users) = self.partners.volumes.tied_to(members);
+                if !runs.is_empty() {
+                    users.extend(
+                        self.runs()
+                            .iter()
+                            .filter(|(_, run)| runs.contains(run))
+                            .map(|(member, _)| *member),
+                    );
+                }
+                let has_other = users.iter().any(|user| !members.contains(user));
+                self.shared = self.shared.or(has_other.then_some("a volume"));
+                users
             }
             Tie::Daemon => self.daemons(members)?,
             Tie::Link => self.linked(members)?,

@@ -101,7 +101,10 @@ fn add(relays: &Relays, call: &Call, proxy: &Proxy, kind: &Inotify) -> io::Resul
     let (mask, rights) = (call.number(2) as u32, call.file_rights()?);
     let found = watched(call, &rights)?;
     let (device, file) = identify(proc_fd(&found)).ok_or(Errno::NOENT)?;
-    relays.roots.prepare_watch(device)?;
+    // Programs take that error for the limit of watches, and poll.
+    if relays.roots.is_view_of_volume(device) {
+        return Err(Errno::NOSPC.into());
+    }
     let mut known = lock(&kind.last_watch);
     let last = match *known {
         Some(last) => last,

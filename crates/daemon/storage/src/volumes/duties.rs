@@ -1,0 +1,159 @@
+//! Does what `dunlin_cluster::volumes` asks of this node: after a vote, and after a move whose outcome it has forgotten.
+
+use super::Volumes;
+use dunlin_cluster::register::Amendment;
+use dunlin_cluster::volumes::{Duty, Settlement, duty, settle};
+use dunlin_files::control::VolumeOrder;
+use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
+use dunlin_proto::ids::MoveId;
+use dunlin_proto::volumes::{CopyKind, Offer, Standing, VolumeId, VolumeRole};
+use dunlin_sys::mutex::lock;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+/// Asks the other node of a move for its standing in a volume. It has none for the caller while it takes part in the move.
+#[derive(Debug, Serialize, Deserialize)]
+struct GetStanding(VolumeId, MoveId);
+request!(GetStanding, "volume-standing", Option<Standing>);
+
+impl Volumes {
+    pub(super) fn serve_duties(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        handlers.add(self, |this, _, GetStanding(id, by)| {
+            let status = (!this.is_under_way(by)).then(|| this.status(id)).transpose();
+            Ok(status.map_err(super::failed)?.map(|status| status.standing))
+        });
+    }
+
+    /// From now on, `is_open` tells whether this node takes part in a move, or has a record of it.
+    pub fn follow_moves(&self, is_open: impl Fn(MoveId) -> bool + Send + Sync + 'static) {
+        self.moves.get_or_init(|| Box::new(is_open));
+    }
+
+    fn is_under_way(&self, by: MoveId) -> bool {
+        lock(&self.handovers).contains(&by) || self.moves.get().is_none_or(|is_open| is_open(by))
+    }
+
+    /// Returns whether nothing is left to do.
+    pub(super) fn follow_votes(&self) -> bool {
+        let mut undone = BTreeMap::new();
+        let mut is_done = true;
+        for (id, _) in self.roots.mounted_volumes() {
+            match self.do_duty(id) {
+                Ok(has_ended) => is_done &= has_ended,
+                Err(error) => drop(undone.insert(id, error.to_string())),
+            }
+        }
+        is_done &= undone.is_empty();
+        *lock(&self.undone) = undone;
+        is_done
+    }
+
+    /// Returns whether it needs no second look.
+    fn do_duty(&self, id: VolumeId) -> io::Result<bool> {
+        let table = self.tasks.peers.members.table();
+        let own = self.tasks.peers.own();
+        let Some((path, volume)) = table.register.volumes.iter().find(|(_, volume)| volume.id == id) else {
+            return Ok(true);
+        };
+        let order = |order| self.roots.tend(id, order).map(drop);
+        let standing = self.status(id)?.standing;
+        let owner = if standing.role == VolumeRole::Serving {
+            own
+        } else {
+            volume.owner
+        };
+        order(VolumeOrder::Follow {
+            owner,
+            is_dead: owner != own && !(table.is_living(owner) && table.is_living(own)),
+            whereabouts: format!("the volume {path} is on {}", self.tasks.peers.name(owner)),
+        })?;
+        // The last daemon may have died between the two steps.
+        if standing.role == VolumeRole::Serving && !self.is_plain(id) {
+            self.uncover_served(id)?;
+        }
+
+        match duty(own, volume, standing) {
+            Duty::Wait => {}
+            Duty::Vote(to) => {
+                let voted = self.tasks.consensus.amend(Amendment::PassVolume(id, volume.epoch, to));
+                voted.map_err(|why| io::Error::other(format!("its calls wait for a vote: {}", why.message)))?;
+            }
+            Duty::Serve => {
+                order(VolumeOrder::Serve(standing, volume.epoch))?;
+                self.uncover_served(id)?;
+                if standing.copy == CopyKind::Whole {
+                    self.note_arrival(id);
+                }
+            }
+            Duty::Cede => self.cede(id, standing, volume.epoch)?,
+            Duty::Ask(offer) => return self.settle_offer(id, offer).map(|()| false),
+            Duty::Fail => {
+                order(VolumeOrder::Fail)?;
+                return Err(io::Error::other(
+                    "the directory lacks its files; mount their disk, and reboot that node",
+                ));
+            }
+        }
+        Ok(true)
+    }
+
+    /// A move must not cover it in between.
+    pub(super) fn uncover_served(&self, id: VolumeId) -> io::Result<()> {
+        let Some(_starting) = self.starts.pass([id].into(), std::time::Duration::ZERO) else {
+            return Ok(());
+        };
+        let standing = self.status(id)?.standing;
+        if (standing.role, standing.offer) == (VolumeRole::Serving, None) && !self.is_plain(id) {
+            self.lift_barrier(id);
+            self.roots.uncover(id)?;
+        }
+        Ok(())
+    }
+
+    fn cede(&self, id: VolumeId, standing: Standing, epoch: u64) -> io::Result<()> {
+        if self.is_plain(id) {
+            self.roots.cover(id, &[])?;
+        }
+        self.roots.tend(id, VolumeOrder::Cede(standing, epoch))?;
+        self.lift_barrier(id);
+        Ok(())
+    }
+
+    fn settle_offer(&self, id: VolumeId, offer: Offer) -> io::Result<()> {
+        if self.is_under_way(offer.by) {
+            return Ok(());
+        }
+        // The move may have ended since the last look.
+        let standing = self.status(id)?.standing;
+        if standing.offer != Some(offer) || matches!(standing.role, VolumeRole::Given(_)) {
+            return Ok(());
+        }
+        let peers = &self.tasks.peers;
+        let other = if standing.copy == CopyKind::Live {
+            offer.to
+        } else {
+            offer.by.source
+        };
+        // The copy of a node that was removed is lost with it.
+        if standing.copy == CopyKind::Live && peers.members.table().all().all(|member| member.slot != other) {
+            self.withdraw(id, offer);
+            return Ok(());
+        }
+        let theirs = peers.ask_within(other, &GetStanding(id, offer.by), LOOK_WITHIN);
+        let silent = |_| {
+            io::Error::other(format!(
+                "it was moving, and only {} knows the outcome; start that node",
+                peers.name(other)
+            ))
+        };
+        match theirs.map_err(silent)?.map(|theirs| settle(offer, standing, theirs)) {
+            Some(Settlement::Give) => self.give(id, offer),
+            Some(Settlement::Withdraw) => self.withdraw(id, offer),
+            Some(Settlement::Cede) => self.cede(id, standing, standing.epoch)?,
+            Some(Settlement::Open) | None => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,156 @@
+//! Finds the processes of this node that use a volume, and so which volumes leave with a move.
+
+use super::Volumes;
+use crate::roots::{VolumeMount, Way};
+use dunlin_proto::ids::Pid;
+use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::holders;
+use dunlin_sys::procfs::{ProcDir, maps, mounts};
+use dunlin_sys::stall::unless_stalled;
+use dunlin_tasks::processes::census;
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// A PID in the nest, and on the machine.
+type Process = (Pid, i32);
+
+impl Volumes {
+    fn programs(&self) -> Vec<Process> {
+        let all = census::all(&self.tasks.nest).into_iter().map(|(host, pid)| (pid, host));
+        all.filter(|(pid, _)| pid.0 > 1 && self.tasks.hidden.kind(*pid).is_none())
+            .collect()
+    }
+
+    /// The volumes of the run whose first process this is.
+    pub fn following(&self, pid: Pid) -> BTreeSet<VolumeId> {
+        self.catalog.bound(pid).map(|row| row.volumes).unwrap_or_default()
+    }
+
+    /// Those of these processes whose plain directories are here.
+    fn plain_of(&self, members: &[Process]) -> BTreeSet<VolumeId> {
+        let all = members.iter().flat_map(|(pid, _)| self.following(*pid));
+        all.filter(|id| self.roots.volume(*id).is_ok_and(|volume| volume.is_plain()))
+            .collect()
+    }
+
+    /// The first processes of the runs here that have the plain directory of a volume.
+    pub(super) fn plain_runs(&self, id: VolumeId) -> Vec<Pid> {
+        let mut runs = self.catalog.users_of(id);
+        let host_of = |pid: Pid| self.tasks.nest.host_pid(pid).ok().flatten();
+        runs.retain(|pid| {
+            !self
+                .roots
+                .volume(id)
+                .ok()
+                .zip(host_of(*pid))
+                .is_some_and(|(volume, host)| has_view(&volume, host))
+        });
+        runs
+    }
+
+    /// The volumes that leave this node with these processes: those of their runs, unless another run has them too.
+    pub fn leaving_with(&self, members: &[Process]) -> Vec<VolumeId> {
+        let is_member = |run: &Pid| members.iter().any(|(pid, _)| pid == run);
+        let leaves = |id: &VolumeId| {
+            let runs = self.plain_runs(*id);
+            let is_on_view = |volume: &VolumeMount| members.iter().any(|(_, host)| has_view(volume, *host));
+            !runs.is_empty()
+                && runs.iter().all(is_member)
+                && self.roots.volume(*id).is_ok_and(|volume| !is_on_view(&volume))
+        };
+        self.plain_of(members).into_iter().filter(leaves).collect()
+    }
+
+    /// What must move with these processes for their volumes to leave: some runs, by their first processes, and some processes.
+    pub fn tied_to(&self, members: &[Process]) -> (BTreeSet<Pid>, BTreeSet<Process>) {
+        let volumes = self.plain_of(members);
+        let runs = volumes.iter().flat_map(|id| self.plain_runs(*id)).collect();
+        (
+            runs,
+            volumes.iter().flat_map(|id| self.plain_users(*id, members)).collect(),
+        )
+    }
+
+    /// The programs beside `members` that have a file of the plain directory.
+    pub(super) fn plain_users(&self, id: VolumeId, members: &[Process]) -> Vec<Process> {
+        let Some((volume, top)) = self.roots.volume(id).ok().zip(self.roots.directory_of(id).ok()) else {
+            return Vec::new();
+        };
+        let device = holders::identify(dunlin_process::files::proc_fd(&top)).map(|(device, _)| device);
+        let mut others = self.programs();
+        others.retain(|process| !members.contains(process) && has_plain(&volume, device, process.1));
+        others
+    }
+
+    /// A program outside the sandboxes that has a file of the view. It would find other files under the same paths if the volume
+    /// came here.
+    pub(super) fn view_user(&self, id: VolumeId) -> Option<Pid> {
+        let volume = self.roots.volume(id).ok()?;
+        let outer = self.roots.outer_namespaces().ok()?;
+        let names = Vec::from_iter(
+            outer
+                .iter()
+                .filter_map(|namespace| std::fs::read_link(dunlin_process::files::proc_fd(namespace)).ok()),
+        );
+        let is_outside = |host: i32| {
+            ProcDir::process(host)
+                .link("ns/mnt")
+                .is_ok_and(|name| names.contains(&name))
+        };
+        let found = self
+            .programs()
+            .into_iter()
+            .find(|(_, host)| is_outside(*host) && holds_view(&volume, *host));
+        found.map(|(pid, _)| pid)
+    }
+}
+
+/// The links in /proc to the files that a process has, without its mappings.
+fn links(host: i32) -> impl Iterator<Item = (PathBuf, u64)> {
+    let own = ["cwd", "root", "exe"]
+        .into_iter()
+        .map(move |name| ProcDir::process(host).path(name));
+    let own = own.filter_map(|link| holders::identify(&link).map(|(device, _)| (link, device)));
+    own.chain(holders::descriptors(host).map(|descriptor| (descriptor.link(), descriptor.file.0)))
+}
+
+fn mappings(host: i32) -> Vec<maps::Mapping> {
+    let read = move || maps::parse(&ProcDir::process(host).bytes("maps").ok()?).ok();
+    unless_stalled(host, read).flatten().unwrap_or_default()
+}
+
+fn holds_view(volume: &VolumeMount, host: i32) -> bool {
+    let view = volume.mounted.device;
+    let is_of_view = |mapping: &maps::Mapping| rustix::fs::makedev(mapping.device.0, mapping.device.1) == view;
+    links(host).any(|(_, device)| device == view) || mappings(host).iter().any(is_of_view)
+}
+
+/// Whether a process reaches a volume through its view. On the owner, that is a sandbox which was here before the volume.
+fn has_view(volume: &VolumeMount, host: i32) -> bool {
+    let all = Vec::from_iter(mounts::parse(
+        &ProcDir::process(host).bytes("mountinfo").unwrap_or_default(),
+    ));
+    let mut visible = all.iter().filter(|mount| {
+        !all.iter()
+            .any(|other| other.parent == mount.id && other.point == mount.point && other.id != mount.id)
+    });
+    visible.any(|mount| volume.way_of(mount) == Some(Way::View))
+        || links(host).any(|(_, device)| device == volume.mounted.device)
+}
+
+/// `device` is that of the plain directory's files.
+fn has_plain(volume: &VolumeMount, device: Option<u64>, host: i32) -> bool {
+    let listed = ProcDir::process(host).bytes("mountinfo").unwrap_or_default();
+    let plain = mounts::parse(&listed).filter(|mount| matches!(volume.way_of(mount), Some(Way::Plain { .. })));
+    let points = Vec::from_iter(plain.map(|mount| mount.point));
+    let is_within = |path: &Path| points.iter().any(|point| path.starts_with(point));
+    let is_plain =
+        |(link, of): (PathBuf, u64)| Some(of) == device && std::fs::read_link(link).is_ok_and(|path| is_within(&path));
+    let is_mapped = |mapping: &maps::Mapping| {
+        rustix::fs::makedev(mapping.device.0, mapping.device.1) == volume.below.0
+            && is_within(Path::new(OsStr::from_bytes(&mapping.name)))
+    };
+    !points.is_empty() && (links(host).any(is_plain) || mappings(host).iter().any(is_mapped))
+}

@@ -1,0 +1,167 @@
+//! The owner's part in a move: the copy, the offer, and what becomes of that.
+
+use super::lead::{End, Lead};
+use super::{NEWS_WITHIN, State, Stored, Volume, Work, sender};
+use crate::server::Passage;
+use dunlin_files::control::{CopyReport, CopyTask, Wish};
+use dunlin_proto::ids::Slot;
+use dunlin_proto::volumes::{Offer, VolumeRole};
+use dunlin_sys::mutex::{lock, lock_after};
+use dunlin_transport::Channel;
+use rustix::io::Errno;
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// How long the freeze waits for the calls of other nodes that are under way, such as a large fsync(2).
+const CALLS_END_WITHIN: Duration = Duration::from_millis(250);
+
+/// The daemon's end of a copy, which lasts as long as its connection.
+pub(crate) struct Leader {
+    volume: Arc<Volume>,
+    lead: Arc<Lead>,
+    /// The offer that it has made last.
+    offer: Option<Offer>,
+}
+
+impl State {
+    fn can_send(&self) -> bool {
+        self.role == VolumeRole::Serving && self.work.is_none() && self.stored.offer.is_none()
+    }
+}
+
+impl Volume {
+    /// Expects a connection to this node for a copy. That of the last move may be about to end.
+    pub fn lead(self: &Arc<Self>, to: Slot) -> io::Result<Leader> {
+        let is_busy = |state: &State| !state.can_send() || state.lead.strong_count() > 0;
+        let mut state = lock_after(&self.state, &self.changed, NEWS_WITHIN, is_busy);
+        if is_busy(&state) {
+            return Err(io::Error::other("it is just changing its node"));
+        }
+        let lead = Arc::new(Lead::new(to));
+        state.lead = Arc::downgrade(&lead);
+        Ok(Leader {
+            volume: self.clone(),
+            lead,
+            offer: None,
+        })
+    }
+
+    /// Begins that copy.
+    pub fn send(self: &Arc<Self>, to: Slot, channel: Channel) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        let server = state.server.clone().filter(|_| state.can_send()).ok_or(Errno::AGAIN)?;
+        let lead = state.lead.upgrade().filter(|lead| lead.to == to).ok_or(Errno::AGAIN)?;
+        let work = Work::Sending(lead.clone(), channel.socket().try_clone()?);
+        let epoch = state.stored.epoch;
+        let volume = self.clone();
+        dunlin_sys::threads::spawn("volume", move || {
+            if let Err(error) = sender::send(&volume, &server, &lead, epoch, channel) {
+                lead.fail(&error);
+            }
+            lock(&volume.state).work = None;
+            volume.changed.notify_all();
+            volume.daemon.wish(Wish::Volumes);
+        })?;
+        state.lead = Weak::new();
+        state.work = Some(work);
+        Ok(())
+    }
+
+    /// The volume stays. Programs may write to it when this returns.
+    pub fn withdraw(&self, offer: Offer) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        if state.stored.offer != Some(offer) || matches!(state.role, VolumeRole::Given(_)) {
+            return Ok(());
+        }
+        let kept = Stored {
+            offer: None,
+            ..state.stored
+        };
+        // An offer that comes back after a power cut does no harm, unless its copy is whole.
+        self.disk.write(kept, state.may_be_whole)?;
+        state.stored = kept;
+        state.may_be_whole = false;
+        state.server.iter().for_each(|server| server.set_passage(Passage::Open));
+        if let Some(Work::Sending(lead, _)) = &state.work {
+            lead.post(CopyTask::Resume);
+        }
+        self.changed.notify_all();
+        Ok(())
+    }
+
+    /// The copy of this offer is the volume now.
+    pub fn give(&self, offer: Offer) {
+        let mut state = lock(&self.state);
+        if state.stored.offer == Some(offer) {
+            state.role = VolumeRole::Given(offer.to);
+            if let Some(Work::Sending(lead, _)) = &state.work {
+                lead.end(End::Leave);
+            }
+        }
+    }
+}
+
+impl Leader {
+    /// Stores that another node may get the volume by this move. A reboot must not serve it without asking that node.
+    pub fn offer(&mut self, offer: Offer) -> io::Result<()> {
+        let mut state = lock(&self.volume.state);
+        if state.role != VolumeRole::Serving || state.stored.offer.is_some() || offer.to != self.lead.to {
+            return Err(io::Error::other("it is just changing its node"));
+        }
+        let offered = Stored {
+            offer: Some(offer),
+            ..state.stored
+        };
+        self.offer = Some(offer);
+        self.volume.store(&mut state, offered)
+    }
+
+    /// Gives the copy a task. Returns the obstacle if that cannot begin.
+    pub fn post(&self, task: CopyTask) -> io::Result<Option<String>> {
+        match &task {
+            CopyTask::Still => {
+                let server = self.volume.server(Duration::ZERO)?;
+                if !server.hold_calls(CALLS_END_WITHIN) {
+                    return Ok(Some("a call of another node on one of its files does not end".into()));
+                }
+            }
+            CopyTask::Seal { offer, .. } => {
+                let mut state = lock(&self.volume.state);
+                if state.stored.offer != Some(*offer) {
+                    return Err(Errno::INVAL.into());
+                }
+                state.may_be_whole = true;
+            }
+            _ => {}
+        }
+        self.lead.post(task);
+        Ok(None)
+    }
+
+    pub fn report(&self, within: Duration) -> CopyReport {
+        self.lead.report(within)
+    }
+
+    /// The move is given up. A copy that may be whole stays, because the move may still be committed.
+    pub fn discard(self) {
+        if !lock(&self.volume.state).may_be_whole {
+            self.lead.end(End::Discard);
+        }
+    }
+}
+
+impl Drop for Leader {
+    /// Stopped programs go on by themselves if their daemon dies before it has parked them. Only then is the copy sealed.
+    fn drop(&mut self) {
+        self.lead.end(End::Leave);
+        let may_be_whole = lock(&self.volume.state).may_be_whole;
+        if let Some(Err(error)) = self
+            .offer
+            .filter(|_| !may_be_whole)
+            .map(|offer| self.volume.withdraw(offer))
+        {
+            tracing::warn!(%error, "the offer of a volume stands");
+        }
+    }
+}
