@@ -191,6 +191,21 @@ mod tests {
     }
 
     #[test]
+    fn the_users_of_a_volume_move_together_as_whole_trees() {
+        let ties = [(3, 21, Tie::Volume)];
+        for reach in [Reach::Process, Reach::Tree, Reach::Program, Reach::Application] {
+            assert_eq!(of(3, reach, &ties), [3, 2, 21], "{reach:?}");
+        }
+    }
+
+    /// The move is refused later, with the name of the user that stays.
+    #[test]
+    fn a_volume_takes_neither_an_ancestor_nor_other_mounts_along() {
+        assert_eq!(of(12, Reach::Tree, &[(12, 11, Tie::Volume)]), [12, 121]);
+        assert_eq!(of(3, Reach::Tree, &[(3, 9, Tie::Volume)]), [3]);
+    }
+
+    #[test]
     fn a_part_of_a_tree_takes_neither_the_whole_nor_its_run() {
         assert_eq!(
             of(12, Reach::Application, &[(12, 11, Tie::Link), (12, 3, Tie::Loose)]),

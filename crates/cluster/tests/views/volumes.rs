@@ -1,61 +1,84 @@
-//! A volume on the nodes of the simulation. It is written, and copied to other nodes at random.
+//! A volume on the nodes of the simulation. It is written, and moves at random, with its programs or without. Each step of a
+//! move may meet an abort, a killed daemon, a killed file service or a power cut. The model has the steps of the daemon and of the
+//! file service. The decisions and the votes are the real ones.
 //!
 //! The promises:
-//! - No two nodes answer its calls at once.
-//! - The node that answers has each write that was confirmed. So has the disk of the owner in the last view.
-//! - When the faults end, a node answers.
+//! - No two nodes let anybody write at once.
+//! - A node that lets anybody write has each write that was confirmed.
+//! - Programs run only where the plain directory is the volume.
+//! - When the faults end, the owner in the register serves the volume, and no other node has a claim to it.
+
+mod duties;
+mod host;
+mod moves;
 
 use crate::{CALM_STEPS, FAULTY_STEPS, World};
 use dunlin_cluster::register::Amendment;
-use dunlin_cluster::volumes::{Duty, duty};
 use dunlin_proto::ids::Slot;
-use dunlin_proto::volumes::{CopyKind, Standing, Volume, VolumeId, VolumeRole};
-use std::collections::BTreeMap;
+use dunlin_proto::volumes::{CopyKind, Offer, VolumeId};
+use duties::Answer;
+use host::{Host, Step};
+use moves::{DestinationStage, Move, SourceStage};
+use std::collections::{BTreeMap, BTreeSet};
 
 const PATH: &str = "/srv/data";
 const ID: VolumeId = VolumeId(7);
 /// The node whose directory becomes the volume.
 const FIRST: Slot = Slot(1);
+const SEEDS: u64 = 150;
 
-/// The disk and the file service of a node. Both outlive its daemon.
-struct Host {
-    standing: Standing,
-    /// How many writes its copy has. `None` while that is incomplete.
-    writes: Option<u64>,
+/// A rule of the protocol that the nodes break, to show that the simulation would notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Flaw {
+    OfferIsNotSynced,
+    WithdrawalIsNotSynced,
+    WithdrawsWithoutAsking,
+    AnswersDuringTheMove,
+    GivesToALostDestination,
 }
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    KilledDaemon,
+    KilledService,
+    PowerCut,
+}
+
+const FAULTS: [Fault; 3] = [Fault::KilledDaemon, Fault::KilledService, Fault::PowerCut];
 
 struct Volumes {
     world: World,
+    flaw: Option<Flaw>,
     hosts: BTreeMap<Slot, Host>,
+    moves: Vec<Move>,
     /// The requests that are on their way to a voter, and who has asked.
     asked: Vec<(Slot, Amendment)>,
-    /// The sender and the receiver of the copy that is under way.
-    copy: Option<(Slot, Slot)>,
+    answers: BTreeMap<Slot, Answer>,
+    /// The node on which the programs run. `None` while they are stopped, or dead.
+    programs: Option<Slot>,
     confirmed: u64,
+    last_writer: Slot,
     arrivals: u64,
-    /// Whether an owner answers calls after a power cut without a vote.
-    is_hasty: bool,
+    /// The settlements that have occurred, and the faults with their stages.
+    seen: BTreeSet<String>,
 }
 
 impl Volumes {
-    fn new(seed: u64, is_hasty: bool) -> Volumes {
+    fn new(seed: u64, flaw: Option<Flaw>) -> Volumes {
         let world = World::new(seed);
-        let host = |slot| Host {
-            standing: Standing {
-                copy: if slot == FIRST { CopyKind::Live } else { CopyKind::Old },
-                epoch: 0,
-                role: VolumeRole::Idle,
-            },
-            writes: (slot == FIRST).then_some(0),
-        };
+        let host = |slot| Host::new(if slot == FIRST { CopyKind::Live } else { CopyKind::Old });
         Volumes {
             hosts: world.nodes.keys().map(|slot| (*slot, host(*slot))).collect(),
             world,
+            flaw,
+            moves: Vec::new(),
             asked: Vec::new(),
-            copy: None,
+            answers: BTreeMap::new(),
+            programs: None,
             confirmed: 0,
+            last_writer: FIRST,
             arrivals: 0,
-            is_hasty,
+            seen: BTreeSet::new(),
         }
     }
 
@@ -63,142 +86,262 @@ impl Volumes {
         self.hosts.get_mut(&slot).unwrap()
     }
 
-    /// What the daemon of a node does.
-    fn look(&mut self, own: Slot) {
-        let node = &self.world.nodes[&own];
-        if node.machine.is_none() || self.copy.is_some_and(|(from, to)| own == from || own == to) {
-            return;
-        }
-        let Some(volume) = node.view.register.volumes.get(PATH).cloned() else {
-            let volume = Volume {
-                id: ID,
-                uid: 0,
-                groups: Vec::new(),
-                owner: own,
-                epoch: 0,
-            };
-            let add = (own, Amendment::AddVolume(PATH.into(), volume));
-            return self.asked.extend((own == FIRST).then_some(add));
-        };
-        let standing = self.hosts[&own].standing;
-        let (copy, role) = match duty(own, &volume, standing) {
-            Duty::Wait => return,
-            Duty::Vote(to) if to == own && self.is_hasty => (CopyKind::Live, VolumeRole::Serving),
-            Duty::Vote(to) => return self.asked.push((own, Amendment::PassVolume(ID, volume.epoch, to))),
-            Duty::Serve => (CopyKind::Live, VolumeRole::Serving),
-            Duty::Cede => (CopyKind::Old, VolumeRole::Idle),
-            Duty::Fail => panic!("{own} is the owner, and has {standing:?}"),
-        };
-        self.arrivals += u64::from((standing.copy, copy) == (CopyKind::Whole, CopyKind::Live));
-        let epoch = volume.epoch;
-        self.host(own).standing = Standing { copy, epoch, role };
+    fn any_node(&mut self) -> Slot {
+        Slot(1 + self.world.network.rng.below(self.hosts.len() as u64) as u16)
     }
 
-    /// What the file services do: they begin a copy to this node, or end the one that is under way.
-    fn copy_to(&mut self, owner: Slot, other: Slot) {
-        let (epoch, writes) = (self.hosts[&owner].standing.epoch, self.hosts[&owner].writes);
-        let Some((_, to)) = self.copy.take() else {
-            let host = self.host(other);
-            if host.standing.copy != CopyKind::Live && host.standing.epoch <= epoch {
-                (host.standing.copy, host.standing.epoch, host.writes) = (CopyKind::Old, epoch, None);
-                self.copy = Some((owner, other));
-            }
-            return;
+    fn has_daemon(&self, slot: Slot) -> bool {
+        self.world.nodes[&slot].machine.is_some()
+    }
+
+    fn chance(&mut self, permille: u64) -> bool {
+        self.world.network.rng.chance(permille)
+    }
+
+    fn is_faulty(&mut self, permille: u64) -> bool {
+        !self.world.network.is_calm && self.chance(permille)
+    }
+
+    /// The node to which this one is sending a copy.
+    fn receiver_of(&self, sender: Slot) -> Option<Slot> {
+        let receives = |host: &Host| {
+            host.incoming
+                .as_ref()
+                .is_some_and(|stream| stream.from == sender && stream.is_open)
         };
-        if self.world.network.is_cut(owner, to) {
-            return;
-        }
-        (self.host(to).standing.copy, self.host(to).writes) = (CopyKind::Whole, writes);
-        // The last receipt may be lost.
-        if self.world.network.rng.chance(800) {
-            self.host(owner).standing.role = VolumeRole::Offered(to);
+        self.hosts.iter().find(|(_, host)| receives(host)).map(|(to, _)| *to)
+    }
+
+    fn is_copying(&self, slot: Slot) -> bool {
+        self.hosts[&slot].incoming.is_some() || self.receiver_of(slot).is_some()
+    }
+
+    fn send(&mut self, offer: Offer, step: Step) {
+        if self.receiver_of(offer.by.source) == Some(offer.to) {
+            self.host(offer.to).incoming.as_mut().unwrap().flying.push_back(step);
         }
     }
 
-    /// Returns whether a node answers calls.
-    fn step(&mut self) -> bool {
-        let slots = Vec::from_iter(self.hosts.keys().copied());
-        let [slot, other] = [(); 2].map(|()| self.world.network.rng.pick(&slots).unwrap());
-        let is_calm = self.world.network.is_calm;
-        if !is_calm {
-            self.world.disturb();
-            if self.world.network.rng.chance(3) {
-                let is_drained = self.world.network.rng.chance(300);
-                self.asked.push((slot, Amendment::Drained(is_drained)));
+    fn end_copy(&mut self, sender: Slot) {
+        if let Some(to) = self.receiver_of(sender) {
+            self.host(to).incoming.as_mut().unwrap().is_open = false;
+        }
+    }
+
+    fn run_programs(&mut self, node: Slot) {
+        let other = self.programs.replace(node).filter(|other| *other != node);
+        assert_eq!(other, None, "the programs run on {node} too");
+    }
+
+    fn strike(&mut self, node: Slot, fault: Fault) {
+        let nest = self.world.network.rng.next();
+        let voter = self.world.nodes.get_mut(&node).unwrap();
+        match fault {
+            Fault::KilledDaemon => voter.machine = None,
+            Fault::KilledService => {
+                self.end_copy(node);
+                self.host(node).restart_service();
+            }
+            Fault::PowerCut => {
+                voter.reboot(nest, self.world.network.now);
+                self.world.rebooted.push(node);
             }
         }
-        for slot in std::mem::take(&mut self.world.rebooted) {
-            self.host(slot).standing.role = VolumeRole::Idle;
-            self.copy.take_if(|(from, to)| slot == *from || slot == *to);
+    }
+
+    /// Most faults of the cluster miss the few steps of a move, so some are aimed at those.
+    fn strike_move(&mut self, at: usize) {
+        let fault = self.world.network.rng.pick(&FAULTS).unwrap();
+        let hits_source = self.chance(500);
+        let found = &self.moves[at];
+        let (node, stage) = match hits_source {
+            true => (found.offer.by.source, format!("source {:?}", found.source)),
+            false => (found.offer.to, format!("destination {:?}", found.destination)),
+        };
+        self.seen.insert(format!("{fault:?} of {stage}"));
+        self.strike(node, fault);
+    }
+
+    /// Carries out what the faults mean for the volume. It must come before a daemon restarts.
+    fn suffer(&mut self) {
+        for node in std::mem::take(&mut self.world.rebooted) {
+            self.programs.take_if(|running| *running == node);
+            self.host(node).lose_power();
+            self.lose_records(node);
+        }
+        for node in Vec::from_iter(self.hosts.keys().copied()) {
+            if !self.has_daemon(node) {
+                self.lose_daemon(node);
+            }
+        }
+    }
+
+    fn disturb(&mut self) {
+        self.world.disturb();
+        self.suffer();
+        let node = self.any_node();
+        match self.world.network.rng.below(1000) {
+            0..2 => self.strike(node, Fault::KilledService),
+            2..6 => self.host(node).incoming = None,
+            6..26 => {
+                self.programs = self
+                    .programs
+                    .filter(|_| self.moves.iter().any(|found| found.has_programs))
+            }
+            26..126 => self.world.restart(node),
+            126..226 => self.begin_move(self.last_writer, node),
+            _ => {}
+        }
+        self.suffer();
+    }
+
+    fn step(&mut self) {
+        if !self.world.network.is_calm {
+            self.disturb();
         }
         self.world.step();
-        if self.world.network.rng.chance(300) {
-            self.look(slot);
-        }
-        if self.world.network.rng.chance(200) {
+        if self.chance(300) {
             self.world.deliver(&mut self.asked);
         }
-        if let Some(volume) = self.world.history.0[&self.world.last_view()].register.volumes.get(PATH) {
-            let writes = self.hosts[&volume.owner].writes;
-            assert_eq!(writes, Some(self.confirmed), "{volume:?} lacks writes");
+        self.suffer();
+
+        let node = self.any_node();
+        if self.chance(400) {
+            self.look(node);
         }
-        let serving = Vec::from_iter(
-            slots
-                .iter()
-                .filter(|it| self.hosts[it].standing.role == VolumeRole::Serving),
-        );
-        assert!(serving.len() <= 1, "two nodes answer calls: {serving:?}");
-        let Some(&&owner) = serving.first() else { return false };
-        assert_eq!(self.hosts[&owner].writes, Some(self.confirmed), "{owner} lacks writes");
-        self.confirmed += 1;
-        self.host(owner).writes = Some(self.confirmed);
-        if !is_calm && self.world.network.rng.chance(100) {
-            self.copy_to(owner, other);
+        if self.chance(30) {
+            self.host(node).flush();
         }
-        true
+        for node in Vec::from_iter(self.hosts.keys().copied()) {
+            if self.chance(400) {
+                self.host(node).receive();
+            }
+        }
+        for at in 0..self.moves.len() {
+            match self.world.network.rng.below(4) {
+                0 => self.step_source(at),
+                1 => self.step_destination(at),
+                _ => continue,
+            }
+            if self.is_faulty(40) {
+                self.strike_move(at);
+                self.suffer();
+            }
+        }
+        self.moves.retain(|found| !found.is_over());
+        self.write();
     }
 
-    /// Returns how often the volume has changed its node.
-    fn run(mut self) -> u64 {
-        (0..FAULTY_STEPS).for_each(|_| _ = self.step());
+    /// Checks the promises. Whoever can write does so, and syncs the write.
+    fn write(&mut self) {
+        let is_writable = |host: &Host| host.is_plain || host.answers_calls();
+        let writable = Vec::from_iter(self.hosts.keys().copied().filter(|node| is_writable(&self.hosts[node])));
+        assert!(writable.len() <= 1, "two nodes are writable: {:#?}", self.hosts);
+        if let Some(node) = self.programs {
+            assert!(self.hosts[&node].is_plain, "the programs on {node} have no volume");
+        }
+        let Some(&node) = writable.first() else { return };
+        assert_eq!(self.hosts[&node].writes, Some(self.confirmed), "{node} lacks writes");
+        self.arrivals += u64::from(std::mem::replace(&mut self.last_writer, node) != node);
+
+        let may_start = self.moves.is_empty() && self.hosts[&node].is_plain && self.hosts[&node].can_send();
+        if may_start && self.chance(30) {
+            self.run_programs(node);
+        }
+        if self.programs.is_some() || self.hosts[&node].answers_calls() {
+            self.confirmed += 1;
+            self.host(node).writes = Some(self.confirmed);
+        }
+    }
+
+    fn is_settled(&self) -> bool {
+        let register = &self.world.history.0[&self.world.last_view()].register;
+        let Some(volume) = register.volumes.get(PATH) else {
+            return false;
+        };
+        let is_settled = |(node, host): (&Slot, &Host)| match *node == volume.owner {
+            true => host.is_plain && host.answers_calls() && host.can_send() && host.stored.epoch == volume.epoch,
+            false => host.stored.copy == CopyKind::Old,
+        };
+        self.moves.is_empty() && self.asked.is_empty() && self.hosts.iter().all(is_settled)
+    }
+
+    fn run(mut self) -> Volumes {
+        (0..FAULTY_STEPS).for_each(|_| self.step());
         self.world.network.is_calm = true;
         self.world.network.cut.clear();
-        self.copy = None;
-        let slots = Vec::from_iter(self.hosts.keys().copied());
+        let nodes = Vec::from_iter(self.hosts.keys().copied());
+        nodes.iter().for_each(|node| self.end_copy(*node));
         for at in 0..CALM_STEPS {
-            for slot in slots.iter().filter(|_| at % 50 == 0) {
-                self.world.restart(*slot);
-                self.world.ask_around(*slot);
-                self.world.return_to(*slot);
+            for node in nodes.iter().filter(|_| at % 50 == 0) {
+                self.world.restart(*node);
+                self.world.ask_around(*node);
+                self.world.return_to(*node);
             }
-            if self.step() && self.asked.is_empty() {
-                return self.arrivals;
+            self.step();
+            if self.is_settled() {
+                return self;
             }
         }
-        let standings = Vec::from_iter(self.hosts.values().map(|it| it.standing));
         panic!(
-            "no node answers: {standings:?}\n{:?}",
+            "the volume does not settle: {:#?}\n{:?}\n{:?}",
+            self.hosts,
+            self.moves,
             self.world.history.0.last_key_value()
         );
     }
 }
 
-#[test]
-fn a_volume_has_one_owner_with_all_that_was_confirmed() {
-    let seeds = crate::seeds(300);
-    let count = seeds.end - seeds.start;
-    let arrivals = seeds.map(|seed| {
-        println!("DUNLIN_SEED={seed}");
-        Volumes::new(seed, false).run()
-    });
-    let arrivals: u64 = arrivals.sum();
-    println!("{count} clusters: {arrivals} changes of the owner");
-    assert!(arrivals > 2 * count, "{arrivals} changes of the owner");
+/// A simulation in which these do not occur proves nothing.
+fn cases() -> Vec<String> {
+    use {DestinationStage as To, SourceStage as From};
+    let of_source = [
+        From::Offered,
+        From::Frozen,
+        From::Parked,
+        From::Waiting,
+        From::Withdrawn,
+    ];
+    let of_destination = [To::Prepared, To::Asking, To::Taken];
+    let mut cases = Vec::from(["Give", "Withdraw", "Cede"].map(String::from));
+    for fault in FAULTS {
+        cases.extend(of_source.map(|stage| format!("{fault:?} of source {stage:?}")));
+        cases.extend(of_destination.map(|stage| format!("{fault:?} of destination {stage:?}")));
+    }
+    cases
 }
 
-/// Shows that the simulation would notice an owner that forgets its offer in a power cut, and goes on.
 #[test]
-fn a_hasty_owner_is_caught() {
-    let is_caught = |seed| std::panic::catch_unwind(|| Volumes::new(seed, true).run()).is_err();
-    assert!((0..300).any(is_caught), "no seed shows it");
+fn a_volume_has_one_owner_with_all_that_was_confirmed() {
+    let seeds = crate::seeds(SEEDS);
+    let count = seeds.end - seeds.start;
+    let mut arrivals = 0;
+    let mut unseen = cases();
+    for seed in seeds {
+        println!("DUNLIN_SEED={seed}");
+        let ended = Volumes::new(seed, None).run();
+        arrivals += ended.arrivals;
+        unseen.retain(|case| !ended.seen.contains(case));
+    }
+    println!("{count} clusters: {arrivals} changes of the owner");
+    if count >= SEEDS {
+        assert!(arrivals > 2 * count, "{arrivals} changes of the owner");
+        assert!(unseen.is_empty(), "no seed has {unseen:?}");
+    }
+}
+
+#[test]
+fn each_broken_rule_is_caught() {
+    for flaw in [
+        Flaw::OfferIsNotSynced,
+        Flaw::WithdrawalIsNotSynced,
+        Flaw::WithdrawsWithoutAsking,
+        Flaw::AnswersDuringTheMove,
+        Flaw::GivesToALostDestination,
+    ] {
+        let is_caught = |seed: &u64| std::panic::catch_unwind(|| Volumes::new(*seed, Some(flaw)).run()).is_err();
+        let seed = (0..2000).find(is_caught);
+        println!("{flaw:?} is caught by seed {seed:?}");
+        assert!(seed.is_some(), "no seed shows {flaw:?}");
+    }
 }

@@ -246,7 +246,7 @@ mod tests {
             file(31, 21, (300, 250)),
             file(32, 10, (300, 260)),
         ];
-        let both = Renumbering::new(copies, 2000).before(|it| it, &first);
+        let both = Renumbering::new(copies, 2000).then(&first);
         let expected = [
             file(30, 10, (300, 100)),
             file(31, 11, (300, 250)),
@@ -254,7 +254,7 @@ mod tests {
         ];
         assert_eq!([30, 31, 32].map(|it| both.of(it)), expected);
         assert_eq!(both.of(10).shown, 3010);
-        assert_eq!(Renumbering::default().before(|it| it, &both), both);
+        assert_eq!(Renumbering::default().then(&both), both);
         let read = Renumbering::read(|length| Some(both.bytes()[..length].into()));
         assert_eq!(read, Some(both));
     }
@@ -263,7 +263,7 @@ mod tests {
     fn rows_are_replaced_or_added_in_order() {
         let [one, two, three, other] = [(1, 5), (2, 6), (3, 7), (3, 8)].map(|it| file(it.0, it.1, (200, 100)));
         let all = |files: &[Renumbered]| Renumbering::new(files.into(), 1000);
-        assert_eq!(all(&[one, three]).with(vec![other]), all(&[one, other]));
-        assert_eq!(all(&[one, three]).with(vec![other, two]), all(&[one, two, other]));
+        assert_eq!(all(&[other]).over(&all(&[one, three])), all(&[one, other]));
+        assert_eq!(all(&[other, two]).over(&all(&[one, three])), all(&[one, two, other]));
     }
 }
