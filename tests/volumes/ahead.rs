@@ -1,8 +1,9 @@
-//! A volume is copied before its program moves, and its last round needs no listing.
+//! A volume is copied before its program moves.
 
 use super::content::on_disk;
-use super::{DATA, listed, move_with_volume, shell, sleeper, until_on};
-use crate::support::commands::{events, must, rows, start};
+use super::refusals::is_refused;
+use super::{DATA, listed, shell, sleeper, until_on};
+use crate::support::commands::{events, must, start};
 use crate::support::disks::Disks;
 use crate::support::outside::{Outside, PYTHON};
 use crate::support::until;
@@ -30,7 +31,7 @@ fn a_copy_goes_ahead_follows_all_changes_and_is_discarded_with_its_move() {
     let pid = sleeper(&lab, "n1").to_string();
     let fills = format!("cd {DATA}; mkdir -p a/b c; echo 1 >a/b/f; echo 2 >c/g; head -c {BALLAST} /dev/urandom >z");
     shell(&lab, "n1", &fills);
-    let copy = |node, name| disks.path(node, DATA).join(".dunlin-volume/copy").join(name);
+    let copy = |node, name| disks.path(node, DATA).join(name);
 
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| must(&lab, &["move", &pid, "n2"]));
@@ -59,7 +60,7 @@ fn a_copy_goes_ahead_follows_all_changes_and_is_discarded_with_its_move() {
         shell(&lab, "n2", &format!("kill -9 {pid}"));
         assert!(!moving.join().unwrap().status.success());
     });
-    until("the copy is gone", || !copy("n3", "").exists());
+    until("the copy is gone", || !copy("n3", "z").exists());
     until_on(&lab, "n2");
 }
 
@@ -90,17 +91,13 @@ input()";
     mapper.line();
     let pid = start(&lab, "n1", &["--volume", path, "--cwd", "/"], "exec sleep 1000").to_string();
     std::thread::scope(|scope| {
-        scope.spawn(|| must(&lab, &["move", &pid, "n2"]));
+        let moving = scope.spawn(|| lab.dunlin(&["move", &pid, "n2"]));
         lab.until_received("n2", BALLAST / 8);
         lab.signal_daemon("n1", SIGSTOP);
         mapper.say("");
         mapper.line();
         lab.signal_daemon("n1", SIGCONT);
-    });
-    until("the mapper is named", || {
-        rows(&lab, &["volumes"])[0]["faults"]
-            .to_string()
-            .contains("/z directly")
+        is_refused(&moving.join().unwrap(), "/z, and does not move along");
     });
 }
 
@@ -119,34 +116,4 @@ fn a_drain_takes_a_tree_at_once_and_compresses_its_volume() {
     assert_eq!(events(&lab, "moved").len(), 1);
     assert_eq!(on_disk(&disks, owner), original);
     assert!(lab.received_bytes(owner) < 20 << 20, "{}", lab.received_bytes(owner));
-}
-
-#[test]
-fn many_entries_are_in_place_before_the_vote_and_go_back_without_one() {
-    let lab = Lab::up("volume-wide", &Options::default());
-    let mut disks = Disks::new(&lab, [32; 3]);
-    let pid = sleeper(&lab, "n1");
-    shell(&lab, "n1", &format!("cd {DATA}; seq 300 | split -l 1; chmod 751 ."));
-    let original = on_disk(&disks, "n1");
-
-    // A writer that /proc does not show fails each copy just before its last round.
-    let writer = super::outsiders::hidden_writer(&lab, &disks.path("n1", DATA).join("xaa"));
-    must(&lab, &["move", &pid.to_string(), "n2"]);
-    until("the writer is named", || {
-        listed(&lab)["faults"].to_string().contains("has a writer")
-    });
-    disks.cut_power("n2");
-    disks.restore_power("n2");
-    until("the entries are set aside", || {
-        std::fs::read_dir(disks.path("n2", DATA)).unwrap().count() == 1
-    });
-    // The volume would follow the lost program otherwise.
-    until("no program has it", || {
-        listed(&lab)["programs"] == serde_json::json!([])
-    });
-    drop(writer);
-
-    let pid = sleeper(&lab, "n1");
-    move_with_volume(&lab, pid, "n2");
-    assert_eq!(on_disk(&disks, "n2"), original);
 }

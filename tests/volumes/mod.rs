@@ -1,16 +1,18 @@
 //! A volume moves with its program, between nodes that share no disk.
 
+mod afar;
 mod ahead;
 mod content;
 mod descriptors;
 mod durability;
+mod endpoints;
 mod faults;
 mod following;
+mod kills;
 mod outsiders;
 mod plain;
 mod protections;
 mod refusals;
-mod renewals;
 mod service;
 mod watches;
 
@@ -51,10 +53,10 @@ fn sleeper(lab: &Lab, node: &str) -> Pid {
     start(lab, node, &["--volume", DATA, "--cwd", "/"], "exec sleep 1000")
 }
 
-/// Moves a program, and waits for its volume.
+/// Moves a program with its volume, compares both copies, and waits for the vote.
 #[track_caller]
 fn move_with_volume(lab: &Lab, pid: Pid, node: &str) {
-    must(lab, &["move", &pid.to_string(), node]);
+    must(lab, &["move", "--verify", &pid.to_string(), node]);
     until_on(lab, node);
 }
 

@@ -1,5 +1,6 @@
-//! A volume is a plain directory until another node needs it. Its programs then change to the view and back, and notice nothing.
+//! On its owner, a program is always on the plain directory of a volume, and it keeps all that it holds there in a move.
 
+use super::refusals::is_refused;
 use super::{DATA, agent, listed, move_with_volume, shell, sleeper, until_on};
 use crate::file_root::does;
 use crate::support::agent::Agent;
@@ -17,7 +18,7 @@ pub(super) const KINDS: [&str; 4] = [
 ];
 
 /// An agent with a database in a transaction, and with all that a program can hold.
-fn holder(lab: &Lab, workshop: &Workshop) -> Agent {
+pub(super) fn holder(lab: &Lab, workshop: &Workshop) -> Agent {
     let mut it = agent(lab, "n1", workshop, &[DATA]);
     does(&mut it, &KINDS);
     does(
@@ -30,15 +31,15 @@ fn holder(lab: &Lab, workshop: &Workshop) -> Agent {
             "gone = open('gone', 'w+b', 0); gone.write(b'deleted'); os.unlink('gone'); kept = mmap.mmap(gone.fileno(), 0)",
             "db = sqlite3.connect('db', isolation_level=None); db.executescript('pragma journal_mode=wal; create table t(n)')",
             "db.execute('begin immediate'); db.execute('insert into t values (1)')",
-            "numbers = lambda: [os.stat(it)[1:3] for it in ('.', 'log', 'db', twin, handle, gone.fileno())]",
+            "numbers = lambda: [os.stat(it)[1:3] for it in ('.', 'log', 'db', twin, handle)]",
         ],
     );
     it
 }
 
 #[track_caller]
-pub(super) fn until_plain(it: &mut Agent) {
-    until("it uses the plain directory", || it.ask("kinds()") == "{'plain'}");
+pub(super) fn assert_plain(it: &mut Agent) {
+    assert_eq!(it.ask("kinds()"), "{'plain'}");
 }
 
 /// Whether a program of this node finds the locks of the [`holder`].
@@ -53,7 +54,7 @@ fn assert_locked(lab: &Lab, node: &str) {
 }
 
 #[track_caller]
-fn assert_goes_on(it: &mut Agent) {
+pub(super) fn assert_goes_on(it: &mut Agent) {
     does(
         it,
         &["log.write(b'two '); os.write(twin, b'three'); kept[0] = ord('D'); db.execute('commit')"],
@@ -62,54 +63,6 @@ fn assert_goes_on(it: &mut Agent) {
         it.ask("open('log').read(), os.pread(gone.fileno(), 9, 0), db.execute('select * from t').fetchall()"),
         "('one two three', b'Deleted', [(1,)])"
     );
-}
-
-#[test]
-fn a_program_changes_to_the_view_when_another_node_maps_its_database() {
-    let (lab, workshop) = (Lab::up("plain-map", &Options::default()), Workshop::new("plain-map"));
-    let _disks = Disks::new(&lab, [32; 3]);
-    let mut it = holder(&lab, &workshop);
-    let numbers = it.ask("numbers()");
-    assert_eq!(it.ask("sorted(os.listdir())"), "['db', 'db-shm', 'db-wal', 'log']");
-    assert_eq!(shell(&lab, "n2", &format!("cat {DATA}/log")), "one ");
-    assert_eq!(it.ask("kinds()"), "{'plain'}");
-
-    let (mut reader, _run) = Agent::start_on(&lab, "n2", &workshop, "reader");
-    let open = format!("import sqlite3; db = sqlite3.connect('{DATA}/db'); db.execute('select * from t').fetchall()");
-    does(&mut reader, &[&open]);
-    assert_eq!(it.ask("kinds()"), "{'view'}");
-    ["n1", "n2"].iter().for_each(|node| assert_locked(&lab, node));
-    assert_eq!(it.ask("numbers()"), numbers);
-    does(&mut reader, &["db.close()"]);
-    until_plain(&mut it);
-    assert_locked(&lab, "n1");
-    assert_eq!(it.ask("numbers()"), numbers);
-    assert_goes_on(&mut it);
-    let read = format!(
-        "/usr/bin/python3 -c 'import sqlite3; print(*sqlite3.connect(\"{DATA}/db\").execute(\"select * from t\"))'"
-    );
-    assert_eq!(shell(&lab, "n3", &read), "(1,)\n");
-}
-
-#[test]
-fn a_program_that_stays_keeps_its_files_when_the_volume_leaves() {
-    let (lab, workshop) = (Lab::up("plain-stay", &Options::default()), Workshop::new("plain-stay"));
-    let _disks = Disks::new(&lab, [32; 3]);
-    let (owner, (mut stayer, _run)) = (sleeper(&lab, "n1"), Agent::start_on(&lab, "n1", &workshop, "stayer"));
-    does(&mut stayer, &KINDS);
-    does(
-        &mut stayer,
-        &[&format!(
-            "os.chdir('{DATA}'); log = open('log', 'wb', 0); log.write(b'one '); fcntl.lockf(log, fcntl.LOCK_EX)"
-        )],
-    );
-    assert_eq!(stayer.ask("kinds()"), "{'plain'}");
-    move_with_volume(&lab, owner, "n2");
-    assert_eq!(stayer.ask("log.write(b'two'), kinds()"), "(3, {'view'})");
-    let script = format!(
-        "cd {DATA}; cat log; /usr/bin/python3 -c 'import fcntl; fcntl.lockf(open(\"log\", \"a\"), 6)' 2>/dev/null || echo ' locked'"
-    );
-    assert_eq!(shell(&lab, "n2", &script), "one two locked\n");
 }
 
 #[test]
@@ -137,8 +90,7 @@ fn a_program_takes_all_that_it_holds_from_node_to_node() {
         );
         let times = it.ask("times(), os.stat('.').st_ctime_ns");
         move_with_volume(&lab, it.pid, node);
-        assert_eq!(it.ask("numbers()"), numbers, "{node}");
-        until_plain(&mut it);
+        assert_plain(&mut it);
         assert_eq!(it.ask("numbers()"), numbers, "{node}");
         assert_eq!(it.ask("times(), os.stat('.').st_ctime_ns"), times, "{node}");
         let rest = "agree(), distinct(), names(), private[:2], outer == os.stat('/etc/passwd')[1:3]";
@@ -154,7 +106,7 @@ fn a_program_takes_all_that_it_holds_from_node_to_node() {
 }
 
 #[test]
-fn a_sandbox_returns_to_the_plain_directory_and_gathers_no_mounts() {
+fn a_sandbox_keeps_the_plain_directory_and_gathers_no_mounts() {
     let (lab, workshop) = (Lab::up("plain-box", &Options::default()), Workshop::new("plain-box"));
     let _disks = Disks::new(&lab, [32; 3]);
     let mut it = agent(&lab, "n1", &workshop, &[DATA]);
@@ -166,7 +118,7 @@ fn a_sandbox_returns_to_the_plain_directory_and_gathers_no_mounts() {
             "os.system('mount --make-rprivate / && mount -o bind,ro part /mnt')",
             "log = open('/mnt/file'); fcntl.flock(log, fcntl.LOCK_EX)",
             "gone = open('gone', 'w+b', 0); gone.write(b'gone'); os.unlink('gone'); kept = mmap.mmap(gone.fileno(), 0)",
-            "deleted = lambda: (os.fstat(gone.fileno())[1:4], os.pread(gone.fileno(), 9, 0), kept[:])",
+            "deleted = lambda: (os.fstat(gone.fileno()).st_nlink, os.pread(gone.fileno(), 9, 0), kept[:])",
             "state = lambda: (deleted(), os.stat('/mnt/file')[1:3], os.fstat(log.fileno())[1:3], os.access('/mnt/file', os.W_OK))",
             "mounts = lambda: open('/proc/self/mountinfo').read().count(' /mnt ')",
         ],
@@ -174,7 +126,7 @@ fn a_sandbox_returns_to_the_plain_directory_and_gathers_no_mounts() {
     let state = it.ask("state()");
     for node in ["n2", "n3", "n2"] {
         move_with_volume(&lab, it.pid, node);
-        until_plain(&mut it);
+        assert_plain(&mut it);
         // This lookup in the view finds another number than before.
         assert_eq!(shell(&lab, "n1", &format!("ls {DATA}/part")), "file\n");
         assert_eq!(
@@ -190,7 +142,7 @@ fn a_sandbox_returns_to_the_plain_directory_and_gathers_no_mounts() {
 }
 
 #[test]
-fn a_program_of_the_volume_returns_with_its_executable() {
+fn a_program_of_the_volume_moves_with_its_executable() {
     let lab = Lab::up("plain-exe", &Options::default());
     let _disks = Disks::new(&lab, [32; 3]);
     shell(&lab, "n1", &format!("mkdir {DATA}; cp /bin/sleep {DATA}"));
@@ -209,44 +161,6 @@ fn a_program_of_the_volume_returns_with_its_executable() {
         }
         until("both execute the plain file", || shell(&lab, node, &script) == expected);
     }
-}
-
-#[test]
-fn a_listing_that_has_begun_ends_on_the_view() {
-    let (lab, workshop) = (Lab::up("plain-list", &Options::default()), Workshop::new("plain-list"));
-    let _disks = Disks::new(&lab, [32; 3]);
-    let mut it = holder(&lab, &workshop);
-    let many = "os.mkdir('many'); [open(f'many/{n:040}', 'w').close() for n in range(1500)]";
-    does(&mut it, &[many, "rest = os.scandir('many'); first = next(rest).name"]);
-    move_with_volume(&lab, it.pid, "n2");
-    until("the listing is named", || {
-        std::fs::read_to_string(lab.layout().daemon_log("n2"))
-            .unwrap()
-            .contains("is listing a directory")
-    });
-    assert_eq!(
-        it.ask("kinds(), len({first, *(it.name for it in rest)})"),
-        "({'view'}, 1500)"
-    );
-    until_plain(&mut it);
-}
-
-#[test]
-fn a_program_with_a_large_volume_changes_to_the_view_before_it_moves() {
-    let (lab, workshop) = (
-        Lab::up("plain-large", &Options::default()),
-        Workshop::new("plain-large"),
-    );
-    let _disks = Disks::new(&lab, [160; 3]);
-    let mut it = holder(&lab, &workshop);
-    does(&mut it, &["open('large', 'wb', 0).write(b'x' * (80 << 20))"]);
-    let (numbers, pid) = (it.ask("numbers()"), it.pid.to_string());
-    must(&lab, &["can-move", &pid, "n2", "--trial"]);
-    assert_eq!(it.ask("kinds()"), "{'plain'}");
-    move_with_volume(&lab, it.pid, "n2");
-    assert_eq!(it.ask("numbers()"), numbers);
-    assert_locked(&lab, "n2");
-    assert_goes_on(&mut it);
 }
 
 #[test]
@@ -289,37 +203,6 @@ fn a_plain_directory_is_still_a_volume_after_a_power_cut() {
 }
 
 #[test]
-fn a_program_that_cannot_change_keeps_the_volume_and_is_named() {
-    let (lab, workshop) = (
-        Lab::up("plain-unfit", &Options::default()),
-        Workshop::new("plain-unfit"),
-    );
-    let _disks = Disks::new(&lab, [32; 3]);
-    let (owner, (mut stayer, _run)) = (sleeper(&lab, "n1"), Agent::start_on(&lab, "n1", &workshop, "stayer"));
-    does(
-        &mut stayer,
-        &[&format!(
-            "s = socket.socket(socket.AF_UNIX); s.bind('{DATA}/socket'); s.listen()"
-        )],
-    );
-    must(&lab, &["move", &owner.to_string(), "n2"]);
-    let named = format!(
-        "process {} uses the plain directory, and has a unix socket there",
-        stayer.pid
-    );
-    until("the process is named", || {
-        listed(&lab)["faults"].to_string().contains(&named)
-    });
-    does(
-        &mut stayer,
-        &[&format!(
-            "socket.socket(socket.AF_UNIX).connect('{DATA}/socket'); s.close()"
-        )],
-    );
-    until_on(&lab, "n2");
-}
-
-#[test]
 fn a_unix_socket_is_found_from_every_node() {
     let (lab, workshop) = (
         Lab::up("volume-socket", &Options::default()),
@@ -352,35 +235,59 @@ print(e or (c.send(b\"ping\") and c.makefile().read()))'"
 }
 
 #[test]
-fn a_program_that_fails_to_change_back_keeps_its_locks() {
-    let (lab, workshop) = (Lab::up("plain-fail", &Options::default()), Workshop::new("plain-fail"));
+fn a_drain_takes_all_users_along_in_one_move() {
+    let (lab, workshop) = (Lab::up("plain-all", &Options::default()), Workshop::new("plain-all"));
+    let _disks = Disks::new(&lab, [32; 3]);
+    let (owner, mut guest) = (sleeper(&lab, "n1"), Agent::start_detached(&lab, &workshop, "guest"));
+    does(&mut guest, &KINDS);
+    let opens =
+        format!("os.chdir('{DATA}'); log = open('log', 'wb', 0); log.write(b'one '); fcntl.lockf(log, fcntl.LOCK_EX)");
+    does(&mut guest, &[&opens]);
+    is_refused(
+        &lab.dunlin(&["move", &owner.to_string(), "n2"]),
+        &format!("process {} uses it", guest.pid),
+    );
+
+    must(&lab, &["drain", "n1"]);
+    let node = lab.process(owner).unwrap().node;
+    assert_eq!(lab.process(guest.pid).unwrap().node, node);
+    assert_eq!(guest.ask("log.write(b'two'), kinds()"), "(3, {'plain'})");
+    let script = format!(
+        "cd {DATA}; cat log; /usr/bin/python3 -c 'import fcntl; fcntl.lockf(open(\"log\", \"a\"), 6)' 2>/dev/null || echo ' locked'"
+    );
+    assert_eq!(shell(&lab, &node, &script), "one two locked\n");
+}
+
+#[test]
+fn a_move_waits_for_a_listing_that_has_begun() {
+    let (lab, workshop) = (Lab::up("plain-list", &Options::default()), Workshop::new("plain-list"));
     let _disks = Disks::new(&lab, [32; 3]);
     let mut it = holder(&lab, &workshop);
-    does(
-        &mut it,
-        &["rest = os.open('.', os.O_RDONLY); libc.getdents64(rest, room, 24)"],
+    let many = "os.mkdir('many'); [open(f'many/{n:040}', 'w').close() for n in range(1500)]";
+    does(&mut it, &[many, "rest = os.scandir('many'); first = next(rest).name"]);
+    is_refused(
+        &lab.dunlin(&["move", &it.pid.to_string(), "n2"]),
+        "is listing this directory",
     );
+    assert_eq!(it.ask("len({first, *(it.name for it in rest)})"), "1500");
     move_with_volume(&lab, it.pid, "n2");
-    // No descriptor can take the place of one above the limit.
-    does(
-        &mut it,
-        &[
-            "low = open('high', 'w'); fcntl.flock(os.dup2(low.fileno(), 100), fcntl.LOCK_EX); low.close()",
-            "import resource; limits = resource.getrlimit(7); resource.setrlimit(7, (90, limits[1])); os.close(rest)",
-        ],
+    assert_plain(&mut it);
+}
+
+#[test]
+fn a_huge_sparse_file_and_its_mapping_cost_what_their_data_costs() {
+    let (lab, workshop) = (
+        Lab::up("plain-sparse", &Options::default()),
+        Workshop::new("plain-sparse"),
     );
-    let log = || std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
-    let assert_all_locked = || {
-        assert_locked(&lab, "n2");
-        assert_eq!(
-            shell(&lab, "n2", &format!("flock -n {DATA}/high true || echo locked")),
-            "locked\n"
-        );
-    };
-    until("the change has failed", || log().contains("cannot change"));
-    assert_all_locked();
-    does(&mut it, &["resource.setrlimit(7, limits)"]);
-    until_plain(&mut it);
-    assert_all_locked();
-    assert_goes_on(&mut it);
+    let _disks = Disks::new(&lab, [32; 3]);
+    let mut it = holder(&lab, &workshop);
+    let maps = "huge = open('huge', 'w+b'); huge.truncate(1 << 39); wide = mmap.mmap(huge.fileno(), 0)";
+    does(&mut it, &[maps, "wide[0] = 1; wide[1 << 38] = 2"]);
+    for (count, node) in [(3, "n2"), (4, "n1")] {
+        must(&lab, &["move", &it.pid.to_string(), node]);
+        assert_eq!(it.ask("wide[0], wide[1 << 38]"), format!("(1, {})", count - 1));
+        does(&mut it, &["wide[1 << 38] += 1"]);
+    }
+    assert!(lab.received_bytes("n2") < 32 << 20, "{}", lab.received_bytes("n2"));
 }

@@ -180,7 +180,7 @@ impl FileRoots {
         let (id, own, service) = (volume.id, self.peers.own(), self.service()?.key);
         let known = self.volume(id).ok();
         // Programs on the plain directory notice nothing of a new service. The dead view stays below it.
-        let mut stays_plain = known.as_ref().is_some_and(|it| it.is_plain());
+        let stays_plain = known.as_ref().is_some_and(|it| it.is_plain());
         match known {
             Some(known) if known.service == service => return Ok(()),
             Some(known) if stays_plain => self.hide_volume(id, &known)?,
@@ -218,13 +218,15 @@ impl FileRoots {
             Fulfilled::Volume(status) => status.standing,
             _ => return Err(io::ErrorKind::InvalidData.into()),
         };
-        if !stays_plain && volume.owner == own && (standing.copy, standing.offer) == (CopyKind::Live, None) {
-            stack(&mounted.copy_of(&directory)?, (&directory, self.mounts.as_fd()))?;
-            stays_plain = true;
-        }
-        match stays_plain {
-            true => mounted.slide_beneath(&directory)?,
-            false => mounted.cover(&directory)?,
+        let is_served = volume.owner == own && (standing.copy, standing.offer) == (CopyKind::Live, None);
+        if stays_plain {
+            mounted.slide_beneath(&directory)?;
+        } else if is_served {
+            let plain = mounted.copy_of(&directory)?;
+            stack(&plain, (&directory, self.mounts.as_fd()))?;
+            mounted.slide_beneath(&plain)?;
+        } else {
+            mounted.cover(&directory)?;
         }
         let volume = VolumeMount::of(&self.nest, mounted, path.into(), service)?;
         lock(&self.volumes).insert(id, Arc::new(volume));
