@@ -8,6 +8,7 @@ mod messages;
 mod segments;
 
 use dunlin_cluster::page_map::PageMap;
+use dunlin_filesd::volumes::Stored;
 use dunlin_network::datapath::park;
 use dunlin_proto::form;
 use dunlin_proto::ids::{ImageId, Slot};
@@ -32,7 +33,7 @@ pub struct Target {
     pub examples: fn() -> Vec<Vec<u8>>,
 }
 
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     Target {
         name: "messages",
         run: messages::run,
@@ -93,7 +94,20 @@ pub const TARGETS: [Target; 10] = [
         mebibytes: 8,
         examples: || vec![b"\xb8\x04\0\0\0\x0f\x05\xc3\x48\x89\xf8\x0f\x05\xc3\xcc\xcc".into()],
     },
+    Target {
+        name: "volume-states",
+        run: volume_state,
+        mebibytes: 8,
+        examples: || vec![b"1  77 whole  15\n".into(), b"2 4d ready f 1 2 c0ffee".into()],
+    },
 ];
+
+/// The line on the directory of a volume, which may come from any disk or backup.
+fn volume_state(line: &[u8]) {
+    if let Some((id, stored)) = Stored::parse(&String::from_utf8_lossy(line)) {
+        assert_eq!(Stored::parse(&stored.line(id)), Some((id, stored)));
+    }
+}
 
 /// The machine code of a user's program.
 fn stat_calls(code: &[u8]) {

@@ -1,7 +1,7 @@
 //! A program on another node uses a volume as it uses a file root. What cannot be exact there fails, and names the owner.
 
 use super::plain::{assert_goes_on, assert_plain, holder};
-use super::{DATA, move_with_volume, shell};
+use super::{DATA, move_with_volume, run_on, shell};
 use crate::file_root::does;
 use crate::support::Workshop;
 use crate::support::agent::Agent;
@@ -9,6 +9,7 @@ use crate::support::commands::must;
 use crate::support::disks::Disks;
 use crate::support::outside::PYTHON;
 use dunlin_lab::{Lab, Options};
+use dunlin_proto::control::ExitStatus;
 
 #[test]
 fn what_needs_the_owner_fails_elsewhere_and_names_it() {
@@ -31,10 +32,10 @@ fn what_needs_the_owner_fails_elsewhere_and_names_it() {
         ("open its named pipes", "open('pipe', 'w')"),
     ] {
         let program = format!("import os; os.chdir('{DATA}'); {statement}");
-        let ended = lab.node("n2").run(&[PYTHON, "-c", &program]).wait();
+        let ended = run_on(&lab, "n2", &[PYTHON, "-c", &program]).wait();
         let message = format!("the volume {DATA} is on n1, and only a program on that node can {act}");
         assert!(
-            ended.stderr.contains(&message) && ended.stderr.contains("Error"),
+            ended.stderr.contains(&message) && ended.status != ExitStatus::Code(0),
             "{ended:?}"
         );
     }

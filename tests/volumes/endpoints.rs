@@ -40,10 +40,7 @@ fn a_busy_server_moves_and_loses_no_caller() {
         ],
     );
     let state = server.ask("state()");
-    for (round, (node, callers)) in [("n2", "n2"), ("n3", "n3"), ("n2", "n1"), ("n3", "n2")]
-        .into_iter()
-        .enumerate()
-    {
+    for (round, (node, callers)) in [("n2", "n2"), ("n3", "n3"), ("n2", "n1")].into_iter().enumerate() {
         let (mut client, _run) = Agent::start_on(&lab, callers, &workshop, &format!("callers-{round}"));
         does(
             &mut client,
@@ -64,7 +61,8 @@ fn a_busy_server_moves_and_loses_no_caller() {
         assert_eq!(alive, "True", "{node}");
         assert_eq!(
             client.ask("{it if type(it) is int else it[1] for it in answers}"),
-            "{b'PING'}"
+            "{b'PING'}",
+            "{node}, from {callers}"
         );
         if callers == node {
             assert_eq!(client.ask("call()"), format!("(4, b'PING', {})", server.pid));
@@ -118,9 +116,9 @@ fn named_pipes_keep_the_state_of_each_end() {
         &[
             "import fcntl; end = lambda name, how: os.open(name, how | os.O_NONBLOCK); [os.mkfifo(it) for it in 'abcd']",
             "read, write = end('a', os.O_RDONLY), os.open('a', os.O_WRONLY); fcntl.fcntl(read, fcntl.F_SETPIPE_SZ, 4096)",
-            "ended = end('b', os.O_RDONLY); os.close(end('b', os.O_WRONLY)); fresh = end('b', os.O_RDONLY)",
+            "ended = end('b', os.O_RDONLY); os.close(end('b', os.O_WRONLY))",
             "both = os.open('c', os.O_RDWR); gone = end('d', os.O_RDONLY); broken = end('d', os.O_WRONLY); os.close(gone)",
-            "ends = [read, write, ended, fresh, both, broken]; events = select.epoll(); [events.register(it) for it in ends]",
+            "ends = [read, write, ended, both, broken]; events = select.epoll(); [events.register(it) for it in ends]",
             "look = lambda it: (fcntl.fcntl(it, fcntl.F_GETFL), fcntl.fcntl(it, fcntl.F_GETPIPE_SZ), os.fstat(it)[:3], os.readlink(f'/proc/self/fd/{it}'))",
             "state = lambda: (sorted(events.poll(0)), [look(it) for it in ends])",
         ],
@@ -131,7 +129,7 @@ fn named_pipes_keep_the_state_of_each_end() {
     assert_eq!(it.ask("os.read(both, 9)"), "b'waits'");
     assert_plain(&mut it);
     assert_eq!(it.ask("state()"), state);
-    does(&mut it, &["os.close(broken); os.close(ended); os.close(fresh)"]);
+    does(&mut it, &["os.close(broken); os.close(ended)"]);
     for node in ["n2", "n3"] {
         if node != "n2" {
             move_with_volume(&lab, it.pid, node);

@@ -20,7 +20,8 @@ use crate::support::agent::{Agent, agent_spec};
 use crate::support::commands::{must, rows, start};
 use crate::support::{Workshop, until};
 use dunlin_lab::Lab;
-use dunlin_proto::control::RunSpec;
+use dunlin_lab::harness::{Run, spec};
+use dunlin_proto::control::{Placement, RunSpec};
 use dunlin_proto::ids::Pid;
 use serde_json::Value;
 
@@ -60,10 +61,18 @@ fn move_with_volume(lab: &Lab, pid: Pid, node: &str) {
     until_on(lab, node);
 }
 
+/// Starts a command on that node, even if it names the volume of another one.
+fn run_on(lab: &Lab, node: &str, words: &[&str]) -> Run {
+    lab.node(node).run_as(RunSpec {
+        placement: Placement::Best(vec![node.into()]),
+        ..spec(words)
+    })
+}
+
 /// What a script prints on a node.
 #[track_caller]
 fn shell(lab: &Lab, node: &str, script: &str) -> String {
-    let ended = lab.node(node).run(&["sh", "-ec", script]).wait();
+    let ended = run_on(lab, node, &["sh", "-ec", script]).wait();
     assert_eq!(ended.stderr, "", "{script}");
     ended.stdout
 }

@@ -79,7 +79,7 @@ fn a_program_takes_all_that_it_holds_from_node_to_node() {
             "times = lambda: [(os.lstat(it)[1:3], os.lstat(it).st_ctime_ns) for it in ['text', 'below', 'below/link', *made]]",
             "made = []; agree = lambda: all(it.inode() == it.stat().st_ino for it in os.scandir())",
             "distinct = lambda: len({it.stat()[1:3] for it in os.scandir()} | {os.stat('.')[1:3]}) - len(os.listdir())",
-            "outer = os.stat('/etc/passwd')[1:3]; unnamed = os.open('.', os.O_TMPFILE | os.O_WRONLY)",
+            "outer = os.stat('/etc/passwd')[1:3]; unnamed = os.open('.', os.O_TMPFILE | os.O_RDWR)",
         ],
     );
     let numbers = it.ask("numbers()");
@@ -243,11 +243,6 @@ fn a_drain_takes_all_users_along_in_one_move() {
     let opens =
         format!("os.chdir('{DATA}'); log = open('log', 'wb', 0); log.write(b'one '); fcntl.lockf(log, fcntl.LOCK_EX)");
     does(&mut guest, &[&opens]);
-    is_refused(
-        &lab.dunlin(&["move", &owner.to_string(), "n2"]),
-        &format!("process {} uses it", guest.pid),
-    );
-
     must(&lab, &["drain", "n1"]);
     let node = lab.process(owner).unwrap().node;
     assert_eq!(lab.process(guest.pid).unwrap().node, node);

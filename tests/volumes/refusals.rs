@@ -118,5 +118,10 @@ fn a_user_gains_no_file_by_a_volume() {
         "tool\nway\n65534 65534 6755\n"
     );
     assert!(user("n2", "cat way/file").contains("Permission denied"));
-    assert!(user("n2", "mkdir .dunlin-volume").contains("not permitted"));
+    assert!(user("n1", "mkdir .dunlin-volume").contains("not permitted"));
+    assert_eq!(user("n2", "mkdir .dunlin-volume"), "");
+    is_refused(
+        &lab.dunlin(&["move", &pid.to_string(), "n1"]),
+        ".dunlin-volume must belong to root",
+    );
 }

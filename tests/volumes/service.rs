@@ -49,10 +49,11 @@ fn an_idle_volume_has_no_thread_and_keeps_its_open_files_and_locks() {
     }
 
     // A wait for a lock outlasts the threads of the other node, and a signal still ends it.
-    let waiter = it
-        .lab
-        .node("n3")
-        .run(&["flock", &format!("{}/file", VOLUMES[0]), "echo", "locked"]);
+    let waiter = super::run_on(
+        &it.lab,
+        "n3",
+        &["flock", &format!("{}/file", VOLUMES[0]), "echo", "locked"],
+    );
     until("it waits", || {
         of_threads(it.service("n3"), "comm").contains(&"lock".into())
     });

@@ -360,7 +360,7 @@ pub struct MoveArgs {
     /// of them; if refused, as of can-move
     #[arg(long)]
     json: bool,
-    /// Hold both copies and compare them in full (for tests: stops the program for as long as its memory is large).
+    /// Hold both copies and compare them in full, with their volumes (for tests: stops the program for as long as that takes).
     #[arg(long, hide = true)]
     verify: bool,
 }

@@ -199,6 +199,7 @@ pub enum VolumeOrder {
     /// It is no volume any more.
     Forget,
     /// The next connection for a copy to this node begins one. It lasts as long as this connection, which takes the next four orders.
+    /// The descriptor has the programs for the record of writes.
     Lead(Slot),
     /// Stores this offer.
     Offer(Offer),
@@ -222,8 +223,6 @@ pub enum VolumeOrder {
     AwaitWhole(Offer),
     /// Its move is committed, so that copy is the volume.
     Take(Offer),
-    /// The view forgets its [pins](Order::Pin).
-    Unpin,
     /// The answer comes with this node (O_PATH).
     ReclaimNode(u64),
     /// The answer comes with this opening.

@@ -202,16 +202,6 @@ impl View {
         }
     }
 
-    /// See [`VolumeOrder::Unpin`](dunlin_files::control::VolumeOrder::Unpin).
-    pub fn unpin_all(&self) {
-        self.lanes.remove_pins();
-        let mut state = self.state();
-        let names = std::mem::take(&mut state.pins).into_keys();
-        state.pinned.retain(|node, _| *node == ROOT);
-        drop(state);
-        names.for_each(|(parent, name)| self.caches.expire(&EntryName { parent, name }));
-    }
-
     fn pin_one(&self, at: EntryName) -> Result<u64> {
         match self.ask(FileCall::Lookup(at.clone()))? {
             FileAnswer::Node(found) if replies::may_be_mount_point(&found) => {

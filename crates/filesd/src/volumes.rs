@@ -17,6 +17,8 @@ mod receiver;
 mod record;
 mod renaming;
 mod rounds;
+#[cfg(test)]
+mod scratch;
 mod sender;
 mod staging;
 pub mod steps;
@@ -25,10 +27,11 @@ mod window;
 mod writeback;
 
 pub(crate) use departure::Leader;
+pub use disk::Stored;
 
 use crate::daemon::Daemon;
 use crate::server::{Passage, Server};
-use disk::{COPY, Disk, SPARE, Stored};
+use disk::{COPY, Disk, SPARE};
 use dunlin_files::control::{VolumeSetup, VolumeStatus};
 use dunlin_files::wire::{FileReply, FileRequest, Greeting, MAX_FRAME};
 use dunlin_proto::frame;

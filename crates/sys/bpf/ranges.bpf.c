@@ -40,7 +40,10 @@ enum { MAP_SHARED = 1, MAP_ANONYMOUS = 0x20, APPENDS = 0x10, DOES_NOT_APPEND = 0
 enum { EINTR = 4, EBADF = 9, FIRST_RESTART = 512, LAST_RESTART = 516 };
 /* The modes of fallocate(2) that change only the given range: KEEP_SIZE, PUNCH_HOLE and ZERO_RANGE. */
 enum { IN_PLACE = 0x13 };
-enum { EXT4_MOVE = 0xc028660f, XFS_IOCTLS = 'X' };
+enum { XFS_IOCTLS = 'X' };
+/* The low halves of the ioctls that exchange the extents of two files. */
+enum { EXT4_MOVE = 0x660f, XFS_SWAP = 0x586d, XFS_EXCHANGE = 0x5881, XFS_COMMIT = 0x5883 };
+enum { I386_TRUNCATE = 92, I386_TRUNCATE64 = 193, X32_CALL = 1 << 30 };
 /* A later call may write in a way that is unknown here. */
 enum { LAST_KNOWN_CALL = 469 };
 enum { MOST_REQUESTS = 64 };
@@ -58,6 +61,8 @@ enum counter {
   LEVEL,
   /* Notes and doubts for which there was no room. */
   LOST,
+  /* It rises with each file that is followed. */
+  FOLLOWS,
   /* It concerns all calls. */
   EVERYTHING,
   /* It is never raised. */
@@ -76,13 +81,18 @@ struct note {
 };
 
 /* How a call tells its range. */
-enum form { NO_WRITE, FIXED, BY_RESULT, BY_OFFSET, UNTOLD, MAPPING, OPENING, REQUESTS };
+enum form { NO_WRITE, FIXED, TRUNCATION, BY_RESULT, BY_OFFSET, UNTOLD, MAPPING, OPENING, REQUESTS };
+/* Why a write goes to the end of its file. Another thread can change the flags of a description. */
+enum appends { NEVER, BY_DESCRIPTION, BY_CALL };
 
 struct call {
   __u64 file, from, to, size;
+  /* Requests have no offset. Their second ticket is that of FOLLOWS. */
   __u64 descriptor_ticket, offset_ticket;
   __u32 form, descriptor, descriptor_counter;
-  __u16 appends, has_requests;
+  __u8 appends;
+  /* Whether requests write to followed files, and to several others. `file` is one of those others. */
+  __u8 has_requests, has_several;
   /* The counters that this call has raised. */
   __u32 raised[2];
 };
@@ -199,7 +209,7 @@ INLINE int classify(__u64 registers, long number, struct call *call)
     call->form = call->from == -1ULL ? BY_OFFSET : BY_RESULT;
     return 1;
   case __NR_ftruncate:
-    call->form = FIXED;
+    call->form = TRUNCATION;
     call->from = ARGUMENT(RSI);
     call->to = END;
     return 1;
@@ -216,7 +226,7 @@ INLINE int classify(__u64 registers, long number, struct call *call)
   case __NR_ioctl: {
     __u32 request = ARGUMENT(RSI);
     call->form = UNTOLD;
-    return request == FICLONE || request == FICLONERANGE || request == EXT4_MOVE || (request >> 8 & 0xff) == XFS_IOCTLS;
+    return request == FICLONE || request == FICLONERANGE || (request >> 8 & 0xff) == XFS_IOCTLS;
   }
   case __NR_mmap:
     call->form = MAPPING;
@@ -248,12 +258,25 @@ INLINE int is_foreign(long number)
   return NUMBER(current_task(), TASK_STATUS) & TS_COMPAT || number > LAST_KNOWN_CALL;
 }
 
-/* The requests are read before the call, because another thread may reap and reuse them before it returns. */
-INLINE void note_requests(__u64 list, __u64 count, struct call *call)
+/* Whether a call has changed a file for which it has no descriptor in a register. */
+INLINE int has_changed_unnamed(__u64 registers, long number, long result)
 {
-  __u32 written = -1, has_several = 0;
+  if (number == I386_TRUNCATE || number == I386_TRUNCATE64)
+    return result == 0 && NUMBER(current_task(), TASK_STATUS) & TS_COMPAT;
+  if (number != __NR_ioctl)
+    return result == 0 && (number & ~X32_CALL) == __NR_truncate;
+  /* An exchange that fails may have done a part. */
+  __u16 request = ARGUMENT(RSI);
+  return request == EXT4_MOVE || request == XFS_SWAP || request == XFS_EXCHANGE || request == XFS_COMMIT;
+}
+
+/* The requests are read before the call, because another thread may reap and reuse them before it returns. The
+ * loop keeps its state in the map, where the verifier does not follow it through each turn. */
+INLINE void note_requests(__u64 list, __u64 count, volatile struct call *call)
+{
   /* The tickets come before the first look at the table. */
   __u64 of_table = ticket(counter_of(own_table()));
+  call->offset_ticket = count_of(FOLLOWS);
   if (count > MOST_REQUESTS)
     doubt(BLIND);
 #pragma clang loop unroll(disable)
@@ -266,20 +289,23 @@ INLINE void note_requests(__u64 list, __u64 count, struct call *call)
     }
     if (request.aio_lio_opcode != IOCB_CMD_PWRITE && request.aio_lio_opcode != IOCB_CMD_PWRITEV)
       continue;
-    if (written == -1U) {
-      call->descriptor_counter = counter_of_descriptor(request.aio_fildes);
-      call->descriptor_ticket = ticket(call->descriptor_counter);
+    __u32 of_descriptor = counter_of_descriptor(request.aio_fildes);
+    if (call->descriptor_counter == NOTHING) {
+      call->descriptor_counter = of_descriptor;
+      call->descriptor_ticket = ticket(of_descriptor);
+    } else if (call->descriptor_counter != of_descriptor) {
+      call->descriptor_counter = counter_of(own_table());
+      call->descriptor_ticket = of_table;
     }
-    has_several |= written != -1U && written != request.aio_fildes;
-    written = request.aio_fildes;
-    __u64 file = file_at(written), size = size_of(file), from = request.aio_offset;
+    __u64 file = file_at(request.aio_fildes), size = size_of(file), from = request.aio_offset;
     int appends = request.aio_rw_flags & APPENDS || NUMBER(file, FILE_FLAGS) & O_APPEND;
     int is_told = request.aio_lio_opcode == IOCB_CMD_PWRITE && !appends;
-    call->has_requests |= note(file, REQUESTED, size < from ? size : from, is_told ? from + request.aio_nbytes : END);
-  }
-  if (has_several) {
-    call->descriptor_counter = counter_of(own_table());
-    call->descriptor_ticket = of_table;
+    if (note(file, REQUESTED, size < from ? size : from, is_told ? from + request.aio_nbytes : END)) {
+      call->has_requests = 1;
+    } else if (file) {
+      call->has_several |= call->file && call->file != file;
+      call->file = file;
+    }
   }
 }
 
@@ -325,7 +351,7 @@ SEC("raw_tp/sys_enter") int call_entered(__u64 *arguments)
   __u64 registers = arguments[0];
   long number = (int)arguments[1];
   struct call call = {.raised = {NOTHING, NOTHING}, .descriptor_counter = NOTHING};
-  if (is_foreign(number) || number == __NR_io_uring_enter || number == __NR_io_uring_register) {
+  if (is_foreign(number) || (number >= __NR_io_uring_setup && number <= __NR_io_uring_register)) {
     doubt(BLIND);
     return 0;
   }
@@ -335,7 +361,6 @@ SEC("raw_tp/sys_enter") int call_entered(__u64 *arguments)
   disturb(registers, number, &call);
   if (call.form == REQUESTS) {
     call.descriptor_ticket = ticket(NOTHING);
-    note_requests(ARGUMENT(RDX), ARGUMENT(RSI), &call);
   } else if (call.form != NO_WRITE && call.form != OPENING) {
     int is_second = number == __NR_splice || number == __NR_copy_file_range;
     call.descriptor = ARGUMENT(number == __NR_mmap ? R8 : is_second ? RDX : RDI);
@@ -345,7 +370,8 @@ SEC("raw_tp/sys_enter") int call_entered(__u64 *arguments)
     call.offset_ticket = ticket(counter_of(call.file));
     call.size = size_of(call.file);
     __u64 flags = number == __NR_pwritev2 ? ARGUMENT(R9) : 0;
-    call.appends = !(flags & DOES_NOT_APPEND) && (flags & APPENDS || NUMBER(call.file, FILE_FLAGS) & O_APPEND);
+    if (!(flags & DOES_NOT_APPEND))
+      call.appends = flags & APPENDS ? BY_CALL : NUMBER(call.file, FILE_FLAGS) & O_APPEND ? BY_DESCRIPTION : NEVER;
     if (call.form == BY_OFFSET)
       call.from = POINTER(call.file, FILE_OFFSET);
   }
@@ -355,7 +381,11 @@ SEC("raw_tp/sys_enter") int call_entered(__u64 *arguments)
     add(call.raised[0], -1);
     add(call.raised[1], -1);
     add(LOST, 0);
+    return 0;
   }
+  struct call *kept = call.form == REQUESTS ? map_lookup(MAP(CALLS), &thread) : 0;
+  if (kept)
+    note_requests(ARGUMENT(RDX), ARGUMENT(RSI), kept);
   return 0;
 }
 
@@ -368,12 +398,13 @@ INLINE void note_write(const struct call *call, long result)
     return;
   }
 
-  int has_range = call->form == FIXED;
+  int has_range = call->form == FIXED || call->form == TRUNCATION;
   if (call->form == BY_RESULT || call->form == BY_OFFSET) {
     /* A call that fails may have written a part, or all but its sync. */
     has_range = result >= 0;
     to = call->form == BY_RESULT ? from + result : POINTER(file, FILE_OFFSET);
-    if (call->form == BY_OFFSET && is_disturbed(call->offset_ticket, counter_of(file)))
+    int trusts_description = call->appends == NEVER ? call->form == BY_OFFSET : call->appends == BY_DESCRIPTION;
+    if (trusts_description && is_disturbed(call->offset_ticket, counter_of(file)))
       has_range = 0;
     if (call->appends) {
       from = call->size;
@@ -382,6 +413,32 @@ INLINE void note_write(const struct call *call, long result)
   }
   /* The hole before a write beyond the end counts too. So all bytes of a new file are noted, whatever its inode was. */
   note(file, has_range ? WRITTEN : ANYWHERE, call->size < from ? call->size : from, to);
+}
+
+/* The file of a call is not known. */
+INLINE void doubt_file(enum form form, long result)
+{
+  if (form == MAPPING || form == REQUESTS)
+    doubt(BLIND);
+  else if (form != TRUNCATION)
+    doubt(MISPLACED);
+  /* A truncation has no event that would tell the reader of its file. */
+  else if (result == 0)
+    doubt(UNNAMED);
+}
+
+/* Requests have no events. So the reader would never learn of those whose file it has begun to follow during their call. */
+INLINE void finish_requests(const struct call *call, int is_replaced)
+{
+  int has_notes = call->has_requests;
+  if (is_replaced && call->descriptor_counter != NOTHING)
+    doubt(BLIND);
+  else if (call->file && !call->has_several)
+    has_notes |= note(call->file, REQUESTED, 0, END);
+  else if (call->file && call->offset_ticket != count_of(FOLLOWS))
+    doubt(UNNAMED);
+  if (has_notes)
+    push(0, SUBMITTED, 0, 0);
 }
 
 INLINE void finish(const struct call *call, long result)
@@ -400,16 +457,12 @@ INLINE void finish(const struct call *call, long result)
   }
 
   int is_replaced = is_disturbed(call->descriptor_ticket, call->descriptor_counter);
-  if (call->form == REQUESTS) {
-    if (call->has_requests)
-      push(0, SUBMITTED, 0, 0);
-    if (is_replaced && call->descriptor_counter != NOTHING)
-      doubt(BLIND);
-  } else if (!is_replaced && file_at(call->descriptor) == call->file) {
+  if (call->form == REQUESTS)
+    finish_requests(call, is_replaced);
+  else if (!is_replaced && file_at(call->descriptor) == call->file)
     note_write(call, result);
-  } else if (result != -EBADF) {
-    doubt(call->form == MAPPING ? BLIND : MISPLACED);
-  }
+  else if (result != -EBADF)
+    doubt_file(call->form, result);
 }
 
 SEC("raw_tp/sys_exit") int call_left(__u64 *arguments)
@@ -417,12 +470,12 @@ SEC("raw_tp/sys_exit") int call_left(__u64 *arguments)
   __u64 registers = arguments[0];
   long number = (int)ARGUMENT(CALL_NUMBER), result = arguments[1];
   __u32 thread = current_ids();
+  if (has_changed_unnamed(registers, number, result))
+    doubt(UNNAMED);
   if (is_foreign(number)) {
     doubt(BLIND);
     return 0;
   }
-  if (number == __NR_truncate && result == 0)
-    doubt(UNNAMED);
 
   struct call *call = map_lookup(MAP(CALLS), &thread);
   if (call) {
@@ -442,7 +495,7 @@ SEC("raw_tp/sys_exit") int call_left(__u64 *arguments)
   if (missed.form == OPENING)
     finish(&missed, result);
   else if (missed.form != NO_WRITE)
-    doubt(missed.form == MAPPING || missed.form == REQUESTS ? BLIND : MISPLACED);
+    doubt_file(missed.form, result);
   return 0;
 }
 
@@ -458,6 +511,7 @@ SEC("raw_tp/follow") int follow(__u64 *arguments)
     return 0;
   *level = NUMBER(POINTER(current_task(), TASK_PID), PID_LEVEL);
   map_update(MAP(FOLLOWED), &key, &number, BPF_NOEXIST);
+  add(FOLLOWS, 0);
   return number_of(file);
 }
 

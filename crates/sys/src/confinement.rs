@@ -97,7 +97,8 @@ const FILE_SERVICE: &[i64] = &[
 const SHM_SERVICE: &[i64] = &[SYS_alarm, SYS_connect, SYS_open_by_handle_at];
 
 const PR_GET_AUXV: i32 = 0x4155_5856;
-const BPF_PROG_TEST_RUN: i32 = 10;
+/// The commands of bpf(2) for programs that are loaded: to run one, to attach one to a tracepoint, and to read and empty maps.
+const LOADED_BPF: [i32; 7] = [10, 17, 1, 3, 4, 15, 21];
 const NS_GET_TGID_FROM_PIDNS: Ioctl = 0x8004_b707;
 const NAMESPACES: i32 =
     CLONE_NEWCGROUP | CLONE_NEWIPC | CLONE_NEWNET | CLONE_NEWNS | CLONE_NEWPID | CLONE_NEWUSER | CLONE_NEWUTS;
@@ -141,8 +142,8 @@ fn filter(profile: Profile) -> Result<BpfProgram, BackendError> {
         Profile::FileService => {
             let requests = [TIOCOUTQ, FS_IOC_GETFLAGS, FS_IOC_SETFLAGS, NS_GET_TGID_FROM_PIDNS];
             allow_if(SYS_ioctl, 1, ALL_BITS, &requests.map(|it| it as i32))?;
-            // For the programs that `holders::prepare` has loaded before.
-            allow_if(SYS_bpf, 0, ALL_BITS, &[BPF_PROG_TEST_RUN])?;
+            // For the programs that `holders::prepare` has loaded before, and for the record of a volume's writes.
+            allow_if(SYS_bpf, 0, ALL_BITS, &LOADED_BPF)?;
             FILE_SERVICE
         }
         Profile::ShmService => {

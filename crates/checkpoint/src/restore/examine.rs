@@ -118,7 +118,7 @@ pub fn examine(plan: &Plan, files: &NestFiles<'_>, readable: &mut BTreeMap<FileR
         }
     }
     // A program may watch thousands of files, so only one is named.
-    let mut watches = plan.image.files.file_watches();
+    let mut watches = plan.image.files.file_watches().filter(|watch| !watch.file.is_copied());
     obstacles.extend(watches.find_map(|watch| Some(*watch.find(pid, &rights, files).err()?)));
     obstacles.extend(
         plan.image

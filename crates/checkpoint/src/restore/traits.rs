@@ -175,8 +175,9 @@ fn set_directories(blank: &Blank, traits: &Traits, kit: &Kit<'_>) -> Result<(), 
             wanted.during(pid, "looking at a directory")?,
             has.during(pid, "looking at a directory")?,
         );
-        // Two mounts of a sandbox can show one directory.
+        // Two mounts of a sandbox or of a volume can show one directory.
         if (wanted.st_dev, wanted.st_ino) == (has.st_dev, has.st_ino)
+            && !directory.is_copied()
             && (kit.files.sandbox().is_none() || directory.path == b"/")
         {
             continue;

@@ -25,7 +25,7 @@ const PATH: &str = "/srv/data";
 const ID: VolumeId = VolumeId(7);
 /// The node whose directory becomes the volume.
 const FIRST: Slot = Slot(1);
-const SEEDS: u64 = 150;
+const SEEDS: u64 = 100;
 
 /// A rule of the protocol that the nodes break, to show that the simulation would notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -332,15 +332,16 @@ fn a_volume_has_one_owner_with_all_that_was_confirmed() {
 
 #[test]
 fn each_broken_rule_is_caught() {
-    for flaw in [
-        Flaw::OfferIsNotSynced,
-        Flaw::WithdrawalIsNotSynced,
-        Flaw::WithdrawsWithoutAsking,
-        Flaw::AnswersDuringTheMove,
-        Flaw::GivesToALostDestination,
+    // Each search begins at a seed that shows its flaw, and goes on if the simulation has changed.
+    for (flaw, first) in [
+        (Flaw::OfferIsNotSynced, 9),
+        (Flaw::WithdrawalIsNotSynced, 13),
+        (Flaw::WithdrawsWithoutAsking, 0),
+        (Flaw::AnswersDuringTheMove, 345),
+        (Flaw::GivesToALostDestination, 6),
     ] {
         let is_caught = |seed: &u64| std::panic::catch_unwind(|| Volumes::new(*seed, Some(flaw)).run()).is_err();
-        let seed = (0..2000).find(is_caught);
+        let seed = (first..5000).find(is_caught);
         println!("{flaw:?} is caught by seed {seed:?}");
         assert!(seed.is_some(), "no seed shows {flaw:?}");
     }

@@ -204,7 +204,7 @@ impl Subsystem for MovesSubsystem {
                 self.own_files.store_records();
                 Ok(())
             }
-            Phase::BeforePrograms | Phase::Memory | Phase::Roles => Ok(()),
+            Phase::Memory | Phase::Roles => Ok(()),
         }
     }
 

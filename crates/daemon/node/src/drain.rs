@@ -163,9 +163,6 @@ impl Drain {
                 why.message
             )));
         }
-        if !scope.is_shutdown {
-            self.evacuate(&[Phase::BeforePrograms], None, tell)?;
-        }
         let left = || scope.deadline.map(|at| at.saturating_duration_since(Instant::now()));
         // A shutdown would end the recalled processes at its deadline. So they leave in the first half of its time.
         let halfway = left().map(|left| Instant::now() + left / 2);

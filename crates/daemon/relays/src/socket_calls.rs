@@ -174,6 +174,10 @@ fn connect(
         },
     ) {
         Ok(Ok(connection)) => connection,
+        // The server may have left with its volume.
+        Ok(Err(number)) if number == Errno::CONNREFUSED.raw_os_error() && call.volume.is_some() => {
+            return Ok(SocketVerdict::Again);
+        }
         // This node may have a listener of which the origin does not know.
         Ok(Err(number)) if number == Errno::CONNREFUSED.raw_os_error() => return Ok(SocketVerdict::Local),
         Ok(Err(number)) if number == Errno::AGAIN.raw_os_error() => return Ok(full),

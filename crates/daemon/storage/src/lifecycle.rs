@@ -86,7 +86,7 @@ impl Subsystem for StorageSubsystem {
                 let staying = self.volumes.hand_over(&mut |note| drain.note(note));
                 drain.stays(staying);
             }
-            Phase::BeforePrograms | Phase::Objects | Phase::Memory | Phase::Roles => {}
+            Phase::Objects | Phase::Memory | Phase::Roles => {}
         }
         Ok(())
     }

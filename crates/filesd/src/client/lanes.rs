@@ -160,10 +160,6 @@ impl Lanes {
         }
     }
 
-    pub(super) fn remove_pins(&self) {
-        lock(&self.pool).greeting.pins.clear();
-    }
-
     pub(super) fn remove_pin(&self, path: &[u8]) {
         lock(&self.pool).greeting.pins.retain(|known| known != path);
     }

@@ -187,7 +187,9 @@ impl View {
     /// not two. The server checks each permission again.
     fn note(&self, ledger: &mut Ledger, found: &NodeAttributes) -> Duration {
         // The kernel must ask for the attributes of a socket file in each connect(2), and of a named pipe in each open(2).
+        // In a volume, it must ask in each inotify_add_watch(2).
         let is_granted = !matches!(kind(found.mode), FileType::Socket | FileType::NamedPipe)
+            && !self.is_volume()
             && ledger.accept(found.grant).is_some_and(|it| it.attributes)
             && ledger.add_attributes(found.node);
         let mut state = self.state();
@@ -204,7 +206,7 @@ impl View {
                 };
                 Duration::from_secs(1)
             }
-            None => Duration::from_nanos(is_directory(found).into()),
+            None => Duration::from_nanos((is_directory(found) && !self.is_volume()).into()),
         };
         if is_granted { LIMIT } else { otherwise }
     }

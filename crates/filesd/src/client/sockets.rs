@@ -46,7 +46,6 @@ pub(super) fn new_scaffold(lasts: Duration, reply: ReplyEntry) {
     reply.entry_with_ttls(&replies::FOR_EVER, &lasts, &scaffold(node), Generation(0));
 }
 
-/// The callers that wait while a volume returns to its plain directory.
 impl View {
     /// If the caller connects or sends to this file or opens it as a pipe, returns when the daemon has prepared that. An error is that of
     /// the call.

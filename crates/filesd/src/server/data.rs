@@ -138,7 +138,7 @@ impl CallContext<'_> {
         Ok(written? as u64)
     }
 
-    /// See [`FileCall::Patch`](dunlin_files::wire::FileCall::Patch). The copy of a volume would not notice it.
+    /// See [`FileCall::Patch`](dunlin_files::wire::FileCall::Patch).
     pub(super) fn patch(&self, opening: u64, offset: u64, bytes: &[u8], mask: &[u8]) -> Result<u64> {
         let file = &self.table.held_opening(self.holder, opening)?.file;
         let (flags, end) = (fs::fcntl_getfl(file)?, offset.checked_add(bytes.len() as u64));

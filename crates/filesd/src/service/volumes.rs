@@ -64,7 +64,7 @@ impl Service {
             VolumeOrder::Measure => return volume?.measure().map(Fulfilled::Number),
             VolumeOrder::CheckRoom(taken) => volume?.check_room(taken)?,
             VolumeOrder::Prune => volume?.prune()?,
-            VolumeOrder::Lead(to) => *leader = Some(volume?.lead(to)?),
+            VolumeOrder::Lead(to) => *leader = Some(volume?.lead(to, fd.ok())?),
             VolumeOrder::Offer(offer) => leader.as_mut().ok_or(Errno::INVAL)?.offer(offer)?,
             VolumeOrder::Post(task) => {
                 if let Some(obstacle) = leader.as_ref().ok_or(Errno::INVAL)?.post(task)? {
@@ -83,7 +83,6 @@ impl Service {
             }
             VolumeOrder::AwaitWhole(offer) => return Ok(Fulfilled::Copy(volume?.await_whole(offer, MOMENT))),
             VolumeOrder::Take(offer) => volume?.take(offer)?,
-            VolumeOrder::Unpin => self.view(FileSet::Volume(id))?.unpin_all(),
             VolumeOrder::ReclaimNode(node) => {
                 *returned = Some(volume?.server(Duration::ZERO)?.table.any_node(node)?.file.try_clone()?);
             }

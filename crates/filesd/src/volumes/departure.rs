@@ -10,6 +10,7 @@ use dunlin_sys::mutex::{lock, lock_after};
 use dunlin_transport::Channel;
 use rustix::io::Errno;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -32,13 +33,15 @@ impl State {
 
 impl Volume {
     /// Expects a connection to this node for a copy. That of the last move may be about to end.
-    pub fn lead(self: &Arc<Self>, to: Slot) -> io::Result<Leader> {
+    pub fn lead(self: &Arc<Self>, to: Slot, record: Option<OwnedFd>) -> io::Result<Leader> {
+        // A directory of the user under that name would not be copied, and would keep the old copy from being set aside.
+        self.disk.existing_private()?;
         let is_busy = |state: &State| !state.can_send() || state.lead.strong_count() > 0;
         let mut state = lock_after(&self.state, &self.changed, NEWS_WITHIN, is_busy);
         if is_busy(&state) {
             return Err(io::Error::other("it is just changing its node"));
         }
-        let lead = Arc::new(Lead::new(to));
+        let lead = Arc::new(Lead::new(to, record));
         state.lead = Arc::downgrade(&lead);
         Ok(Leader {
             volume: self.clone(),

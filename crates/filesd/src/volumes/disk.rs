@@ -7,7 +7,7 @@
 mod migration;
 mod stored;
 
-pub(super) use stored::Stored;
+pub use stored::Stored;
 
 use super::ballast::Ballast;
 use super::steps::Spot;
@@ -166,7 +166,7 @@ impl Disk {
     }
 
     /// The same without making it. The volume's user can put another directory at that name at any time.
-    fn existing_private(&self) -> io::Result<Option<OwnedFd>> {
+    pub fn existing_private(&self) -> io::Result<Option<OwnedFd>> {
         match stat_at(&self.directory, VOLUME_DIRECTORY.as_bytes()) {
             Err(Errno::NOENT) => Ok(None),
             _ => self.private().map(Some),

@@ -5,6 +5,7 @@ use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::{lock, lock_after};
 use std::collections::VecDeque;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
@@ -22,6 +23,8 @@ pub(crate) struct Lead {
     pub to: Slot,
     /// The bytes that are left of the present round.
     pub left: AtomicU64,
+    /// The programs that record writes, if the daemon could load them.
+    record: Mutex<Option<OwnedFd>>,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -40,13 +43,18 @@ struct State {
 }
 
 impl Lead {
-    pub fn new(to: Slot) -> Lead {
+    pub fn new(to: Slot, record: Option<OwnedFd>) -> Lead {
         Lead {
             to,
             left: AtomicU64::new(0),
+            record: Mutex::new(record),
             state: Mutex::default(),
             changed: Condvar::new(),
         }
+    }
+
+    pub fn take_record(&self) -> Option<OwnedFd> {
+        lock(&self.record).take()
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {

@@ -40,7 +40,7 @@ impl Outsiders<'_> {
         self.census.all.files.contains_key(&Inode(device, inode))
     }
 
-    /// Fails for any use by another program, and for a writer outside the nest. Its time does not grow with the volume.
+    /// Fails for any use by another program, and for a process outside the nest that can write. Its time does not grow with the volume.
     pub fn check(&self) -> io::Result<()> {
         let nest = rustix::fs::readlinkat(&self.root.table.any_node(ROOT)?.file, "proc/1/ns/pid", Vec::new())?;
         let members = HashSet::<&i32>::from_iter(self.members);
@@ -62,20 +62,23 @@ impl Outsiders<'_> {
     /// Returns the link in /proc.
     fn find_use(&self, process: i32, is_program: bool) -> io::Result<Option<PathBuf>> {
         let directory = ProcDir::process(process);
+        // The top stays, and is no part of the volume afterwards. A directory below it would go on taking changes in the old copy.
+        let top = self.census.all.names.get(&Spot::TOP);
+        let is_below = |file: holders::FileId| self.has(file) && top != Some(&Inode(file.0, file.1));
         for descriptor in holders::descriptors(process) {
             let is_used = match is_program {
                 true => self.has(descriptor.file) || watched_by(&descriptor).into_iter().any(|file| self.has(file)),
+                false if descriptor.kind.is_dir() => is_below(descriptor.file),
                 false => self.has(descriptor.file) && descriptor.has(Access::Write),
             };
             if is_used {
                 return Ok(Some(descriptor.link()));
             }
         }
-        if is_program {
-            let mut links = ["cwd", "root"].into_iter().map(|name| directory.path(name));
-            if let found @ Some(_) = links.find(|link| holders::identify(link).is_some_and(|file| self.has(file))) {
-                return Ok(found);
-            }
+        let is_used = |file| if is_program { self.has(file) } else { is_below(file) };
+        let mut links = ["cwd", "root"].into_iter().map(|name| directory.path(name));
+        if let found @ Some(_) = links.find(|link| holders::identify(link).is_some_and(is_used)) {
+            return Ok(found);
         }
         if !self.census.record.may_map(process) {
             return Ok(None);

@@ -3,23 +3,30 @@
 //! fanotify(7) tells who has written which file, and the notes of the system calls tell where. A file is compared with its copy
 //! unless each of its writers has left notes that are beyond doubt.
 
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod trial;
+
 use super::dirt::Dirt;
 use super::outsiders;
 use dunlin_files::local::{Inode, stat_at};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::write_watch::WriteWatch;
 use dunlin_sys::write_watch::ranges::{Change, Doubt, FileNumber, Note, RangeRecord};
+use dunlin_sys::{holders, procfs};
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often the kernel's queue of notes is emptied between two rounds.
 const DRAIN_EVERY: Duration = Duration::from_millis(50);
-/// Room for the files that are made during the copy.
-const NEW_FILES: usize = 1 << 16;
+/// How long a newly followed file may take to have no direct request under way, and how often we check.
+const SETTLES_WITHIN: Duration = Duration::from_millis(250);
+const LOOK_EVERY: Duration = Duration::from_micros(200);
 
 pub(super) struct Record {
     watch: WriteWatch,
@@ -30,6 +37,10 @@ pub(super) struct Record {
     /// The events since the last [`Record::take`]: a file, its writer, and whether that has only closed it.
     events: HashSet<(Inode, i32, bool)>,
     has_lost_events: bool,
+    /// The doubts that no take has dealt with yet.
+    doubts: HashSet<Doubt>,
+    /// The processes whose mappings [`Record::find_mapped`] could not read.
+    unanswered: Vec<i32>,
     /// The authors of the notes of the last take. The event of a write can come one take later.
     last_authors: HashSet<(FileNumber, i32)>,
     /// All files for which each process has had an event.
@@ -62,6 +73,11 @@ pub(super) struct Written {
     pub dirt: HashMap<Inode, Dirt>,
     /// Whether any other file may have been written too.
     pub is_incomplete: bool,
+}
+
+fn has_io_uring(process: i32) -> bool {
+    let mut links = holders::descriptors(process).filter_map(|descriptor| descriptor.link().read_link().ok());
+    links.any(|link| link.as_os_str() == "anon_inode:[io_uring]")
 }
 
 impl Notes {
@@ -102,6 +118,8 @@ impl Record {
             files: HashMap::new(),
             events: HashSet::new(),
             has_lost_events: false,
+            doubts: HashSet::new(),
+            unanswered: Vec::new(),
             last_authors: HashSet::new(),
             written_by: HashMap::new(),
             blind: HashSet::new(),
@@ -111,10 +129,10 @@ impl Record {
         })
     }
 
-    /// Begins to note ranges, in a volume of so many files. Without that, each written file is compared.
-    pub fn note_ranges(&mut self, files: usize) -> io::Result<()> {
+    /// Begins to note ranges with the loaded programs. Without that, each written file is compared.
+    pub fn note_ranges(&mut self, loaded: OwnedFd) -> io::Result<()> {
         let notes = Arc::new(Mutex::new(Notes {
-            ranges: RangeRecord::begin((2 * files + NEW_FILES) as u32)?,
+            ranges: RangeRecord::begin(loaded)?,
             dirt: HashMap::new(),
             authors: HashSet::new(),
             mapped: HashSet::new(),
@@ -128,6 +146,9 @@ impl Record {
                 std::thread::sleep(DRAIN_EVERY);
             }
         })?;
+        // A ring from before the record can be used without any call.
+        let with_rings = procfs::pids()?.filter(|process| has_io_uring(*process));
+        self.doubts.extend(with_rings.map(Doubt::Blind));
         self.notes = Some(notes);
         Ok(())
     }
@@ -150,6 +171,23 @@ impl Record {
         };
         self.followed.insert(file, number);
         self.files.entry(number).or_default().push(file);
+        // An earlier request of Linux AIO has left no note, and may write after the file is read.
+        if !self.await_direct_requests(opened) {
+            self.unsettled.entry(file).or_default().is_unknown = true;
+        }
+        true
+    }
+
+    /// Returns whether those that are under way now have ended.
+    fn await_direct_requests(&self, opened: &OwnedFd) -> bool {
+        let deadline = Instant::now() + SETTLES_WITHIN;
+        let is_busy = |notes: &Mutex<Notes>| lock(notes).ranges.has_direct_requests(opened.as_fd());
+        while self.notes.as_deref().is_some_and(is_busy) {
+            if Instant::now() > deadline {
+                return false;
+            }
+            std::thread::sleep(LOOK_EVERY);
+        }
         true
     }
 
@@ -159,14 +197,20 @@ impl Record {
 
     /// Finds the files that are mapped for writing. A followed file that gets such a mapping later has a note.
     pub fn find_mapped(&mut self, is_of_volume: &dyn Fn(Inode) -> bool) -> io::Result<()> {
-        for process in dunlin_sys::procfs::pids()? {
-            for file in outsiders::mapped_for_writing(process)?
-                .into_iter()
-                .filter(|file| is_of_volume(*file))
-            {
-                self.unseen.insert(file);
-                self.mappers.insert(process);
+        for process in procfs::pids()? {
+            // The round has been planned, and must be sent. The next take fails instead.
+            if self.find_mapped_by(process, is_of_volume).is_err() {
+                self.unanswered.push(process);
             }
+        }
+        Ok(())
+    }
+
+    fn find_mapped_by(&mut self, process: i32, is_of_volume: &dyn Fn(Inode) -> bool) -> io::Result<()> {
+        let mapped = outsiders::mapped_for_writing(process)?.into_iter();
+        for file in mapped.filter(|file| is_of_volume(*file)) {
+            self.unseen.insert(file);
+            self.mappers.insert(process);
         }
         Ok(())
     }
@@ -190,11 +234,12 @@ impl Record {
         self.has_lost_events |= !is_complete;
     }
 
-    /// Whoever reads the files afterwards finds all these changes in them.
+    /// Whoever reads the files afterwards finds all these changes in them. After an error, the next take has them.
     pub fn take(&mut self, is_of_volume: &dyn Fn(Inode) -> bool) -> io::Result<Written> {
         // A call has its event before its doubt and before its note. So a doubt finds its event, and an event its note.
         let doubts = self.notes.as_ref().map(|notes| lock(notes).ranges.take_doubts());
-        let doubts = doubts.transpose()?.unwrap_or_default();
+        self.doubts.extend(doubts.transpose()?.unwrap_or_default());
+        let writable = self.examine_processes(is_of_volume)?;
         self.read_events();
         let mut written = Written {
             dirt: HashMap::new(),
@@ -202,20 +247,17 @@ impl Record {
         };
         let authors = self.take_notes(&mut written);
 
-        let mut doubtful = HashSet::new();
+        let mut doubtful = HashSet::<Inode>::from_iter(writable.into_iter().filter(|file| self.unseen.insert(*file)));
         for &(file, process, _) in &self.events {
             self.written_by.entry(process).or_default().insert(file);
         }
-        for doubt in doubts {
+        for doubt in std::mem::take(&mut self.doubts) {
             match doubt {
                 Doubt::Misplaced(process) => doubtful.extend(self.written_by.get(&process).into_iter().flatten()),
                 Doubt::Blind(process) => {
                     if self.blind.insert(process) {
                         doubtful.extend(self.written_by.get(&process).into_iter().flatten());
                     }
-                    let writable = outsiders::writable_by(process)?.into_iter();
-                    let new = writable.filter(|file| is_of_volume(*file) && self.unseen.insert(*file));
-                    doubtful.extend(new);
                 }
                 Doubt::Total => written.is_incomplete = true,
             }
@@ -232,6 +274,24 @@ impl Record {
             written.dirt.entry(file).or_default().is_unknown = true;
         }
         Ok(written)
+    }
+
+    /// The part of a take that fails if the memory of a process does not answer. Returns the files that blind processes can write.
+    fn examine_processes(&mut self, is_of_volume: &dyn Fn(Inode) -> bool) -> io::Result<Vec<Inode>> {
+        while let Some(&process) = self.unanswered.last() {
+            self.find_mapped_by(process, is_of_volume)?;
+            self.unanswered.pop();
+            // It may have written through a mapping that it has ended since.
+            self.doubts.insert(Doubt::Total);
+        }
+        let mut writable = Vec::new();
+        for doubt in &self.doubts {
+            if let Doubt::Blind(process) = doubt {
+                writable.extend(outsiders::writable_by(*process)?);
+            }
+        }
+        writable.retain(|file| is_of_volume(*file));
+        Ok(writable)
     }
 
     /// Returns their authors.

@@ -58,10 +58,10 @@ impl<'a> Rounds<'a> {
     }
 
     /// Lists the files, and pairs them with those of the receiver's old copy.
-    pub fn begin(&mut self, epoch: u64) -> io::Result<Plan> {
+    pub fn begin(&mut self, epoch: u64, record: Option<OwnedFd>) -> io::Result<Plan> {
         let now = self.census.take(self.disk.tree(), self.server, std::iter::empty())?.now;
-        if let Err(error) = self.census.record.note_ranges(now.files.len()) {
-            tracing::warn!(%error, "this kernel does not tell which bytes are written, so each written file is compared");
+        if let Some(Err(error)) = record.map(|loaded| self.census.record.note_ranges(loaded)) {
+            tracing::warn!(%error, "the record of writes cannot begin, so each written file is compared");
         }
         self.feed.receipt()?;
         let before = renaming::pair(self.list_copy(&CopyStep::Begin(epoch, now.taken()))?, &now);

@@ -82,7 +82,7 @@ pub(super) fn send(volume: &Volume, server: &Server, lead: &Lead, epoch: u64, ch
 impl Sender<'_> {
     fn run(&mut self, epoch: u64) -> io::Result<()> {
         self.rounds.feed.set_patience(PATIENCE)?;
-        let first = self.rounds.begin(epoch)?;
+        let first = self.rounds.begin(epoch, self.lead.take_record())?;
         self.send_round(Instant::now(), &first)?;
         while self.lead.ending().is_none() {
             // Rounds take at most a quarter of the time, because the memory needs the link too.

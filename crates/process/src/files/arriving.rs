@@ -66,7 +66,7 @@ impl<'a> NestFiles<'a> {
     }
 
     /// The directory at which the walk of a path begins, and the rest of the path.
-    pub(super) fn start_of<'p>(&self, path: &'p [u8]) -> (BorrowedFd<'a>, &'p Path) {
+    pub(crate) fn start_of<'p>(&self, path: &'p [u8]) -> (BorrowedFd<'a>, &'p Path) {
         // A sandbox has the plain directories on top.
         let mut tops = self
             .arriving()

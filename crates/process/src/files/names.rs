@@ -23,7 +23,8 @@ use std::path::{Path, PathBuf};
 
 /// What a link in /proc shows before the name of a memfd.
 pub(crate) const MEMORY: &[u8] = b"/memfd:";
-pub(crate) const DELETED: &[u8] = b" (deleted)";
+/// What the kernel appends to the path of a file that has lost its name.
+pub const DELETED: &[u8] = b" (deleted)";
 /// The most directory entries that are searched. In larger directories, the file may not be found.
 const MAX_ENTRIES: usize = 50_000;
 /// Where each nest has a file system of its own.

@@ -1,7 +1,6 @@
 //! Maps the code that a process uses into its blank, before the freeze.
 //!
-//! Otherwise each process of a tree would begin with hundreds of page faults. In a container each would take a round trip,
-//! because its files are still on another node.
+//! Otherwise each process of a tree would begin with hundreds of page faults.
 
 use crate::space::{MappingKind, Space};
 use dunlin_sys::pagemap::{self, Query};

@@ -4,9 +4,11 @@
 
 use crate::bpf::fields::{offsets_of, run};
 use crate::bpf::{Map, attach_to_tracepoint, link, load, object};
+use crate::fdpass;
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
 
 static OBJECT: &[u8] = object!("/ranges.bpf.o");
 
@@ -44,6 +46,8 @@ const NOTE_BYTES: usize = 32;
 /// `ALL_COUNTERS` and `LOST`.
 const COUNTERS: u32 = 8192;
 const LOST: u32 = 1;
+/// So many files can be followed.
+const MAX_FILES: u32 = 1 << 20;
 /// So many threads can be in a call that matters.
 const MAX_CALLS: u32 = 32 << 10;
 /// So many notes can wait for the reader.
@@ -84,13 +88,13 @@ pub struct Note {
 }
 
 /// Why the notes may lack a change. The first two have the PID of its process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Doubt {
     /// A write may have gone to another of its files.
     Misplaced(i32),
     /// It may write at any time without a note: by io_uring, by 32-bit calls, or by a mapping or a request of an unknown file.
     Blind(i32),
-    /// Any file may have changed. truncate(2) has no descriptor, or there was no room for a note.
+    /// Any file may have changed. A call such as truncate(2) has no descriptor of it, or a note was lost.
     Total,
 }
 
@@ -104,37 +108,56 @@ pub struct RangeRecord {
     direct_requests: io::Result<OwnedFd>,
     /// The count of lost notes at the last look.
     lost: Vec<u8>,
+    /// The programs of the entry and the exit, and how many calls they had missed at the last look.
+    attached: [OwnedFd; 2],
+    missed: u64,
     last_number: u32,
     _links: [OwnedFd; 2],
 }
 
-impl RangeRecord {
-    /// Begins a record that has room for so many files. It needs the kernel's types (BTF).
-    pub fn begin(files: u32) -> io::Result<RangeRecord> {
-        let offsets = offsets_of(&MEMBERS)?;
-        let followed = Map::make([HASH, 16, 4, files, NO_PREALLOC])?;
-        let calls = Map::make([HASH, 4, CALL_BYTES, MAX_CALLS, 0])?;
-        let counters = Map::make([ARRAY, 4, 8, COUNTERS, 0])?;
-        let notes = Map::make([QUEUE, 0, NOTE_BYTES as u32, MAX_NOTES, 0])?;
-        let doubts = Map::make([HASH, 8, 4, MAX_DOUBTS, 0])?;
+/// Loads the programs of a record. A confined process cannot do that. Returns a socket in which their descriptors wait for
+/// [`RangeRecord::begin`]. It needs the kernel's types (BTF).
+pub fn load_record() -> io::Result<OwnedFd> {
+    let offsets = offsets_of(&MEMBERS)?;
+    let followed = Map::make([HASH, 16, 4, MAX_FILES, NO_PREALLOC])?;
+    let calls = Map::make([HASH, 4, CALL_BYTES, MAX_CALLS, 0])?;
+    let counters = Map::make([ARRAY, 4, 8, COUNTERS, 0])?;
+    let notes = Map::make([QUEUE, 0, NOTE_BYTES as u32, MAX_NOTES, 0])?;
+    let doubts = Map::make([HASH, 8, 4, MAX_DOUBTS, 0])?;
+    let maps = [&followed, &calls, &counters, &notes, &doubts];
+    let names = ["follow", "direct_requests", "call_entered", "call_left"].into_iter();
+    let programs = names.map(|name| load(name, RAW_TRACEPOINT, 0, &link(OBJECT, name, &maps, &offsets)?));
+    let programs: Vec<_> = programs.collect::<io::Result<_>>()?;
+    let read_maps = [&counters, &notes, &doubts].map(AsFd::as_fd);
+    let all = Vec::from_iter(read_maps.into_iter().chain(programs.iter().map(AsFd::as_fd)));
+    let (sending, receiving) = UnixDatagram::pair()?;
+    fdpass::send(sending, b"", &all, None, false)?;
+    Ok(receiving.into())
+}
 
-        let maps = [&followed, &calls, &counters, &notes, &doubts];
-        let program = |name| load(name, RAW_TRACEPOINT, 0, &link(OBJECT, name, &maps, &offsets)?);
-        let follow = program("follow");
+impl RangeRecord {
+    /// Begins a record with the result of [`load_record`].
+    pub fn begin(loaded: OwnedFd) -> io::Result<RangeRecord> {
+        let all = <[OwnedFd; 7]>::try_from(fdpass::receive(loaded, false)?.fds);
+        let [counters, notes, doubts, follow, direct_requests, entered, left] =
+            all.or(Err(io::ErrorKind::InvalidData))?;
+        let follow = Ok(follow);
         // The program also learns the PID namespace of its caller. The descriptor of a map is no file that matters.
         run(&follow, notes.as_fd(), [0; 3])?;
         // The exit comes first, so that no entry is left without one.
-        let exit = attach_to_tracepoint(program("call_left")?.as_fd(), c"sys_exit")?;
-        let entry = attach_to_tracepoint(program("call_entered")?.as_fd(), c"sys_enter")?;
+        let exit = attach_to_tracepoint(left.as_fd(), c"sys_exit")?;
+        let entry = attach_to_tracepoint(entered.as_fd(), c"sys_enter")?;
         Ok(RangeRecord {
             follow,
-            direct_requests: program("direct_requests"),
+            direct_requests: Ok(direct_requests),
             lost: vec![0; 8],
+            attached: [entered, left],
+            missed: 0,
             last_number: 0,
             _links: [entry, exit],
-            counters,
-            notes,
-            doubts,
+            counters: Map::from_fd(counters)?,
+            notes: Map::from_fd(notes)?,
+            doubts: Map::from_fd(doubts)?,
         })
     }
 
@@ -155,6 +178,11 @@ impl RangeRecord {
         ];
         rustix::fs::fstatfs(file).is_ok_and(|system| has_counts.contains(&system.f_type))
             && run(&self.direct_requests, file, [0; 3]).is_ok_and(|count| count == 0)
+    }
+
+    /// Whether it is certain that a direct request of a file is under way.
+    pub fn has_direct_requests(&self, file: BorrowedFd<'_>) -> bool {
+        run(&self.direct_requests, file, [0; 3]).is_ok_and(|count| count != 0)
     }
 
     /// Passes on the notes from before this call, and perhaps later ones.
@@ -184,8 +212,20 @@ impl RangeRecord {
         if std::mem::replace(&mut self.lost, lost) != self.lost {
             all.push(Doubt::Total);
         }
+        let missed = self.attached.iter().map(missed_runs).sum::<io::Result<u64>>()?;
+        if std::mem::replace(&mut self.missed, missed) != missed {
+            all.push(Doubt::Total);
+        }
         Ok(all)
     }
+}
+
+/// The kernel skips a program that is already running on the same CPU. That happens where it can preempt one.
+fn missed_runs(program: &OwnedFd) -> io::Result<u64> {
+    let info = std::fs::read_to_string(format!("/proc/thread-self/fdinfo/{}", program.as_raw_fd()))?;
+    let count = info.lines().find_map(|line| line.strip_prefix("recursion_misses:"));
+    let count = count.and_then(|count| count.trim().parse().ok());
+    count.ok_or_else(|| io::Error::other("the kernel does not count the missed runs of a BPF program"))
 }
 
 fn parse(bytes: &[u8; NOTE_BYTES]) -> Note {

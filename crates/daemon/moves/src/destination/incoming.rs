@@ -236,6 +236,10 @@ impl Incoming {
             }
             DestinationAction::Resume => {
                 destination.commits.add(id);
+                // A caller must find the sockets of a volume as soon as it finds the volume. After a restart, only that leads to them.
+                if self.site.file_root.is_some() && matches!(self.stage, Stage::Rebuilt(_)) {
+                    self.site.name_files();
+                }
                 self.site.parts.iter_mut().for_each(|part| part.decided());
                 self.site.name_files();
                 match &mut self.stage {

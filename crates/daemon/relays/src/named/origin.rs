@@ -138,7 +138,10 @@ fn connect(relays: &Relays, from: Slot, request: &ConnectByName) -> io::Result<N
     };
     let connection = match request.volume {
         Some(volume) => {
-            (|| connect(super::volumes::server_file(relays, volume, request.file)?.ok_or(Errno::CONNREFUSED)?))()
+            let _turn = (from != relays.peers.own())
+                .then(|| super::volumes::turn(relays, request.file))
+                .transpose()?;
+            connect(super::volumes::server_file(relays, volume, request.file)?.ok_or(Errno::CONNREFUSED)?)
         }
         None => connect(relays.roots.own_file(request.file)?),
     }?;

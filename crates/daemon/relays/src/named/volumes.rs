@@ -4,7 +4,7 @@ use crate::Relays;
 use dunlin_files::control::SocketCall;
 use dunlin_peers::failure::failure;
 use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request};
-use dunlin_process::files::proc_fd;
+use dunlin_process::files::{identify, proc_fd};
 use dunlin_proto::control::FailureKind;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
@@ -15,24 +15,36 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-/// Asks whether a node has a server of streams or packets at the file with this number.
+/// Asks whether a node has a server of streams or packets at the file with this number. `None` while the volume
+/// moves to it or from it.
 #[derive(Debug, Serialize, Deserialize)]
 struct HasServer(VolumeId, u64);
 
-request!(HasServer, "relay-has-server", bool);
+request!(HasServer, "relay-has-server", Option<bool>);
 
 pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
     handlers.add(relays, |relays, _, HasServer(volume, file)| {
-        let found = server_file(relays, volume, file);
+        let found = search(relays, volume, file);
         let found = found.map_err(|error| failure(FailureKind::Other, error.to_string(), None))?;
-        Ok(found.is_some())
+        Ok(found.map(|server| server.is_some()))
     });
 }
 
-/// The file that leads to such a server on this node (O_PATH).
+/// The daemon itself listens at the file for a moment, for a caller of another node's server.
+pub(crate) fn turn(relays: &Relays, file: u64) -> io::Result<impl Sized> {
+    relays.openings.turn((SocketCall::OF_VOLUME, file))
+}
+
+/// `None` while the volume moves, because the server may be stopped here, and not yet have its name there.
+fn search(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<Option<OwnedFd>>> {
+    let _turn = turn(relays, file)?;
+    let was_moving = relays.roots.is_moving(volume);
+    let found = server_file(relays, volume, file)?;
+    Ok((!was_moving && !relays.roots.is_moving(volume)).then_some(found))
+}
+
+/// The file that leads to such a server on this node (O_PATH). The caller must have the [`turn`].
 pub(crate) fn server_file(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<OwnedFd>> {
-    // The daemon itself listens there for a moment, for a caller of another node's server.
-    let _turn = relays.openings.turn((SocketCall::OF_VOLUME, file))?;
     let probe = relays.openings.socket(SocketType::DGRAM)?;
     // The server notices nothing of a caller of the wrong type.
     let has_server = |file: &OwnedFd| {
@@ -41,13 +53,19 @@ pub(crate) fn server_file(relays: &Relays, volume: VolumeId, file: u64) -> io::R
     Ok(relays.roots.socket_files(volume, file).find(has_server))
 }
 
-/// The other node that has the server. `None` if this node's kernel has the answer for a caller. It fails while a silent node may have it.
+/// The node that has the server. `None` if this node's kernel has the answer for a caller. It fails while the volume moves, and
+/// while a silent node may have it.
 pub(crate) fn origin_of(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<Slot>> {
-    if server_file(relays, volume, file)?.is_some() {
-        return Ok(None);
+    if let Some(server) = search(relays, volume, file)?.ok_or(Errno::AGAIN)? {
+        // The caller has the file of the view, by which the kernel finds no server of the plain directory.
+        let is_viewed = identify(proc_fd(&server)).is_some_and(|(device, _)| relays.roots.is_view_of_volume(device));
+        return Ok((!is_viewed).then(|| relays.peers.own()));
     }
     let answers = relays.peers.ask_others(&HasServer(volume, file), LOOK_WITHIN);
-    let origin = answers.iter().find(|it| matches!(it.1, Ok(true))).map(|it| it.0);
+    let origin = answers.iter().find(|it| matches!(it.1, Ok(Some(true)))).map(|it| it.0);
+    if origin.is_none() && answers.iter().any(|it| matches!(it.1, Ok(None))) {
+        return Err(Errno::AGAIN.into());
+    }
     let is_silent = |it: &PeerError| matches!(it, PeerError::Unreachable { .. } | PeerError::Lost { .. });
     match answers.into_iter().filter_map(|it| it.1.err()).find(is_silent) {
         Some(error) if origin.is_none() => Err(io::Error::other(error)),

@@ -4,10 +4,13 @@ use super::FileRoots;
 use dunlin_files::control::{FileSet, Order, VolumeOrder};
 use dunlin_files::link::WaitingCall;
 use dunlin_files::mount::Mounted;
+use dunlin_process::files::{DELETED, proc_fd};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 impl FileRoots {
@@ -50,7 +53,18 @@ impl FileRoots {
             .link()
             .and_then(|link| link.reclaim(&Order::Volume(id, VolumeOrder::ReclaimNode(number))));
         let viewed = std::iter::once_with(move || self.file_in_volume(id, number));
-        [own].into_iter().chain(viewed).flatten()
+        let successor = own.as_ref().ok().and_then(|file| self.successor_of(id, file));
+        own.into_iter().chain(successor).chain(viewed.flatten())
+    }
+
+    /// The file that has taken the name of a deleted one. A move gives a server a new file, while its callers have found the old one.
+    fn successor_of(self: &Arc<Self>, id: VolumeId, file: &OwnedFd) -> Option<OwnedFd> {
+        let top = self.directory_of(id).ok()?;
+        let path = std::fs::read_link(proc_fd(file)).ok()?;
+        let below = path.strip_prefix(std::fs::read_link(proc_fd(&top)).ok()?).ok()?;
+        let name = below.as_os_str().as_bytes().strip_suffix(DELETED)?;
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        openat2(top, name, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve).ok()
     }
 
     /// Opens a file of this node that a view has (O_PATH).

@@ -155,6 +155,11 @@ impl FileRoots {
         Ok(self.link()?.ask(&Order::Volume(id, order), None)?.0)
     }
 
+    /// Whether this node has offered a volume in a move that is open, or has been offered it.
+    pub fn is_moving(self: &Arc<Self>, id: VolumeId) -> bool {
+        matches!(self.tend(id, VolumeOrder::Status), Ok(Fulfilled::Volume(status)) if status.standing.offer.is_some())
+    }
+
     /// Whether this is the device of a volume's view. A watch there would miss the changes of the other nodes.
     pub fn is_view_of_volume(&self, device: u64) -> bool {
         self.mounted_volumes().iter().any(|(_, of)| *of == device)

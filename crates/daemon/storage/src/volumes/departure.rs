@@ -10,18 +10,19 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::volumes::{Offer, VolumeId};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::write_watch::ranges::load_record;
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub(super) const MAKE_WAY: &str = "each node needs room and an empty directory of the volume's user at that path; only programs that move along may use it";
 /// How long a volume may wait for the vote on its last move.
 pub(super) const VOTE_WITHIN: Duration = Duration::from_secs(15);
-/// How long an abort tries to store that the volume stays.
-const WITHDRAWN_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often an abort tries to store that the volume stays.
+const WITHDRAW_EVERY: Duration = Duration::from_millis(250);
 
 /// Asks a node for a program that would be in the way of a volume's plain directory.
 #[derive(Debug, Serialize, Deserialize)]
@@ -110,7 +111,13 @@ impl Volumes {
             return Err(io::Error::other("its last move waits for a vote"));
         }
         let link = self.roots.link()?;
-        link.tell(&Order::Volume(id, VolumeOrder::Lead(to)), None)?;
+        let record = load_record().inspect_err(|error| {
+            tracing::warn!(%error, "this kernel does not tell which bytes are written, so each written file is compared");
+        });
+        link.tell(
+            &Order::Volume(id, VolumeOrder::Lead(to)),
+            record.as_ref().ok().map(AsFd::as_fd),
+        )?;
         self.roots.connect(to, Traffic::Copy(id)).map(|()| link)
     }
 
@@ -138,15 +145,12 @@ impl Volumes {
         self.roots.announce_volumes();
     }
 
-    /// No program may go on before this.
+    /// No program may go on before this, however long it takes: an offer that stands can still make an older copy the volume.
     pub(super) fn withdraw(&self, id: VolumeId, offer: Offer) {
-        let deadline = Instant::now() + WITHDRAWN_WITHIN;
-        while let Err(error) = self.roots.tend(id, VolumeOrder::Withdraw(offer)) {
-            if Instant::now() > deadline {
-                tracing::error!(%error, "the offer of a volume cannot be withdrawn");
-                break;
-            }
-            std::thread::sleep(LOOK_EVERY);
+        let is_ours = || self.owner(id) == Some(self.tasks.peers.own());
+        while let Some(Err(error)) = is_ours().then(|| self.roots.tend(id, VolumeOrder::Withdraw(offer))) {
+            lock(&self.undone).insert(id, format!("its programs wait until its disk can be written: {error}"));
+            std::thread::sleep(WITHDRAW_EVERY);
             self.mount_all();
         }
         if self.roots.volume(id).is_ok_and(|volume| !volume.is_plain()) {

@@ -2,14 +2,19 @@
 
 use super::Volumes;
 use crate::roots::{VolumeMount, Way};
+use dunlin_process::descriptors::glimpse::is_unix_socket;
+use dunlin_process::files::proc_fd;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders;
 use dunlin_sys::procfs::{ProcDir, maps, mounts};
+use dunlin_sys::socket::unix_name::file_of;
 use dunlin_sys::stall::unless_stalled;
 use dunlin_tasks::processes::census;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -78,7 +83,7 @@ impl Volumes {
         let Some((volume, top)) = self.roots.volume(id).ok().zip(self.roots.directory_of(id).ok()) else {
             return Vec::new();
         };
-        let device = holders::identify(dunlin_process::files::proc_fd(&top)).map(|(device, _)| device);
+        let device = holders::identify(proc_fd(&top)).map(|(device, _)| device);
         let mut others = self.programs();
         others.retain(|process| !members.contains(process) && has_plain(&volume, device, process.1));
         others
@@ -114,6 +119,13 @@ fn links(host: i32) -> impl Iterator<Item = (PathBuf, u64)> {
         .map(move |name| ProcDir::process(host).path(name));
     let own = own.filter_map(|link| holders::identify(&link).map(|(device, _)| (link, device)));
     own.chain(holders::descriptors(host).map(|descriptor| (descriptor.link(), descriptor.file.0)))
+}
+
+/// The files by which callers find the unix sockets of a process.
+fn socket_files(host: i32) -> impl Iterator<Item = OwnedFd> {
+    // A copy can outlive the close(2) of a running program, so none is taken in vain.
+    let sockets = holders::descriptors(host).filter(|descriptor| is_unix_socket(&descriptor.link()));
+    sockets.filter_map(move |descriptor| file_of(take_descriptor(host, descriptor.number).ok()?.as_fd()).ok())
 }
 
 fn mappings(host: i32) -> Vec<maps::Mapping> {
@@ -152,5 +164,10 @@ fn has_plain(volume: &VolumeMount, device: Option<u64>, host: i32) -> bool {
         rustix::fs::makedev(mapping.device.0, mapping.device.1) == volume.below.0
             && is_within(Path::new(OsStr::from_bytes(&mapping.name)))
     };
-    !points.is_empty() && (links(host).any(is_plain) || mappings(host).iter().any(is_mapped))
+    let is_named = |file: OwnedFd| {
+        let link = PathBuf::from(proc_fd(&file));
+        holders::identify(&link).is_some_and(|(of, _)| is_plain((link, of)))
+    };
+    !points.is_empty()
+        && (links(host).any(is_plain) || mappings(host).iter().any(is_mapped) || socket_files(host).any(is_named))
 }

@@ -11,8 +11,6 @@ use std::time::Instant;
 /// The phases of a drain, in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// For what is in the way of moves. A shutdown skips it, because it could use up the time of the programs.
-    BeforePrograms,
     /// The programs that can leave have left. The drain ends here if anything stays.
     AfterPrograms,
     /// For small objects.

@@ -2,13 +2,12 @@
 //!
 //! A handle leads to no name on overlayfs, nor if the kernel has forgotten the name of a file. Such a file is searched
 //! among the open files of the process, and then breadth first from its working directory and the mount points.
-//!
 //! A watch of a volume's plain directory stays there when the view covers that. It is then found as the same name in the view.
 
 use crate::files::{DELETED, mount_points, proc_fd};
 use dunlin_sys::handle::{self, Handle};
-use dunlin_sys::procfs::special::Mark;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::procfs::special::Mark;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, StatxFlags, makedev, open, openat2, statx};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsStr;

@@ -204,8 +204,9 @@ fn deleted(
         None => relative(path).parent().unwrap_or(Path::new(".")),
     };
     for directory in [own, Path::new("var/tmp"), Path::new("tmp"), Path::new("dev/shm")] {
-        let directory = relative(directory.as_os_str().as_bytes());
-        let make = || openat2(nest.root(), directory, how, Mode::from_raw_mode(0o600), resolve);
+        let path = Path::new("/").join(directory);
+        let (start, directory) = nest.start_of(path.as_os_str().as_bytes());
+        let make = || openat2(start, directory, how, Mode::from_raw_mode(0o600), resolve);
         match rights.lend(make)? {
             Ok(made) if is_own || fstatvfs(&made)?.f_flag.contains(StatVfsMountFlags::NOSUID) => {
                 return Ok(made.into());
