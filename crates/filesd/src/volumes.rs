@@ -24,6 +24,7 @@ mod staging;
 pub mod steps;
 mod tree;
 mod window;
+mod writable;
 mod writeback;
 
 pub(crate) use departure::Leader;

@@ -34,7 +34,7 @@ pub(super) struct Disk {
     pub ballast: Ballast,
     /// Whether it is an overlay on the image of a container.
     pub is_layer: bool,
-    /// The ctime that the last write of the state has given the directory, and the one before that.
+    /// The ctime that the write of an offer has given the directory, and the one before that.
     own_change: Mutex<Option<(FileTime, FileTime)>>,
 }
 
@@ -130,7 +130,8 @@ impl Disk {
             )?)
         };
         protections::without(self.tree(), &Spot::TOP, set)?;
-        *lock(&self.own_change) = Some((self.change_time()?, before));
+        // The programs have had time to see the other writes.
+        *lock(&self.own_change) = stored.offer.and(Some((self.change_time()?, before)));
         Ok(syncs.then(|| fs::fsync(&self.directory)).transpose().map(drop)?)
     }
 
@@ -139,7 +140,7 @@ impl Disk {
         Ok((time.tv_sec, time.tv_nsec))
     }
 
-    /// The ctime that the directory would have if the state had not been written.
+    /// The ctime that the directory would have if no offer had been written.
     pub fn without_own_change(&self, time: FileTime) -> FileTime {
         let own = lock(&self.own_change).filter(|(after, _)| *after == time);
         own.map_or(time, |(_, before)| before)

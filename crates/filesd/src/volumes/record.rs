@@ -9,7 +9,7 @@ mod tests;
 mod trial;
 
 use super::dirt::Dirt;
-use super::outsiders;
+use super::writable::{mapped_for_writing, writable_by};
 use dunlin_files::local::{Inode, stat_at};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::write_watch::WriteWatch;
@@ -207,7 +207,7 @@ impl Record {
     }
 
     fn find_mapped_by(&mut self, process: i32, is_of_volume: &dyn Fn(Inode) -> bool) -> io::Result<()> {
-        let mapped = outsiders::mapped_for_writing(process)?.into_iter();
+        let mapped = mapped_for_writing(process)?.into_iter();
         for file in mapped.filter(|file| is_of_volume(*file)) {
             self.unseen.insert(file);
             self.mappers.insert(process);
@@ -287,7 +287,7 @@ impl Record {
         let mut writable = Vec::new();
         for doubt in &self.doubts {
             if let Doubt::Blind(process) = doubt {
-                writable.extend(outsiders::writable_by(*process)?);
+                writable.extend(writable_by(*process)?);
             }
         }
         writable.retain(|file| is_of_volume(*file));

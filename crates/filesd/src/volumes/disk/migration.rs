@@ -1,5 +1,8 @@
 //! Opens the directories of releases before 0.4.0, which had the state in a file, and a whole copy set aside.
 
+#[cfg(test)]
+mod tests;
+
 use super::{COPY, Disk, Stored};
 use crate::volumes::tree::protections::{self, Protections};
 use crate::volumes::tree::{properties_of, set_properties};

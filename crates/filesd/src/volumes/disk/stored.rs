@@ -12,17 +12,18 @@ const WORDS: [((CopyKind, bool), &str); 5] = [
     ((CopyKind::Old, true), "early"),
 ];
 
+/// The part of a node's standing that outlasts a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::volumes) struct Stored {
-    pub copy: CopyKind,
+pub struct Stored {
+    pub(crate) copy: CopyKind,
     /// Whether the entries of a copy that is not live are in the directory, and not set aside.
-    pub is_placed: bool,
-    pub epoch: u64,
-    pub offer: Option<Offer>,
+    pub(crate) is_placed: bool,
+    pub(crate) epoch: u64,
+    pub(crate) offer: Option<Offer>,
 }
 
 impl Stored {
-    pub fn of(copy: CopyKind, epoch: u64) -> Stored {
+    pub(crate) fn of(copy: CopyKind, epoch: u64) -> Stored {
         Stored {
             copy,
             is_placed: false,
@@ -32,7 +33,7 @@ impl Stored {
     }
 
     /// The numbers are hexadecimal, so that the line fits into an inode of ext4. It can then be changed on a full disk.
-    pub(super) fn line(self, id: VolumeId) -> String {
+    pub fn line(self, id: VolumeId) -> String {
         let word = WORDS.iter().find(|(kind, _)| *kind == (self.copy, self.is_placed));
         let mut line = format!("2 {:x} {} {:x}", id.0, word.map_or("", |(_, word)| word), self.epoch);
         if let Some(Offer { by, to }) = self.offer {
@@ -41,7 +42,8 @@ impl Stored {
         line
     }
 
-    pub(super) fn parse(line: &str) -> Option<(VolumeId, Stored)> {
+    /// `None` for a line that is damaged, or of a later version.
+    pub fn parse(line: &str) -> Option<(VolumeId, Stored)> {
         let (radix, id, word, epoch, offer) = match Vec::from_iter(line.split_whitespace())[..] {
             ["1", id, word, epoch] => (10, id, word, epoch, None),
             ["2", id, word, epoch] => (16, id, word, epoch, None),
@@ -81,6 +83,30 @@ mod tests {
         assert_eq!(Stored::parse("1   77 whole   15\n"), Some((VolumeId(77), whole)));
         assert_eq!(Stored::parse("2 4d whole f"), Some((VolumeId(77), whole)));
         assert_eq!(["3 4d whole f", "1 77 whole", ""].map(Stored::parse), [None; 3]);
+    }
+
+    #[test]
+    fn each_state_is_read_back_with_numbers_of_each_length() {
+        let numbers = (0..64).flat_map(|shift| [1 << shift, u64::MAX >> shift, 0x9e37_79b9_7f4a_7c15 >> shift]);
+        for number in numbers.chain([0]) {
+            let id = VolumeId(number.rotate_left(7));
+            let by = MoveId {
+                source: Slot(number as u16),
+                nonce: !number,
+            };
+            let to = Slot(!number as u16);
+            for ((copy, is_placed), _) in WORDS {
+                for offer in [None, Some(Offer { by, to })] {
+                    let stored = Stored {
+                        copy,
+                        is_placed,
+                        epoch: number,
+                        offer,
+                    };
+                    assert_eq!(Stored::parse(&stored.line(id)), Some((id, stored)));
+                }
+            }
+        }
     }
 
     #[test]
