@@ -337,11 +337,11 @@ fn each_broken_rule_is_caught() {
         (Flaw::OfferIsNotSynced, 9),
         (Flaw::WithdrawalIsNotSynced, 13),
         (Flaw::WithdrawsWithoutAsking, 0),
-        (Flaw::AnswersDuringTheMove, 345),
+        (Flaw::AnswersDuringTheMove, 2508),
         (Flaw::GivesToALostDestination, 6),
     ] {
         let is_caught = |seed: &u64| std::panic::catch_unwind(|| Volumes::new(*seed, Some(flaw)).run()).is_err();
-        let seed = (first..5000).find(is_caught);
+        let seed = (first..20_000).find(is_caught);
         println!("{flaw:?} is caught by seed {seed:?}");
         assert!(seed.is_some(), "no seed shows {flaw:?}");
     }

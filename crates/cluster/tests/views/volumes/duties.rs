@@ -47,8 +47,9 @@ impl Volumes {
     }
 
     fn cede(&mut self, own: Slot, seen: Standing, epoch: u64) {
-        self.host(own).is_plain = false;
+        // A late answer must not cover a volume that has arrived since.
         if self.hosts[&own].standing() == seen && !self.is_copying(own) {
+            self.host(own).is_plain = false;
             self.host(own).cede(epoch);
         }
     }
