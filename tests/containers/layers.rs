@@ -1,4 +1,4 @@
-//! The files of a container are an overlay on its image, which it uses without FUSE until it moves.
+//! The files of a container are an overlay on its image, which it uses without FUSE on each node.
 
 use super::{Confined, Dock, has, said};
 use crate::support::commands::{must, rows};
@@ -122,19 +122,6 @@ fn a_container_keeps_all_that_it_has_of_its_files_when_it_leaves_its_overlay() {
 }
 
 #[test]
-fn a_container_leaves_its_overlay_in_the_middle_of_a_listing() {
-    let it = Dock::new("box-listing-half", "python");
-    let mut python = Confined::start(&it.lab, &["--image", &it.image, "--"]);
-    python.does("[write(f'/data/{it:099}', '') for it in range(999)]; rest = os.scandir('/data')");
-    for node in ["n2", "n3"] {
-        python.does("seen = globals().get('seen', []) + [next(rest).name for _ in range(300)]");
-        follow(&it, node);
-    }
-    let all = "sorted(map(int, seen + [it.name for it in rest])) == list(range(999))";
-    assert_eq!(python.ask(all), "True");
-}
-
-#[test]
 fn a_container_with_a_lock_and_a_mapping_gets_its_volume_as_a_plain_directory_after_each_move() {
     let it = Dock::new("box-plain", "python");
     let mut program = Confined::start(&it.lab, &["--image", &it.image, "--volume", "/srv/kept:/data", "--"]);
@@ -158,7 +145,7 @@ fn a_container_with_a_lock_and_a_mapping_gets_its_volume_as_a_plain_directory_af
 }
 
 #[test]
-fn a_moved_container_returns_to_its_overlay_and_is_the_same() {
+fn a_moved_container_is_on_its_overlay_and_is_the_same() {
     for (name, options) in [("box-back", &[][..]), ("box-back-ro", &["--read-only"][..])] {
         let it = Dock::new(name, "python");
         let words = [&["--image", &it.image, "--volume", "/srv/kept:/data"], options, &["--"]].concat();

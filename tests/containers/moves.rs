@@ -212,14 +212,17 @@ fn a_shell_that_keeps_forking_moves_with_its_terminal() {
 }
 
 #[test]
-fn only_an_unmoved_container_can_rename_a_directory_above_its_mount_point() {
+fn a_container_can_rename_a_directory_above_its_mount_point() {
     let it = Dock::new("box-rename", "shell");
     it.start(&["--volume", "/srv/data:/first/data", "--", "sleep", "1000"]);
     it.exec("touch /first/data/file; mv /first /above");
     must(&it.lab, &["move", "box", "n2"]);
-    let renames =
-        "mkdir /free; mv /free /other; rmdir /other; mv /above /other 2>&1 || test -e /proc/1/root/above/data/file";
-    has(it.exec(renames), "busy");
+    assert_eq!(
+        it.exec("cat /proc/mounts; ls -R /above; mv /above /other; ls /other/data"),
+        "file\n"
+    );
+    must(&it.lab, &["move", "box", "n3"]);
+    assert_eq!(it.exec("ls /other/data; ls /; grep -v proc /proc/mounts"), "file\n");
 }
 
 #[test]

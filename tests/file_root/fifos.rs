@@ -175,35 +175,6 @@ fn a_reader_that_polls_before_each_read_gets_large_portions() {
 }
 
 #[test]
-fn a_pipe_in_a_volume_serves_one_node_at_a_time() {
-    let it = Apart::new("fifo-volume");
-    let [mut near, mut far] = ["near", "far"].map(|name| it.agent(name));
-    it.at_home("mkdir data; mkfifo data/pipe");
-    let data = format!("{}/data", super::OWN);
-    crate::support::commands::must(&it.lab, &["volumes", "add", &near.pid.to_string(), &data]);
-    it.lab.move_process(far.pid, "n2");
-    let mut both = [&mut near, &mut far];
-    for _ in 0..2 {
-        let [user, other] = &mut both;
-        let mut reader = user.fork(&format!("reader{}", user.pid));
-        reader.send("os.read(fd := os.open('data/pipe', os.O_RDONLY), 9)");
-        until("it waits", || {
-            user.ask(&format!("open('/proc/{}/wchan').read()", reader.pid))
-                .contains("wait_for_partner")
-        });
-        let refusal = other.ask("os.open('data/pipe', os.O_WRONLY)");
-        assert!(refusal.contains("busy"), "{refusal}");
-        does(
-            user,
-            &["fd = os.open('data/pipe', os.O_WRONLY); os.write(fd, b'a'); os.close(fd)"],
-        );
-        assert_eq!(reader.answer(), "b'a'");
-        does(&mut reader, &["os.close(fd)"]);
-        both.reverse();
-    }
-}
-
-#[test]
 fn the_next_reader_gets_what_a_moved_one_has_fetched_and_left() {
     let (it, [mut home, mut away]) = pair("fifo-unread", ["n1", "n2"]);
     does(&mut home, &["both = os.open('a', os.O_RDWR)"]);

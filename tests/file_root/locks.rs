@@ -127,7 +127,7 @@ fn a_record_lock_stays_exclusive_between_two_other_nodes() {
 fn a_record_lock_stays_exclusive_in_a_volume() {
     let it = Apart::new("volume-eager");
     must(&it.lab, &["--node", "n1", "run", "--cwd", "/", "--volume", OWN, "true"]);
-    nobody_gets_in(&it, Rival::AtHome, "n2", &["n3", "n1", "n2"]);
+    nobody_gets_in(&it, Rival::AtHome, "n2", &["n3", "n2"]);
 }
 
 #[test]

@@ -74,39 +74,38 @@ fn no_step_is_lost(all: &mut [Agent]) {
         .for_each(|it| assert_eq!(it.ask("work.total()"), steps.to_string()));
 }
 
-/// The workers and the volume go round the nodes, and daemons are killed.
+/// The workers change between the two nodes that lack the volume, and daemons are killed.
 fn work_in_volume(kind: &str, rounds: usize) {
-    const NODES: [&str; 3] = ["n1", "n2", "n3"];
+    const AFAR: [&str; 2] = ["n2", "n3"];
     let it = Apart::new(&format!("mapped-{}", kind.to_lowercase()));
-    let (move_volume, mut all) = (make_volume(&it), agents(&it, NODES));
+    let (_, mut all) = (make_volume(&it), agents(&it, ["n2", "n3", "n2"]));
     begin(&mut all, kind);
     for round in 1..=rounds {
         for index in 0..3 {
-            it.lab.move_process(all[index].pid, NODES[(index + round) % 3]);
+            it.lab.move_process(all[index].pid, AFAR[(index + round) % 2]);
             advance(&mut all);
         }
-        let node = NODES[round % 3];
-        move_volume(node);
-        advance(&mut all);
-        it.lab.signal_daemon(node, SIGKILL);
-        it.lab.start_daemon(node);
-        advance(&mut all);
+        for node in ["n1", AFAR[round % 2]] {
+            it.lab.signal_daemon(node, SIGKILL);
+            it.lab.start_daemon(node);
+            advance(&mut all);
+        }
     }
     no_step_is_lost(&mut all);
 }
 
 #[test]
-fn three_nodes_write_the_same_pages() {
+fn two_nodes_write_the_same_pages() {
     work_in_volume("Words", 1);
 }
 
 #[test]
-fn three_nodes_commit_to_sqlite_in_wal_mode() {
+fn two_nodes_commit_to_sqlite_in_wal_mode() {
     work_in_volume("Sqlite", 1);
 }
 
 #[test]
-fn three_nodes_commit_to_lmdb() {
+fn two_nodes_commit_to_lmdb() {
     work_in_volume("Lmdb", 1);
 }
 

@@ -133,7 +133,10 @@ fn fsx(name: &str, file: &str, moves: usize, between: impl Fn(&Apart, usize)) {
     let pid = it.lab.node("n1").run_detached_as(spec);
     let changed = || it.at_home(&format!("stat -c %z {file} 2>&1 || true"));
     for (step, node) in ["n2", "n3", "n1"].into_iter().cycle().take(moves).enumerate() {
-        let moved = it.lab.move_as(dunlin_lab::harness::request(pid, node));
+        let moved = it.lab.move_as(dunlin_proto::control::MoveRequest {
+            verify: file.starts_with(VOLUME),
+            ..dunlin_lab::harness::request(pid, node)
+        });
         assert!(moved.is_ok(), "move {step}: {moved:?}\n{}", it.lab.node("n1").logs(pid));
         between(&it, step);
         let before = changed();
@@ -163,16 +166,12 @@ fn fsx_finds_no_fault_in_a_segment() {
     fsx("shm-fsx", "/dev/shm/file", 4, |_, _| {});
 }
 
-mod soak {
-    /// The pause lets it return to the plain directory.
-    #[test]
-    fn fsx_finds_no_fault_in_a_volume_that_follows_it() {
-        let pause = std::time::Duration::from_secs(4);
-        super::fsx("volume-fsx", &format!("{}/file", super::VOLUME), 12, |_, _| {
-            std::thread::sleep(pause)
-        });
-    }
+#[test]
+fn fsx_finds_no_fault_in_a_volume_that_moves_with_it() {
+    fsx("volume-fsx", &format!("{VOLUME}/file"), 12, |_, _| {});
+}
 
+mod soak {
     #[test]
     fn fsx_finds_no_fault_through_a_hundred_daemon_kills() {
         super::fsx("root-fsx-kills", "file", 100, |it, step| {

@@ -25,7 +25,7 @@ fn a_program_keeps_its_open_files_when_its_first_node_is_switched_off() {
             "os.mkdir('many'); [open(f'many/{n:0200}', 'w').close() for n in range(400)]",
         ],
     );
-    let inodes = "[os.stat(name).st_ino for name in ('.', 'log', 'record', 'many')]";
+    let inodes = "[os.stat(name).st_ino for name in ('.', 'log', 'record', 'many', gone.fileno())]";
     let before = program.ask(inodes);
 
     must(&lab, &["drain", "n1"]);

@@ -31,7 +31,7 @@ pub(super) fn holder(lab: &Lab, workshop: &Workshop) -> Agent {
             "gone = open('gone', 'w+b', 0); gone.write(b'deleted'); os.unlink('gone'); kept = mmap.mmap(gone.fileno(), 0)",
             "db = sqlite3.connect('db', isolation_level=None); db.executescript('pragma journal_mode=wal; create table t(n)')",
             "db.execute('begin immediate'); db.execute('insert into t values (1)')",
-            "numbers = lambda: [os.stat(it)[1:3] for it in ('.', 'log', 'db', twin, handle)]",
+            "numbers = lambda: [os.stat(it)[1:3] for it in ('.', 'log', 'db', twin, handle, gone.fileno())]",
         ],
     );
     it
@@ -118,7 +118,7 @@ fn a_sandbox_keeps_the_plain_directory_and_gathers_no_mounts() {
             "os.system('mount --make-rprivate / && mount -o bind,ro part /mnt')",
             "log = open('/mnt/file'); fcntl.flock(log, fcntl.LOCK_EX)",
             "gone = open('gone', 'w+b', 0); gone.write(b'gone'); os.unlink('gone'); kept = mmap.mmap(gone.fileno(), 0)",
-            "deleted = lambda: (os.fstat(gone.fileno()).st_nlink, os.pread(gone.fileno(), 9, 0), kept[:])",
+            "deleted = lambda: (os.fstat(gone.fileno())[1:4], os.pread(gone.fileno(), 9, 0), kept[:])",
             "state = lambda: (deleted(), os.stat('/mnt/file')[1:3], os.fstat(log.fileno())[1:3], os.access('/mnt/file', os.W_OK))",
             "mounts = lambda: open('/proc/self/mountinfo').read().count(' /mnt ')",
         ],

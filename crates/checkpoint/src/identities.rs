@@ -11,8 +11,8 @@ mod subject;
 mod translation;
 mod volumes;
 
-pub(crate) use subject::{Subject, tables};
-pub(crate) use translation::{Arriving, Translation};
+pub(crate) use subject::{Arriving, Subject, tables};
+pub(crate) use translation::Translation;
 
 use dunlin_process::files::{FileRef, NestFiles};
 use dunlin_process::image::ProcessImage;
@@ -49,8 +49,7 @@ pub(crate) fn read(
         })
     };
     let file_systems = devices::read(dir, files.file_root())?;
-    let table = tables(&image.space).find_map(|at| table::read(|length| translation::fetch(host, at, length)));
-    let rules = table.map(|table| table.rules).unwrap_or_default();
+    let rules = rules_of(host, image);
     let copied = files.file_root().map_or(&[][..], |root| root.copied());
     let used = BTreeSet::from_iter(image.volumes().chain(copied.iter().copied()));
     let volumes = file_systems.volumes.iter().filter_map(|way| {
@@ -59,14 +58,25 @@ pub(crate) fn read(
         let volume = way.volume;
         (used.contains(&volume) || tag != 0).then_some(UsedVolume { volume, memory, tag })
     });
+    let volumes = Vec::from_iter(volumes);
+    let mut held = held::read(host, &image.files, &Vec::new());
+    if !volumes.is_empty() {
+        held.extend(held::read_deleted(host, image, &Vec::new()));
+    }
     Ok(FileNumbering {
-        volumes: volumes.collect(),
+        volumes,
         file_systems,
         calls: code.filter_map(|it| Some((it.start, search.find(&it).ok()?))).collect(),
         is_switched_off,
         had_database: tables(&image.space).filter_map(read).any(|it| it.had_database),
-        held: held::read(host, &image.files, &Vec::new()),
+        held,
     })
+}
+
+/// The rules of the stat shim of a process.
+fn rules_of(host: i32, image: &ProcessImage) -> Vec<table::Rule> {
+    let table = tables(&image.space).find_map(|at| table::read(|length| translation::fetch(host, at, length)));
+    table.map(|table| table.rules).unwrap_or_default()
 }
 
 /// The tag of the renumbering at an address of a process, and its memory.

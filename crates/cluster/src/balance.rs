@@ -71,7 +71,7 @@ pub struct Program {
 
 /// What a node asks another before it sends a process there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct LoadOffer {
     /// The process.
     pub pid: Pid,
     /// The CPU that it wants, in thousandths of one.
@@ -94,7 +94,7 @@ pub enum Reason {
     Memory,
 }
 
-/// The answer to an [`Offer`].
+/// The answer to an [`LoadOffer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OfferReply {
     /// The process may come.
@@ -118,7 +118,7 @@ pub enum OfferReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// Ask a node, and pass its answer to [`Balancer::answered`].
-    Ask(Slot, Offer),
+    Ask(Slot, LoadOffer),
     /// Tell a node that the process which it has agreed to take does not come. Do that before the next [`Action::Ask`].
     Decline(Slot, Pid),
     /// Move the process, and then call [`Balancer::moved`].
@@ -129,7 +129,7 @@ pub enum Action {
 #[derive(Debug)]
 struct Leaving {
     program: Program,
-    offer: Offer,
+    offer: LoadOffer,
     since: Duration,
     asked: Vec<(Slot, Option<OfferReply>)>,
     /// Where it goes. `None` while nodes are asked.
@@ -242,7 +242,7 @@ impl Balancer {
         }
         self.offers_left -= 1;
         self.programs.retain(|other| other.pid != program.pid);
-        let offer = Offer {
+        let offer = LoadOffer {
             pid: program.pid,
             wanted: program.wanted,
             memory_bytes: program.memory_bytes,
@@ -272,7 +272,7 @@ impl Balancer {
     }
 
     /// Answers another node. A process that may come counts as load from now on.
-    pub fn asked(&mut self, now: Duration, offer: &Offer) -> Option<OfferReply> {
+    pub fn asked(&mut self, now: Duration, offer: &LoadOffer) -> Option<OfferReply> {
         let load = self.grants.with(self.expected(u32::max)?);
         let after = load.with(offer.wanted, offer.memory_bytes);
         let (pressure, fullness) = (after.pressure(), after.fullness());

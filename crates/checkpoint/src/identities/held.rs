@@ -2,15 +2,18 @@
 //!
 //! The numbers of a file are read before the freeze, where that is possible.
 
+use dunlin_process::descriptors::nameless::{Nameless, Origin};
 use dunlin_process::descriptors::{DescriptionKind, Files};
-use dunlin_process::files::{FileRef, identify};
+use dunlin_process::files::{FileId, FileRef, identify};
+use dunlin_process::image::ProcessImage;
 use dunlin_process::numbering::HeldNumbers;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::stat_shim::table::{Numbers, Rule, shown};
-use rustix::fs::FileType;
+use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 /// The open files of the file root by their numbers there, each with a descriptor.
@@ -28,6 +31,62 @@ fn of_root(files: &Files) -> BTreeMap<u64, (i32, &FileRef)> {
             Some((file.served.filter(|_| file.volume.is_none())?, (descriptor?, file)))
         });
     each.collect()
+}
+
+/// The open files that are deleted, each with a descriptor. They are made anew, and no renumbering has them. Their keys are apart
+/// from the numbers of a file root.
+fn deleted(files: &Files) -> BTreeMap<u64, (i32, FileId)> {
+    let is_deleted = |id: FileId| {
+        files
+            .nameless
+            .iter()
+            .any(|file| file.id == id && matches!(file.origin, Origin::Deleted(_)))
+    };
+    let each = files
+        .descriptions
+        .iter()
+        .zip(files.numbers())
+        .filter_map(|(description, descriptor)| match description.kind {
+            DescriptionKind::Nameless(Nameless(id)) if is_deleted(id) => {
+                Some((1 << 63 | id.0 << 40 ^ id.1, (descriptor?, id)))
+            }
+            _ => None,
+        });
+    each.collect()
+}
+
+/// At the source: what a process that uses volumes sees of its deleted files, unless that is `known`.
+pub(crate) fn read_deleted(host: i32, image: &ProcessImage, known: &HeldNumbers) -> HeldNumbers {
+    let mut new = deleted(&image.files);
+    new.retain(|key, _| known.binary_search_by_key(key, |it| it.0).is_err());
+    let rules = LazyCell::new(|| super::rules_of(host, image));
+    let mut renumberings = BTreeMap::new();
+    let each = new.into_iter().map(|(key, (descriptor, FileId(device, inode)))| {
+        let mount = mount_of(host, descriptor);
+        let fits =
+            |rule: &&Rule| rule.device == device && inode & rule.mask == rule.inode && [0, mount].contains(&rule.mount);
+        let Some(rule) = rules.iter().find(fits).filter(|rule| rule.renumbering != 0) else {
+            return (key, shown(&rules, (device, inode)));
+        };
+        let read = || super::renumbering_at(host, rule.renumbering).unwrap_or_default();
+        (
+            key,
+            (
+                rule.shown,
+                renumberings
+                    .entry(rule.renumbering)
+                    .or_insert_with(read)
+                    .of(inode)
+                    .shown,
+            ),
+        )
+    });
+    each.collect()
+}
+
+fn mount_of(host: i32, descriptor: i32) -> u64 {
+    let link = ProcDir::process(host).path(&format!("fd/{descriptor}"));
+    statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID).map_or(0, |found| found.stx_mnt_id)
 }
 
 fn numbers_of(host: i32, descriptor: i32) -> Option<Numbers> {
@@ -95,6 +154,10 @@ impl Held {
             }
             changed.extend((now != seen).then_some((here, seen)));
         }
+        let each = deleted(files).into_iter();
+        changed.extend(
+            each.filter_map(|(key, (descriptor, _))| Some((numbers_of(host, descriptor)?, *self.there.get(&key)?))),
+        );
         (changed, refusal)
     }
 }

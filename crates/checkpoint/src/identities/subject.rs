@@ -6,14 +6,17 @@
 use dunlin_process::descriptors::file::{Named, NamedKind};
 use dunlin_process::descriptors::{Description, DescriptionKind, Files};
 use dunlin_process::files::{FileId, FileRef, identify};
+use dunlin_process::image::ProcessImage;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::space::{Mapping, MappingKind, Space};
+use dunlin_process::tracee::Tracee;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::stat_shim::table::{self, Numbers};
 use rustix::fs::{FileType, OFlags};
 use rustix::mm::ProtFlags;
+use std::fs::File;
 
 /// The flags with which SQLite opens a database.
 const OF_DATABASE: OFlags = OFlags::RDWR.union(OFlags::NOFOLLOW);
@@ -96,4 +99,11 @@ fn regular(description: &Description) -> Option<&FileRef> {
         }) => Some(file),
         _ => None,
     }
+}
+
+/// A process that is being restored.
+pub(crate) struct Arriving<'a> {
+    pub tracee: &'a Tracee,
+    pub memory: &'a File,
+    pub image: &'a ProcessImage,
 }

@@ -4,15 +4,14 @@ use super::calls::Program;
 use super::devices::{Pairing, VIEW};
 use super::held::Held;
 use super::installation::{Calls, DOING, Installation};
-use super::subject::{Subject, is_code, tables};
+use super::subject::{Arriving, Subject, is_code, tables};
 use super::volumes::VolumeRules;
 use dunlin_process::descriptors::{DescriptionKind, Kit};
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::files::FileId;
-use dunlin_process::image::{Essence, ProcessImage};
+use dunlin_process::image::Essence;
 use dunlin_process::numbering::FileNumbering;
 use dunlin_process::space::{Mapping, MappingKind, Space};
-use dunlin_process::tracee::Tracee;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::volumes::VolumeId;
@@ -23,14 +22,6 @@ use dunlin_sys::vmcopy::{self, Span};
 use dunlin_sys::{PAGE, verdict};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::collections::BTreeSet;
-use std::fs::File;
-
-/// A process that is being restored.
-pub(crate) struct Arriving<'a> {
-    pub tracee: &'a Tracee,
-    pub memory: &'a File,
-    pub image: &'a ProcessImage,
-}
 
 /// What the destination has found out before the freeze.
 #[derive(Default)]
@@ -199,7 +190,7 @@ impl Translation {
     ) -> (Table, Option<Obstacle>) {
         let all_seen = earlier.map_or(&[][..], |it| &it.rules);
         let seen = &Vec::from_iter(all_seen.iter().copied().filter(|rule| !self.volumes.replaces(rule)))[..];
-        let mut devices = match earlier.is_some() || self.pairing.changes_numbers() {
+        let mut devices = match earlier.is_some() || self.pairing.changes_numbers() || self.volumes.has_rules() {
             true => self.pairing.rules(seen),
             false => Vec::new(),
         };
@@ -227,7 +218,12 @@ impl Translation {
         };
         let databases = essence.identities.iter().filter(|(number, _)| !is_in_volume(*number));
         let files = BTreeSet::from_iter(databases.filter_map(each).chain(held)).into_iter();
-        let files = files.filter(|(here, shown)| table::shown(&devices, *here) != *shown);
+        let may_be_renumbered = |device| {
+            devices
+                .iter()
+                .any(|rule| rule.device == device && rule.renumbering != 0)
+        };
+        let files = files.filter(|(here, shown)| table::shown(&devices, *here) != *shown || may_be_renumbered(here.0));
         let next = Table {
             rules: files
                 .map(|(here, shown)| Rule::of_file(here, shown))

@@ -2,7 +2,7 @@
 //! renumbering for each volume that it uses.
 
 use super::installation::DOING;
-use super::translation::Arriving;
+use super::subject::Arriving;
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::numbering::{ArrivingNumbers, UsedVolume, VolumeWay};
 use dunlin_process::space::Space;

@@ -1,6 +1,6 @@
 //! The processes that a node has agreed to take, until its measured load contains them.
 
-use super::Offer;
+use super::LoadOffer;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::NodeLoad;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ const COMES_WITHIN: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 struct Grant {
     since: Duration,
-    offer: Offer,
+    offer: LoadOffer,
     /// How many measurements there were since the process has come. `None` before that.
     measured: Option<u32>,
 }
@@ -22,7 +22,7 @@ struct Grant {
 pub struct Grants(BTreeMap<Pid, Grant>);
 
 impl Grants {
-    pub fn add(&mut self, now: Duration, offer: &Offer) {
+    pub fn add(&mut self, now: Duration, offer: &LoadOffer) {
         let grant = Grant {
             since: now,
             offer: *offer,

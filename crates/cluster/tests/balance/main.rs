@@ -11,7 +11,7 @@
 mod rng;
 mod world;
 
-use dunlin_cluster::balance::{Action, Balancer, Offer, OfferReply, Program, Reason};
+use dunlin_cluster::balance::{Action, Balancer, LoadOffer, OfferReply, Program, Reason};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::load::NodeLoad;
 use std::time::Duration;
@@ -137,7 +137,7 @@ fn a_program_that_is_only_offered_still_counts() {
         asks = balancer.sample(now, load(2), &[program(129), program(193)]);
     }
     assert!(matches!(asks[..], [Action::Ask(Slot(2), _)]), "{asks:?}");
-    let offer = Offer {
+    let offer = LoadOffer {
         pid: Pid(130),
         wanted: 1000,
         memory_bytes: 0,

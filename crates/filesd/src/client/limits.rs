@@ -39,10 +39,10 @@ impl View {
         self.state().refusals.whereabouts = whereabouts;
     }
 
-    /// Fails if this is a volume, and the caller is in one of these calls.
+    /// Fails if this is a volume, and a program is in one of these calls.
     pub(super) fn refuse_calls(&self, caller: Caller, calls: &[i64], limit: AfarLimit) -> Result<()> {
         let is_in_call = || awaited_call(caller.thread as i32).is_some_and(|(number, _)| calls.contains(&number));
-        match self.is_volume() && is_in_call() {
+        match self.is_volume() && is_in_call() && caller.process() != self.daemon.pid() {
             true => Err(self.refuse(caller, limit)),
             false => Ok(()),
         }

@@ -227,10 +227,14 @@ impl Server {
     pub fn inherit_staged(&self, staged: Staged) -> Result<()> {
         match staged {
             Staged::Node(number, entry, holds, mappers) => {
+                let inode = entry.key.inode();
+                self.table.inherit_node(number, entry, holds)?;
                 for holder in mappers.into_iter().filter(|it| self.table.has_holder(*it)) {
-                    self.oplocks.send_sizes(entry.key.inode(), (holder, number));
+                    self.oplocks.send_sizes(inode, (holder, number));
+                    self.oplocks
+                        .watch(&self.table, (holder, number), &self.table.any_node(number)?.file)?;
                 }
-                self.table.inherit_node(number, entry, holds)
+                Ok(())
             }
             Staged::Opening(number, node, file, holds) => self.table.inherit_opening(number, node, file, holds),
         }

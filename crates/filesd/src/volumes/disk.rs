@@ -81,6 +81,8 @@ impl Disk {
             Some(stored) => stored,
             None => disk.adopt(setup.is_new)?,
         };
+        // The last service may have died before it has synced the state.
+        fs::fsync(&disk.directory)?;
         Ok((disk, stored))
     }
 

@@ -87,19 +87,6 @@ impl Outsiders<'_> {
 
     /// Fails for a user that /proc does not show. It looks at each file.
     pub fn check_hidden(&self, server: &Server) -> io::Result<()> {
-        let top = self.census.all.names.values().next().copied();
-        let mut served = self
-            .root
-            .table
-            .all_nodes()
-            .into_iter()
-            .map(|(_, node, _)| node.key.inode());
-        if served.any(|file| Some(file) != top && self.has((file.0, file.1))) {
-            return Err(busy(
-                "a program on another node has used its files since before it was a volume",
-            ));
-        }
-
         let inventory = &self.census.all;
         let regular = inventory.names.iter().filter_map(|(spot, file)| match spot {
             Spot::Named(path) if inventory.files[file].shape == Shape::Regular => {

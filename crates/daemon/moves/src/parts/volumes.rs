@@ -54,6 +54,7 @@ impl VolumesPart {
 impl Part for VolumesPart {
     fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
         Box::new(AtSource {
+            tasks: self.tasks.clone(),
             volumes: self.volumes.clone(),
             offered: self.offered.clone(),
             plan: *plan,
@@ -81,6 +82,7 @@ impl Part for VolumesPart {
 }
 
 struct AtSource {
+    tasks: Arc<Tasks>,
     volumes: Arc<Volumes>,
     offered: Arc<Offered>,
     plan: Plan,
@@ -114,7 +116,12 @@ impl AtSource {
 
     fn decide(&mut self, is_committed: bool) {
         let by = self.plan.move_id;
+        // A move whose destination and home have died is only presumed to be committed.
+        let is_in_doubt = is_committed && self.tasks.peers.is_dead(self.plan.destination);
         match std::mem::replace(&mut self.stage, Stage::Decided) {
+            Stage::Offered | Stage::Recovered if is_in_doubt => {
+                self.departures.iter().for_each(|departure| departure.leave_open())
+            }
             Stage::Offered if is_committed => self.departures.iter().for_each(|departure| departure.commit(by)),
             Stage::Offered => self.departures.iter().for_each(|departure| departure.abort(by)),
             Stage::Recovered => self.volumes.end_offers(by, is_committed),

@@ -2,7 +2,7 @@
 
 use super::units::{History, KNOWN_FOR, Past, Unit, first_of, past_of};
 use super::{Balance, verdicts};
-use dunlin_cluster::balance::{Action, FULL, Offer, OfferReply, Reason, SHORT};
+use dunlin_cluster::balance::{Action, FULL, LoadOffer, OfferReply, Reason, SHORT};
 use dunlin_moves::{Asker, MoveOutcome, Report};
 use dunlin_peers::failure::nest_failure;
 use dunlin_peers::timers::Timer;
@@ -24,7 +24,7 @@ const FAILED: &str = "move";
 /// Asks a node whether a program may come. The reply is `None` if the node takes nobody.
 #[derive(Debug, Serialize, Deserialize)]
 struct MayCome {
-    offer: Offer,
+    offer: LoadOffer,
     past: Past,
     /// The group of programs from which it wants to be apart.
     #[serde(default)]
@@ -158,7 +158,7 @@ impl Balance {
         }
     }
 
-    fn ask(&self, to: Slot, offer: Offer) {
+    fn ask(&self, to: Slot, offer: LoadOffer) {
         let past = |program| past_of(program, Slot(self.tasks.config.slot));
         let past = lock(&self.machine).leaving(offer.pid).map_or_else(Past::default, past);
         let apart = self.group_of(offer.pid);

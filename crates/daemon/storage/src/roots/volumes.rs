@@ -6,19 +6,21 @@ use dunlin_files::mount::{Mounted, stack, take_off, unmount};
 use dunlin_nest::{Nest, Record};
 use dunlin_peers::failure::log;
 use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
-use dunlin_process::files::sandbox::mounts_of;
-use dunlin_process::files::{identify, proc_fd};
+use dunlin_process::files::sandbox::{enter, mounts_of};
+use dunlin_process::files::{identify, proc_fd, relative};
 use dunlin_proto::containers::CONTAINERS;
+use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
 use dunlin_proto::volumes::{CopyKind, Volume, VolumeId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, mounts};
-use rustix::fs::{AtFlags, StatxFlags, statx};
+use rustix::fs::{self, AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -160,6 +162,13 @@ impl FileRoots {
         matches!(self.tend(id, VolumeOrder::Status), Ok(Fulfilled::Volume(status)) if status.standing.offer.is_some())
     }
 
+    /// Whether this is a device of the view of a node's file root.
+    pub(crate) fn is_view_of(&self, node: Slot, device: u64) -> bool {
+        self.listed_views()
+            .iter()
+            .any(|view| view.mounted.set == FileSet::Root(node) && view.mounted.has(device))
+    }
+
     /// Whether this is the device of a volume's view. A watch there would miss the changes of the other nodes.
     pub fn is_view_of_volume(&self, device: u64) -> bool {
         self.mounted_volumes().iter().any(|(_, of)| *of == device)
@@ -274,7 +283,7 @@ impl FileRoots {
             if !all.iter().any(is_view) {
                 return Ok(());
             }
-            let top = super::ways::top_at(&volume.path, nest)?;
+            let top = top_at(&volume.path, nest)?;
             let id = statx(
                 &top,
                 "",
@@ -362,4 +371,17 @@ impl FileRoots {
             .map(drop)
             .map_err(|_| io::Error::other("the node that has its files does not serve them"))
     }
+}
+
+/// The topmost mount at a point, with O_PATH.
+pub(super) fn top_at(point: &Path, namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+    let point = relative(point.as_os_str().as_bytes());
+    Ok(fs::openat2(
+        enter(namespace)?.0,
+        point,
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+        resolve,
+    )?)
 }

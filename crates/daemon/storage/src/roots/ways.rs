@@ -3,22 +3,21 @@
 //! A mount namespace has the one on top of the other. A plain mount stays below the view when the volume leaves, so that the
 //! processes of an aborted move keep their mount, and those of an arriving one can open their files before the commit.
 
-use super::{FileRoots, VolumeMount};
+use super::FileRoots;
+use super::volumes::{VolumeMount, top_at};
 use dunlin_files::mount::{slide_beneath, take_off};
-use dunlin_process::files::sandbox::{enter, mount_of, mounts_of};
-use dunlin_process::files::{proc_fd, relative};
+use dunlin_process::files::proc_fd;
+use dunlin_process::files::sandbox::{mount_of, mounts_of};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::mounts::MountInfo;
 use dunlin_tasks::processes::census;
-use rustix::fs::{self, Mode, OFlags, ResolveFlags};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -40,19 +39,6 @@ impl VolumeMount {
             is_whole: part.as_os_str().is_empty(),
         })
     }
-}
-
-/// The topmost mount at a point, with O_PATH.
-pub(super) fn top_at(point: &Path, namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-    let point = relative(point.as_os_str().as_bytes());
-    Ok(fs::openat2(
-        enter(namespace)?.0,
-        point,
-        OFlags::PATH | OFlags::CLOEXEC,
-        Mode::empty(),
-        resolve,
-    )?)
 }
 
 fn name_of(namespace: BorrowedFd<'_>) -> io::Result<PathBuf> {

@@ -29,6 +29,12 @@ const WITHDRAW_EVERY: Duration = Duration::from_millis(250);
 struct FindViewUser(VolumeId);
 request!(FindViewUser, "volume-view-user", Option<Pid>);
 
+/// Asks a node for a program that uses the directory of a volume as a part of the caller's file root.
+#[derive(Debug, Serialize, Deserialize)]
+struct FindEarlierUser(VolumeId);
+
+request!(FindEarlierUser, "volume-earlier-user", Option<Pid>);
+
 /// Why a volume does not move.
 #[derive(Debug, thiserror::Error)]
 #[error("it cannot go to {to}: {why}")]
@@ -62,6 +68,7 @@ pub struct Departure {
 impl Volumes {
     pub(super) fn serve_departures(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |this, _, FindViewUser(id)| Ok(this.view_user(id)));
+        handlers.add(self, |this, from, FindEarlierUser(id)| Ok(this.earlier_user(id, from)));
     }
 
     pub(super) fn error(&self, id: VolumeId, to: Slot, why: impl ToString, is_passing: bool) -> VolumeError {
@@ -110,6 +117,16 @@ impl Volumes {
         if !is_recorded(&self.tasks.peers.members.table()) {
             return Err(io::Error::other("its last move waits for a vote"));
         }
+        let answers = self
+            .tasks
+            .peers
+            .ask_others(&FindEarlierUser(id), dunlin_peers::LOOK_WITHIN);
+        if let Some(pid) = answers.into_iter().find_map(|(_, answer)| answer.ok()?) {
+            return Err(io::Error::other(format!(
+                "process {pid} on another node has used its files since before it was a volume"
+            )));
+        }
+
         let link = self.roots.link()?;
         let record = load_record().inspect_err(|error| {
             tracing::warn!(%error, "this kernel does not tell which bytes are written, so each written file is compared");
@@ -302,6 +319,12 @@ impl Departure {
     pub fn commit(&self, by: MoveId) {
         self.has_ended.store(true, Ordering::Relaxed);
         self.volumes.give(self.id, self.offer(by));
+    }
+
+    /// The destination has died, and its copy may not be whole. The offer stands until that node can be asked.
+    pub fn leave_open(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+        self.volumes.starts.admit(self.id);
     }
 
     /// The volume stays, and the processes may go on afterwards. The copy serves the next attempt.

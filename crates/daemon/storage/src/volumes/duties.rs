@@ -113,6 +113,10 @@ impl Volumes {
     }
 
     fn cede(&self, id: VolumeId, standing: Standing, epoch: u64) -> io::Result<()> {
+        // The answer may be a late one, and the next move may have brought the volume since.
+        if self.status(id)?.standing != standing {
+            return Ok(());
+        }
         if self.is_plain(id) {
             self.roots.cover(id, &[])?;
         }

@@ -4,7 +4,7 @@ use super::Volumes;
 use crate::roots::{VolumeMount, Way};
 use dunlin_process::descriptors::glimpse::is_unix_socket;
 use dunlin_process::files::proc_fd;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders;
@@ -89,6 +89,24 @@ impl Volumes {
         others
     }
 
+    /// A program that has had a file below the directory since before that was a volume, through the file root of its owner.
+    pub(super) fn earlier_user(&self, id: VolumeId, owner: Slot) -> Option<Pid> {
+        let volume = self.roots.volume(id).ok()?;
+        let is_below = |path: &Path| path.starts_with(&volume.path) && path != volume.path;
+        let is_held = |(link, device): (PathBuf, u64)| {
+            self.roots.is_view_of(owner, device) && std::fs::read_link(link).is_ok_and(|path| is_below(&path))
+        };
+        let is_mapped = |mapping: &maps::Mapping| {
+            self.roots
+                .is_view_of(owner, rustix::fs::makedev(mapping.device.0, mapping.device.1))
+                && is_below(Path::new(OsStr::from_bytes(&mapping.name)))
+        };
+        let mut programs = self.programs().into_iter();
+        programs
+            .find(|(_, host)| links(*host).any(is_held) || mappings(*host).iter().any(is_mapped))
+            .map(|(pid, _)| pid)
+    }
+
     /// A program outside the sandboxes that has a file of the view. It would find other files under the same paths if the volume
     /// came here.
     pub(super) fn view_user(&self, id: VolumeId) -> Option<Pid> {
@@ -97,7 +115,7 @@ impl Volumes {
         let names = Vec::from_iter(
             outer
                 .iter()
-                .filter_map(|namespace| std::fs::read_link(dunlin_process::files::proc_fd(namespace)).ok()),
+                .filter_map(|namespace| std::fs::read_link(proc_fd(namespace)).ok()),
         );
         let is_outside = |host: i32| {
             ProcDir::process(host)
