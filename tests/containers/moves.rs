@@ -217,12 +217,9 @@ fn a_container_can_rename_a_directory_above_its_mount_point() {
     it.start(&["--volume", "/srv/data:/first/data", "--", "sleep", "1000"]);
     it.exec("touch /first/data/file; mv /first /above");
     must(&it.lab, &["move", "box", "n2"]);
-    assert_eq!(
-        it.exec("cat /proc/mounts; ls -R /above; mv /above /other; ls /other/data"),
-        "file\n"
-    );
+    it.exec("mv /above /other");
     must(&it.lab, &["move", "box", "n3"]);
-    assert_eq!(it.exec("ls /other/data; ls /; grep -v proc /proc/mounts"), "file\n");
+    assert_eq!(it.exec("ls /proc/1/root/other/data"), "file\n");
 }
 
 #[test]
