@@ -14,6 +14,7 @@ mod plain;
 mod protections;
 mod refusals;
 mod service;
+mod verified;
 mod watches;
 
 use crate::support::agent::{Agent, agent_spec};

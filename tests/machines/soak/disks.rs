@@ -62,7 +62,7 @@ fn a_program_writes_to_the_disk_of_its_first_machine() {
 
 /// Debian's kernel writes back copies of pages, and its glibc is another build than that of the labs.
 #[test]
-fn two_machines_map_the_files_of_a_volume() {
+fn mapped_files_move_between_two_machines() {
     const SESSION: &str = "pragma journal_mode=wal; create table t (n); begin; insert into t values (7);
 .shell echo ready; until test -e moved; do sleep 1; done
 .connection 1
@@ -76,10 +76,12 @@ commit; select 'sum', sum(n) from t;
     site.install_program("mapped_words.c");
     let n1 = &site.n1;
     n1.must(
-        "mkdir /var/lib/data; cd /var/lib/data; dunlin run -d --name first --volume /var/lib/data -- mapped_words 0",
+        "mkdir /var/lib/data; dunlin run -d --name first --cwd /var/lib/data --volume /var/lib/data -- mapped_words 0",
     );
-    n1.must("dunlin run -d --name second --on n2 --cwd /var/lib/data -- mapped_words 1");
+    n1.must("dunlin run -d --name second --cwd /var/lib/data -- mapped_words 1");
     n1.until("dunlin logs first | grep 'turn 40\\|Assert' || dunlin logs second | grep Assert");
+    n1.must("cd /; dunlin move --verify first n2");
+    n1.must("! journalctl | grep 'each written file is compared'");
     n1.must("dunlin run -- touch /var/lib/data/stop && dunlin wait first && dunlin wait second");
 
     n1.write("/var/tmp/session", SESSION);
