@@ -49,16 +49,6 @@ def await_volume(lab: Lab, node: str) -> None:
         time.sleep(0.1)
 
 
-def await_plain(lab: Lab) -> float:
-    """The milliseconds until a new program on n1 finds the plain directory."""
-    began = time.monotonic()
-    while lab.call("run", "--cwd", "/", "--", "stat", "-fc", "%T", VOLUME).startswith("fuse"):
-        if time.monotonic() > began + 120:
-            raise Broken("the volume does not become a plain directory")
-        time.sleep(0.1)
-    return (time.monotonic() - began) * 1000
-
-
 def in_traveller(lab: Lab, pid: int, job: str) -> str:
     """The milliseconds of a job in the process that has moved with the volume."""
     done = len(lab.call("logs", str(pid)).split())
@@ -84,7 +74,6 @@ def volume(lab: Lab, quick: bool) -> Iterator[Row]:
         for node in ("n2", "n3", "n1"):
             apart.move(owner, node)
             await_volume(apart, node)
-        yield row("volume", "from its arrival to the plain directory", "ms", [await_plain(apart)])
         yield from rows("moved")
         for job, figure in FILE_JOBS.items():
             own, plain = take_turns(quick, partial(in_traveller, apart, owner.pid, job), partial(in_nest, apart, job, PLAIN))

@@ -151,7 +151,7 @@ impl AtSource {
                 let found = descriptor(
                     source.pid,
                     number,
-                    &file.as_path().to_string_lossy(),
+                    file.as_path().to_string_lossy(),
                     why,
                     "try again when it has finished",
                 );

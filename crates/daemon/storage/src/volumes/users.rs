@@ -183,7 +183,7 @@ fn has_plain(volume: &VolumeMount, device: Option<u64>, host: i32) -> bool {
             && is_within(Path::new(OsStr::from_bytes(&mapping.name)))
     };
     let is_named = |file: OwnedFd| {
-        let link = PathBuf::from(proc_fd(&file));
+        let link = proc_fd(&file);
         holders::identify(&link).is_some_and(|(of, _)| is_plain((link, of)))
     };
     !points.is_empty()

@@ -28,7 +28,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Returns when the code has run. writer.py has the names that it can use.
+    /// Returns when the code has run. tests/writer.py has the names that it can use.
     pub fn run(&mut self, code: &str) {
         let lines = Vec::from_iter(code.lines().map(str::trim_start));
         writeln!(self.process.stdin.as_ref().unwrap(), "{:?}", lines.join("\n")).unwrap();
@@ -70,7 +70,7 @@ impl Trial {
             (Inode::of(&stat_at(&opened, b"").unwrap()), opened)
         });
         let mut process = Command::new("/usr/bin/python3")
-            .args(["-c", include_str!("writer.py")])
+            .args(["-c", include_str!("../../../tests/writer.py")])
             .current_dir(&scratch.0)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

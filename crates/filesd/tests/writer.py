@@ -1,6 +1,16 @@
-"""The writer of tests.rs. It runs each quoted line of its input as code, in a directory with the files `a` and `b`."""
+"""The writer of the tests of the record. It runs each quoted line of its input as code, in a directory with the files `a` and `b`."""
 
-import ast, ctypes, fcntl, mmap, os, signal, struct, sys, threading, time
+import ast
+import ctypes
+import fcntl
+import mmap
+import os
+import signal  # noqa: F401 (for the lines of the input)
+import struct
+import sys
+import threading
+import time
+from pathlib import Path
 
 BLOCK = 16 << 10
 PAGE = 4096
@@ -67,7 +77,7 @@ def finish(child):
 
 
 def await_blocked(task, number):
-    while not open(f"/proc/{task}/syscall").read().startswith(f"{number} "):
+    while not Path(f"/proc/{task}/syscall").read_text().startswith(f"{number} "):
         time.sleep(0.001)
 
 
@@ -171,5 +181,5 @@ def low(content):
 a, b = (os.open(name, os.O_RDWR) for name in "ab")
 signed = [os.open(name, os.O_RDWR) for name in "ab"]
 for line in sys.stdin:
-    exec(ast.literal_eval(line))
+    exec(ast.literal_eval(line))  # noqa: S102
     print("done", flush=True)
