@@ -35,9 +35,11 @@ pub(crate) fn turn(relays: &Relays, file: u64) -> io::Result<impl Sized> {
     relays.openings.turn((SocketCall::OF_VOLUME, file))
 }
 
-/// `None` while the volume moves, because the server may be stopped here, and not yet have its name there.
+/// `None` while the file is busy, and while the volume moves, because the server may be stopped here, and not yet have its name there.
 fn search(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<Option<OwnedFd>>> {
-    let _turn = turn(relays, file)?;
+    let Ok(_turn) = turn(relays, file) else {
+        return Ok(None);
+    };
     let was_moving = relays.roots.is_moving(volume);
     let found = server_file(relays, volume, file)?;
     Ok((!was_moving && !relays.roots.is_moving(volume)).then_some(found))
@@ -63,7 +65,10 @@ pub(crate) fn origin_of(relays: &Relays, volume: VolumeId, file: u64) -> io::Res
     }
     let answers = relays.peers.ask_others(&HasServer(volume, file), LOOK_WITHIN);
     let origin = answers.iter().find(|it| matches!(it.1, Ok(Some(true)))).map(|it| it.0);
-    if origin.is_none() && answers.iter().any(|it| matches!(it.1, Ok(None))) {
+    // The server may have come here while the others were asked.
+    if origin.is_none()
+        && (answers.iter().any(|it| matches!(it.1, Ok(None))) || !matches!(search(relays, volume, file)?, Some(None)))
+    {
         return Err(Errno::AGAIN.into());
     }
     let is_silent = |it: &PeerError| matches!(it, PeerError::Unreachable { .. } | PeerError::Lost { .. });
