@@ -2,7 +2,7 @@
 //!
 //! - [`Notified`] lists the calls that are notified. A call that the filter does not name is allowed by its number
 //!   alone. So the kernel can answer it from a bitmap, without running the filter.
-//! - A call with the cookie in its sixth argument is never notified.
+//! - Init hides most calls of its own from the filter by the cookie in their sixth argument.
 //! - The other ways into the kernel (32 bit, x32) are no way around the filter.
 //! - Nothing makes a task without a notification (docs/design/nest.md).
 

@@ -25,7 +25,8 @@ pub struct Notified {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Test {
     Always,
-    /// Unless it carries the cookie.
+    /// Unless it carries the cookie. That can stay in its register after a call, so a call that init must see in its own
+    /// children has no such exception.
     NoCookie,
     /// The same, but only if ports belong to the cluster.
     Port,
@@ -157,7 +158,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_rt_sigqueueinfo,   Some(178), T::ForeignPid,          R::Pass,              A::Signals),
         row(libc::SYS_rt_tgsigqueueinfo, Some(335), T::ForeignPid,          R::Pass,              A::Signals),
         row(libc::SYS_pidfd_open,        Some(434), T::ForeignPid,          R::Pass,              A::Signals),
-        row(libc::SYS_setpgid,           Some(57),  T::NoCookie,            R::IfSpread,          A::Signals),
+        row(libc::SYS_setpgid,           Some(57),  T::Always,              R::IfSpread,          A::Signals),
         row(libc::SYS_bind,              None,      T::Port,                R::Pass,              A::Ports),
         row(libc::SYS_listen,            None,      T::Port,                R::Pass,              A::Ports),
         row(libc::SYS_semop,             None,      T::ForeignId,           R::Pass,              A::Objects),
@@ -189,7 +190,7 @@ pub(super) const NOTIFIED: &[Notified] = {
         row(libc::SYS_inotify_rm_watch,  Some(293), T::Always,              R::IfProxy,           A::Watches),
         row(libc::SYS_sync,              Some(36),  T::NoCookie,            R::IfServed,          A::Syncs),
         row(libc::SYS_syncfs,            Some(344), T::NoCookie,            R::IfServed,          A::Syncs),
-        row(libc::SYS_setsid,            Some(66),  T::NoCookie,            R::NoteSession,       A::Signals),
+        row(libc::SYS_setsid,            Some(66),  T::Always,              R::NoteSession,       A::Signals),
         row(libc::SYS_prctl,             Some(172), T::Family,              R::NoteFamily,        A::Signals),
         row(libc::SYS_process_vm_readv,  Some(347), T::Unmarked,            R::IfOtherMayMove,    A::Copies),
         row(libc::SYS_process_vm_writev, Some(348), T::Unmarked,            R::IfOtherMayMove,    A::Copies),

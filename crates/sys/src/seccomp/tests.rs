@@ -68,6 +68,13 @@ fn clones_are_notified_unless_they_carry_the_cookie() {
 }
 
 #[test]
+fn a_cookie_that_the_clone_has_left_in_its_register_hides_no_new_session_or_group() {
+    for nr in [libc::SYS_setsid, libc::SYS_setpgid] {
+        assert_eq!(wide(nr, 0, FILTER.cookie), RET_NOTIFY);
+    }
+}
+
+#[test]
 fn port_calls_are_notified_if_ports_belong_to_the_cluster() {
     let own = Filter { ports: false, ..FILTER };
     for nr in [libc::SYS_bind, libc::SYS_listen] {

@@ -1,7 +1,7 @@
 //! What a child does between clone and exec.
 //!
 //! It makes raw system calls only: no allocation, no lock, and nothing of libc that knows threads, because the parent's
-//! other threads do not exist in it. Calls that the nest's filter would notify carry the cookie.
+//! other threads do not exist in it. Calls that init need not see carry the cookie of the nest's filter.
 
 use super::{Bounds, Child, Program, Step};
 use std::ffi::c_char;
