@@ -2,7 +2,6 @@
 //!
 //! - [`capture`] stops a process and reads everything that the kernel keeps for it.
 //! - [`restore`] turns a stopped process into a copy of what was captured.
-//! - [`reseat`] gives a process other descriptions of its files where it runs.
 //! - [`verify`] compares the two.
 //! - [`caches`] hands files on NFS from the cache of one node to that of the other.
 //!
