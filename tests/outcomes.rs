@@ -1,7 +1,9 @@
 //! How moves and moved processes end: late refusals, `--verify`, and what a parent learns of its child's end.
 
-use crate::support::Workshop;
 use crate::support::agent::Agent;
+use crate::support::commands::start;
+use crate::support::outside::PYTHON;
+use crate::support::{Workshop, until};
 use dunlin_lab::harness::{NotMoved, request};
 use dunlin_lab::{Lab, Options};
 
@@ -29,6 +31,20 @@ fn a_program_that_sleeps_equals_its_copy() {
     });
     for node in ["n2", "n1"] {
         assert!(lab.move_verified(run.pid, node).verified_pages > Some(0));
+    }
+}
+
+/// The copy repeats the call while its socket does not listen yet.
+#[test]
+fn a_server_that_polls_equals_its_copy() {
+    let lab = Lab::up("verified-poll", &Options::default());
+    let script = "import select, socket
+server = socket.socket(socket.AF_UNIX); server.bind(''); server.listen()
+events = select.poll(); events.register(server); print(flush=True); events.poll()";
+    let pid = start(&lab, "n1", &[], &format!("exec {PYTHON} -c \"{script}\""));
+    until("it polls", || !lab.node("n1").logs(pid).is_empty());
+    for node in ["n2", "n1"] {
+        assert!(lab.move_verified(pid, node).verified_pages > Some(0));
     }
 }
 

@@ -12,13 +12,13 @@ use std::io;
 pub type Digest = Vec<(u64, u64)>;
 
 /// The memory that the kernel writes to when a thread is restored, and that is not compared: the rseq areas (see
-/// `struct rseq` in the kernel's `linux/rseq.h`), and the remaining times of sleeps.
+/// `struct rseq` in the kernel's `linux/rseq.h`), and the results of the sleeps that are begun again.
 pub fn kernel_areas(threads: &[ThreadImage]) -> Vec<(u64, u64)> {
     let rseq = threads
         .iter()
         .filter_map(|t| t.rseq.map(|[area, length, _]| (area, length)));
-    let remainders = threads.iter().filter_map(|t| sleep::remainder(t.sleep.as_ref()?));
-    rseq.chain(remainders).collect()
+    let results = threads.iter().filter_map(|t| sleep::written(t.sleep.as_ref()?));
+    rseq.chain(results).collect()
 }
 
 /// Hashes all private pages of a stopped tracee of this thread. The areas in `without` (address, length) count as zeros.

@@ -25,6 +25,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+/// The size of `struct pollfd`.
+const POLLFD: u64 = 8;
+
 /// A sleep with a relative timeout that a thread was in at the freeze.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sleep {
@@ -39,7 +42,6 @@ pub struct Sleep {
 /// The addresses that the kernel uses when the call is repeated: it reads the arguments, and writes the remaining time
 /// if the call is interrupted. They are at most a page apart.
 pub fn reads(sleep: &Sleep) -> Vec<u64> {
-    const POLLFD: u64 = 8;
     let [first, count, third, fourth, ..] = sleep.arguments;
     match sleep.number {
         nr::FUTEX => vec![first, fourth],
@@ -60,15 +62,19 @@ pub fn reads(sleep: &Sleep) -> Vec<u64> {
     }
 }
 
-/// The memory (address, length) to which the kernel writes the remaining time when the call is interrupted.
-pub fn remainder(sleep: &Sleep) -> Option<(u64, u64)> {
+/// The memory (address, length) to which the kernel writes when the call is repeated: the remaining time, or the events of
+/// poll(2).
+pub fn written(sleep: &Sleep) -> Option<(u64, u64)> {
     const TIMESPEC_BYTES: u64 = 16;
-    let address = match sleep.number {
-        nr::NANOSLEEP => sleep.arguments[1],
-        nr::CLOCK_NANOSLEEP => sleep.arguments[3],
-        _ => 0,
+    let [first, second, _, fourth, ..] = sleep.arguments;
+    let (address, length) = match sleep.number {
+        nr::NANOSLEEP => (second, TIMESPEC_BYTES),
+        nr::CLOCK_NANOSLEEP => (fourth, TIMESPEC_BYTES),
+        // The kernel reads the count as 32 bits.
+        nr::POLL => (first, u64::from(second as u32) * POLLFD),
+        _ => return None,
     };
-    (address != 0).then_some((address, TIMESPEC_BYTES))
+    (address != 0).then_some((address, length))
 }
 
 /// The address at which a call updates its timeout for the program. `None` for other calls.
