@@ -31,6 +31,7 @@ pub(crate) use departure::Leader;
 pub use disk::Stored;
 
 use crate::daemon::Daemon;
+use crate::server::blocker::OpenBlocker;
 use crate::server::{Passage, Server};
 use disk::{COPY, Disk, SPARE};
 use dunlin_files::control::{VolumeSetup, VolumeStatus};
@@ -79,6 +80,8 @@ struct State {
     lead: Weak<Lead>,
     /// Whether another node may have a whole copy for the stored offer.
     may_be_whole: bool,
+    /// Refuses writers for as long as that is so.
+    blocker: Option<Arc<OpenBlocker>>,
     /// The last offer for which the copy here has not become whole, and why.
     withheld: Option<(Offer, String)>,
 }
@@ -160,6 +163,7 @@ impl Volume {
                 is_lost: false,
                 lead: Weak::new(),
                 may_be_whole: stored.offer.is_some(),
+                blocker: None,
                 withheld: None,
             }),
             changed: Condvar::new(),
@@ -235,6 +239,7 @@ impl Volume {
         let mut state = self.unchanged(seen)?;
         self.store(&mut state, Stored::of(CopyKind::Live, epoch))?;
         self.disk.tidy()?;
+        self.admit_writers(&mut state)?;
         self.open_passage(&mut state)?;
         self.keep_room();
         Ok(())
@@ -259,7 +264,7 @@ impl Volume {
         let mut state = self.unchanged(seen)?;
         state.end_server();
         state.stored = self.disk.set_aside(epoch)?;
-        Ok(())
+        self.admit_writers(&mut state)
     }
 
     /// All calls fail from now on.
@@ -274,7 +279,9 @@ impl Volume {
     /// The register does not have the volume any more.
     pub fn forget(&self) -> io::Result<()> {
         self.fail();
-        self.disk.forget(lock(&self.state).stored)
+        let mut state = lock(&self.state);
+        self.admit_writers(&mut state)?;
+        self.disk.forget(state.stored)
     }
 
     /// At least so many bytes the files take. It fails for a file that could not be copied.

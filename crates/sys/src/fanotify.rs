@@ -87,6 +87,13 @@ impl AccessWatch {
         self.mark_by_link(change(true), BEFORE, file)
     }
 
+    /// While this is set, no thread waits that opens a file on the file system of `file`. One call so switches any number of
+    /// watches.
+    pub fn pass_opens(&self, file: impl AsFd, is_set: bool) -> io::Result<()> {
+        let how = libc::FAN_MARK_FILESYSTEM | libc::FAN_MARK_IGNORED_MASK | libc::FAN_MARK_IGNORED_SURV_MODIFY;
+        self.mark_by_link(change(is_set) | how, libc::FAN_OPEN_PERM, file)
+    }
+
     fn mark_by_link(&self, how: u32, mask: u64, file: impl AsFd) -> io::Result<()> {
         let link = CString::new(format!("/proc/thread-self/fd/{}", file.as_fd().as_raw_fd()))?;
         // SAFETY: the kernel reads a C string, which outlives the call.

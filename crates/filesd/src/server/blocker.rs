@@ -41,7 +41,8 @@ struct Shared {
 #[derive(Default)]
 struct State {
     files: HashSet<FileId>,
-    has_directories: bool,
+    /// Whether calls fail with EPERM, in place of waiting.
+    refuses: bool,
     waiting: Vec<(FileId, FileAccess)>,
     /// The threads that were let through, and may not show their descriptors yet.
     admitted: Vec<(FileId, i32, Instant)>,
@@ -77,6 +78,20 @@ impl OpenBlocker {
             shared: shared.clone(),
         };
         dunlin_sys::threads::spawn("open blocker", move || shared.run(&group)).map(|_| blocker)
+    }
+
+    /// The calls that would write will fail, but only while it [is active](OpenBlocker::set_active). All files must be on the
+    /// file system of `top`. For a directory, its files are meant.
+    pub fn start_refusing(daemon: Arc<Daemon>, top: &OwnedFd) -> io::Result<OpenBlocker> {
+        let blocker = OpenBlocker::start(Access::Write, daemon)?;
+        lock(&blocker.shared.state).refuses = true;
+        blocker.set_active(top, false)?;
+        Ok(blocker)
+    }
+
+    /// Its time does not grow with the number of files.
+    pub fn set_active(&self, top: &OwnedFd, is_active: bool) -> io::Result<()> {
+        self.group()?.pass_opens(top, !is_active)
     }
 
     /// The calls that ask for another access will wait until `work` has returned.
@@ -231,7 +246,10 @@ impl Shared {
             });
         };
         let mut state = lock(&self.state);
-        match state.has_directories || state.files.contains(&file) {
+        if state.refuses {
+            return group.answer(&event, false);
+        }
+        match state.files.contains(&file) {
             true => {
                 let thread = event.tid;
                 state.waiting.push((file, event));

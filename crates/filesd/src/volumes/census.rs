@@ -7,6 +7,7 @@ use super::record::Record;
 use super::steps::{Shape, Spot};
 use super::tree::{Inventory, Look, MAX_NAMES, Tree, names_in, reopen};
 use crate::server::Server;
+use crate::server::blocker::OpenBlocker;
 use dunlin_files::local::{Inode, is_reserved};
 use dunlin_sys::handle::Handle;
 use dunlin_sys::write_watch::NameWatch;
@@ -14,6 +15,7 @@ use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 /// With more changed names than this, all are listed.
 const MAX_TOUCHED: usize = 1 << 16;
@@ -32,6 +34,7 @@ pub(super) struct Census {
     spots: BTreeSet<(Inode, Spot)>,
     /// `None` if the file system does not tell of names. Each round then lists all.
     watch: Option<NameWatch>,
+    blocker: Option<Arc<OpenBlocker>>,
     /// Where each watched directory was last read.
     directories: HashMap<Handle, Spot>,
     /// The names to look at, each with whether all below it is meant too. `None` for all names.
@@ -46,7 +49,7 @@ pub(super) struct Difference {
 }
 
 impl Census {
-    pub fn new() -> io::Result<Census> {
+    pub fn new(blocker: Option<Arc<OpenBlocker>>) -> io::Result<Census> {
         Ok(Census {
             all: Inventory::default(),
             record: Record::new()?,
@@ -55,6 +58,7 @@ impl Census {
             nameless: HashMap::new(),
             spots: BTreeSet::new(),
             watch: NameWatch::new().ok(),
+            blocker,
             directories: HashMap::new(),
             touched: None,
             new_bytes: 0,
@@ -154,7 +158,18 @@ impl Census {
             Some(Ok(handle)) => drop(self.directories.insert(handle, spot)),
             Some(Err(_)) | None => self.watch = None,
         }
+        self.guard(directory)?;
         self.record.watch_directory(directory)
+    }
+
+    /// Watches a file that can be written without a name in the volume. It must be open for reading.
+    pub fn watch_file(&self, file: &OwnedFd) -> io::Result<()> {
+        self.guard(file)?;
+        self.record.watch_file(file)
+    }
+
+    fn guard(&self, file: &OwnedFd) -> io::Result<()> {
+        self.blocker.as_ref().map_or(Ok(()), |blocker| blocker.block(file))
     }
 
     fn take_all(&mut self, tree: Tree<'_>) -> io::Result<Difference> {

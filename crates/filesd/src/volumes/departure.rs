@@ -3,6 +3,7 @@
 use super::lead::{End, Lead};
 use super::{NEWS_WITHIN, State, Stored, Volume, Work, sender};
 use crate::server::Passage;
+use crate::server::blocker::OpenBlocker;
 use dunlin_files::control::{CopyReport, CopyTask, Wish};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::{Offer, VolumeRole};
@@ -41,7 +42,9 @@ impl Volume {
         if is_busy(&state) {
             return Err(io::Error::other("it is just changing its node"));
         }
-        let lead = Arc::new(Lead::new(to, record));
+        let blocker = OpenBlocker::start_refusing(self.daemon.clone(), self.disk.tree().top);
+        let blocker = blocker.inspect_err(|error| tracing::warn!(%error, "only a mount guards the end of a copy"));
+        let lead = Arc::new(Lead::new(to, record, blocker.ok()));
         state.lead = Arc::downgrade(&lead);
         Ok(Leader {
             volume: self.clone(),
@@ -83,6 +86,7 @@ impl Volume {
         };
         // An offer that comes back after a power cut does no harm, unless its copy is whole.
         self.disk.write(kept, state.may_be_whole)?;
+        self.admit_writers(&mut state)?;
         state.stored = kept;
         state.may_be_whole = false;
         state.server.iter().for_each(|server| server.set_passage(Passage::Open));
@@ -90,6 +94,15 @@ impl Volume {
             lead.post(CopyTask::Resume);
         }
         self.changed.notify_all();
+        Ok(())
+    }
+
+    /// Ends what the seal has begun.
+    pub(super) fn admit_writers(&self, state: &mut State) -> io::Result<()> {
+        if let Some(blocker) = &state.blocker {
+            blocker.set_active(self.disk.tree().top, false)?;
+        }
+        state.blocker = None;
         Ok(())
     }
 
@@ -133,6 +146,10 @@ impl Leader {
                 let mut state = lock(&self.volume.state);
                 if state.stored.offer != Some(*offer) {
                     return Err(Errno::INVAL.into());
+                }
+                if let Some(blocker) = self.lead.blocker.as_ref().filter(|_| state.blocker.is_none()) {
+                    blocker.set_active(self.volume.disk.tree().top, true)?;
+                    state.blocker = Some(blocker.clone());
                 }
                 state.may_be_whole = true;
             }

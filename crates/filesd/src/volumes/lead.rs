@@ -1,5 +1,6 @@
 //! Passes the daemon's tasks to the thread that copies a volume, and their results back.
 
+use crate::server::blocker::OpenBlocker;
 use dunlin_files::control::{CopyReport, CopyTask};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::{lock, lock_after};
@@ -7,7 +8,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 /// How a copy ends.
@@ -23,6 +24,8 @@ pub(crate) struct Lead {
     pub to: Slot,
     /// The bytes that are left of the present round.
     pub left: AtomicU64,
+    /// Refuses the writers that no mount can keep out, from the seal on. `None` on a kernel without permission events.
+    pub blocker: Option<Arc<OpenBlocker>>,
     /// The programs that record writes, if the daemon could load them.
     record: Mutex<Option<OwnedFd>>,
     state: Mutex<State>,
@@ -43,10 +46,11 @@ struct State {
 }
 
 impl Lead {
-    pub fn new(to: Slot, record: Option<OwnedFd>) -> Lead {
+    pub fn new(to: Slot, record: Option<OwnedFd>, blocker: Option<OpenBlocker>) -> Lead {
         Lead {
             to,
             left: AtomicU64::new(0),
+            blocker: blocker.map(Arc::new),
             record: Mutex::new(record),
             state: Mutex::default(),
             changed: Condvar::new(),

@@ -44,17 +44,17 @@ pub(super) struct Plan {
 }
 
 impl<'a> Rounds<'a> {
-    pub fn new(disk: &'a Disk, server: &'a Server, feed: Feed<'a>) -> io::Result<Rounds<'a>> {
-        Ok(Rounds {
+    pub fn new(disk: &'a Disk, server: &'a Server, feed: Feed<'a>, census: Census) -> Rounds<'a> {
+        Rounds {
             disk,
             server,
             feed,
-            census: Census::new()?,
+            census,
             staging: Staging::default(),
             dirt: HashMap::new(),
             later: HashMap::new(),
             is_in_doubt: false,
-        })
+        }
     }
 
     /// Lists the files, and pairs them with those of the receiver's old copy.
@@ -257,10 +257,10 @@ impl<'a> Rounds<'a> {
         self.feed.send(&CopyStep::Select(spot.clone()))?;
         if look.shape == Shape::Regular {
             let content = reopen(found, OFlags::RDONLY).map_err(|error| spot.blame(error))?;
-            let record = &mut self.census.record;
             if look.links != 1 {
-                record.watch_file(&content)?;
+                self.census.watch_file(&content)?;
             }
+            let record = &mut self.census.record;
             record
                 .take_requested(file, &content)
                 .into_iter()

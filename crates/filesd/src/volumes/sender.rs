@@ -1,6 +1,7 @@
 //! Carries out the daemon's tasks for the copy of a volume, and keeps the copy close between them.
 
 use super::Volume;
+use super::census::Census;
 use super::content::Feed;
 use super::lead::{End, Lead};
 use super::outsiders::{Outsiders, busy};
@@ -52,10 +53,11 @@ enum Stage {
 
 /// Returns when the copy has been ended, or has failed.
 pub(super) fn send(volume: &Volume, server: &Server, lead: &Lead, epoch: u64, channel: Channel) -> io::Result<()> {
+    let census = Census::new(lead.blocker.clone())?;
     let mut sender = Sender {
         volume,
         lead,
-        rounds: Rounds::new(&volume.disk, server, Feed::new(channel, lead))?,
+        rounds: Rounds::new(&volume.disk, server, Feed::new(channel, lead), census),
         stage: Stage::Running,
         last: (0, Duration::ZERO),
         has_searched: false,
