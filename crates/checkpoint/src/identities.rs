@@ -61,7 +61,7 @@ pub(crate) fn read(
     let volumes = Vec::from_iter(volumes);
     let mut held = held::read(host, &image.files, &Vec::new());
     if !volumes.is_empty() {
-        held.extend(held::read_deleted(host, image, &Vec::new()));
+        held.extend(held::read_deleted(host, image, &Vec::new())?);
     }
     Ok(FileNumbering {
         volumes,

@@ -14,7 +14,9 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::stat_shim::table::{Numbers, Rule, shown};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 /// The open files of the file root by their numbers there, each with a descriptor.
 fn of_root(files: &Files) -> BTreeMap<u64, (i32, &FileRef)> {
@@ -36,18 +38,15 @@ fn of_root(files: &Files) -> BTreeMap<u64, (i32, &FileRef)> {
 /// The open files that are deleted, each with a descriptor. They are made anew, and no renumbering has them. Their keys are apart
 /// from the numbers of a file root.
 fn deleted(files: &Files) -> BTreeMap<u64, (i32, FileId)> {
-    let is_deleted = |id: FileId| {
-        files
-            .nameless
-            .iter()
-            .any(|file| file.id == id && matches!(file.origin, Origin::Deleted(_)))
-    };
+    let nameless = files.nameless.iter();
+    let deleted = nameless.filter(|file| matches!(file.origin, Origin::Deleted(_)));
+    let deleted = BTreeSet::from_iter(deleted.map(|file| file.id));
     let each = files
         .descriptions
         .iter()
         .zip(files.numbers())
         .filter_map(|(description, descriptor)| match description.kind {
-            DescriptionKind::Nameless(Nameless(id)) if is_deleted(id) => {
+            DescriptionKind::Nameless(Nameless(id)) if deleted.contains(&id) => {
                 Some((1 << 63 | id.0 << 40 ^ id.1, (descriptor?, id)))
             }
             _ => None,
@@ -56,7 +55,7 @@ fn deleted(files: &Files) -> BTreeMap<u64, (i32, FileId)> {
 }
 
 /// At the source: what a process that uses volumes sees of its deleted files, unless that is `known`.
-pub(crate) fn read_deleted(host: i32, image: &ProcessImage, known: &HeldNumbers) -> HeldNumbers {
+pub(crate) fn read_deleted(host: i32, image: &ProcessImage, known: &HeldNumbers) -> io::Result<HeldNumbers> {
     let mut new = deleted(&image.files);
     new.retain(|key, _| known.binary_search_by_key(key, |it| it.0).is_err());
     let rules = LazyCell::new(|| super::rules_of(host, image));
@@ -66,20 +65,13 @@ pub(crate) fn read_deleted(host: i32, image: &ProcessImage, known: &HeldNumbers)
         let fits =
             |rule: &&Rule| rule.device == device && inode & rule.mask == rule.inode && [0, mount].contains(&rule.mount);
         let Some(rule) = rules.iter().find(fits).filter(|rule| rule.renumbering != 0) else {
-            return (key, shown(&rules, (device, inode)));
+            return Ok((key, shown(&rules, (device, inode))));
         };
-        let read = || super::renumbering_at(host, rule.renumbering).unwrap_or_default();
-        (
-            key,
-            (
-                rule.shown,
-                renumberings
-                    .entry(rule.renumbering)
-                    .or_insert_with(read)
-                    .of(inode)
-                    .shown,
-            ),
-        )
+        let renumbering = match renumberings.entry(rule.renumbering) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(place) => place.insert(super::renumbering_at(host, rule.renumbering)?),
+        };
+        Ok((key, (rule.shown, renumbering.of(inode).shown)))
     });
     each.collect()
 }
