@@ -22,11 +22,24 @@ struct HasServer(VolumeId, u64);
 
 request!(HasServer, "relay-has-server", Option<bool>);
 
+/// What this node has at a socket file.
+enum Finding {
+    /// The file that leads to the server (O_PATH).
+    Server(OwnedFd),
+    Nothing,
+    /// The file is busy, or the volume moves. The server may then be stopped here, and not yet have its name there.
+    Undecided,
+}
+
 pub(crate) fn serve(relays: &Arc<Relays>, handlers: &mut RequestHandlers) {
     handlers.add(relays, |relays, _, HasServer(volume, file)| {
         let found = search(relays, volume, file);
         let found = found.map_err(|error| failure(FailureKind::Other, error.to_string(), None))?;
-        Ok(found.map(|server| server.is_some()))
+        Ok(match found {
+            Finding::Server(_) => Some(true),
+            Finding::Nothing => Some(false),
+            Finding::Undecided => None,
+        })
     });
 }
 
@@ -35,14 +48,16 @@ pub(crate) fn turn(relays: &Relays, file: u64) -> io::Result<impl Sized> {
     relays.openings.turn((SocketCall::OF_VOLUME, file))
 }
 
-/// `None` while the file is busy, and while the volume moves, because the server may be stopped here, and not yet have its name there.
-fn search(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<Option<OwnedFd>>> {
+fn search(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Finding> {
     let Ok(_turn) = turn(relays, file) else {
-        return Ok(None);
+        return Ok(Finding::Undecided);
     };
     let was_moving = relays.roots.is_moving(volume);
     let found = server_file(relays, volume, file)?;
-    Ok((!was_moving && !relays.roots.is_moving(volume)).then_some(found))
+    if was_moving || relays.roots.is_moving(volume) {
+        return Ok(Finding::Undecided);
+    }
+    Ok(found.map_or(Finding::Nothing, Finding::Server))
 }
 
 /// The file that leads to such a server on this node (O_PATH). The caller must have the [`turn`].
@@ -58,16 +73,22 @@ pub(crate) fn server_file(relays: &Relays, volume: VolumeId, file: u64) -> io::R
 /// The node that has the server. `None` if this node's kernel has the answer for a caller. It fails while the volume moves, and
 /// while a silent node may have it.
 pub(crate) fn origin_of(relays: &Relays, volume: VolumeId, file: u64) -> io::Result<Option<Slot>> {
-    if let Some(server) = search(relays, volume, file)?.ok_or(Errno::AGAIN)? {
-        // The caller has the file of the view, by which the kernel finds no server of the plain directory.
-        let is_viewed = identify(proc_fd(&server)).is_some_and(|(device, _)| relays.roots.is_view_of_volume(device));
-        return Ok((!is_viewed).then(|| relays.peers.own()));
+    match search(relays, volume, file)? {
+        Finding::Server(server) => {
+            // The caller has the file of the view, by which the kernel finds no server of the plain directory.
+            let is_viewed =
+                identify(proc_fd(&server)).is_some_and(|(device, _)| relays.roots.is_view_of_volume(device));
+            return Ok((!is_viewed).then(|| relays.peers.own()));
+        }
+        Finding::Undecided => return Err(Errno::AGAIN.into()),
+        Finding::Nothing => {}
     }
     let answers = relays.peers.ask_others(&HasServer(volume, file), LOOK_WITHIN);
     let origin = answers.iter().find(|it| matches!(it.1, Ok(Some(true)))).map(|it| it.0);
     // The server may have come here while the others were asked.
     if origin.is_none()
-        && (answers.iter().any(|it| matches!(it.1, Ok(None))) || !matches!(search(relays, volume, file)?, Some(None)))
+        && (answers.iter().any(|it| matches!(it.1, Ok(None)))
+            || !matches!(search(relays, volume, file)?, Finding::Nothing))
     {
         return Err(Errno::AGAIN.into());
     }
