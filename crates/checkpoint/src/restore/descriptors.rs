@@ -4,12 +4,12 @@
 //! freeze, whichever process has it. [`dunlin_process::descriptors`] knows how each kind is made. What has not changed since the
 //! plan is not touched. A file that is not the same here is an obstacle.
 
+mod installing;
 mod opened;
 mod served;
 
 use crate::caches::Holding;
-use crate::restore::blank::{Blank, Installed};
-use crate::restore::paths::install_path;
+use crate::restore::blank::Blank;
 use crate::restore::scripts::run_all;
 use dunlin_process::descriptors::file::{Named, NamedKind};
 use dunlin_process::descriptors::kind::Making;
@@ -20,12 +20,13 @@ use dunlin_process::descriptors::{
 };
 use dunlin_process::error::{During, RestoreError};
 use dunlin_process::steps;
-use dunlin_process::tracee::install::Wanted;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::nr;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
+use installing::install_changed;
 use rustix::fs::OFlags;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 
@@ -51,7 +52,7 @@ impl Stage {
 pub fn install_all(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     unix::call::make_own_pairs(&unix_sockets([(&blank.tracee, files)].into_iter()), kit)?;
     make_missing(blank, files, Stage::Alone, kit)?;
-    install_changed(blank, files, Stage::Alone, kit)
+    install_changed(vec![(blank, files)], Stage::Alone, kit)
 }
 
 /// Updates the tables to their states in the freeze. `None` stands for one that is as planned.
@@ -60,15 +61,23 @@ pub fn correct_all<'a>(
     tables: impl Iterator<Item = Option<&'a Files>>,
     kit: &mut Kit<'_>,
 ) -> Result<(), RestoreError> {
-    let mut offsets = Vec::new();
-    for (index, (blank, files)) in blanks.iter_mut().zip(tables).enumerate() {
-        // The files have their content already, and the plan lacks that of large ones.
-        let same = (files.is_none() && kit.common.sockets_remade).then(|| blank.image.files.outline());
-        if let Some(files) = files.or(same.as_ref()) {
+    // The files have their content already, and the plan lacks that of large ones.
+    let remade = kit.common.sockets_remade;
+    let table_of = |(blank, files): (&Blank, Option<&'a Files>)| {
+        let same = || remade.then(|| Cow::Owned(blank.image.files.outline()));
+        files.map(Cow::Borrowed).or_else(same)
+    };
+    let tables = Vec::from_iter(blanks.iter().zip(tables).map(table_of));
+    let (mut offsets, mut changed) = (Vec::new(), Vec::new());
+    for (index, (blank, files)) in blanks.iter_mut().zip(&tables).enumerate() {
+        if let Some(files) = files.as_deref() {
             kit.options = blank.tracee.options;
             offsets.extend(correct(blank, files, kit)?.into_iter().map(|it| (index, it)));
+            changed.push((blank, files));
         }
     }
+    install_changed(changed, Stage::Complete, kit)?;
+    steps::mark("new descriptors");
     let blanks = &*blanks;
     run_all(
         offsets
@@ -117,8 +126,6 @@ fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<Vec<[u
     steps::mark("changed descriptions");
     make_missing(blank, files, Stage::Complete, kit)?;
     steps::mark("new descriptions");
-    install_changed(blank, files, Stage::Complete, kit)?;
-    steps::mark("new descriptors");
     Ok(offsets)
 }
 
@@ -162,7 +169,7 @@ pub fn connect(blanks: &mut [Blank], kit: &mut Kit<'_>) -> Result<(), RestoreErr
         kit.options = blank.tracee.options;
         let files = std::mem::take(&mut blank.image.files);
         let installed = make_missing(blank, &files, Stage::Complete, kit)
-            .and_then(|()| install_changed(blank, &files, Stage::Complete, kit));
+            .and_then(|()| install_changed(vec![(blank, &files)], Stage::Complete, kit));
         blank.image.files = files;
         installed?;
     }
@@ -261,72 +268,6 @@ fn make_missing(blank: &Blank, files: &Files, stage: Stage, kit: &mut Kit<'_>) -
     } else {
         Err(RestoreError::Obstacles(obstacles))
     }
-}
-
-/// Installs the descriptors that are missing or have changed.
-fn install_changed(blank: &mut Blank, files: &Files, stage: Stage, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    let pid = blank.tracee.pid;
-    // The descriptors are lent, because closing a copy may wait for a view. Each key has its place among them.
-    let (mut wanted, mut lent) = (Vec::<Wanted>::new(), BTreeMap::<u64, usize>::new());
-    let mut installed = Installed::new();
-    let mut paths = Vec::new();
-    for descriptor in &files.table {
-        let description = &files.descriptions[descriptor.description as usize];
-        if !stage.has(description) {
-            continue;
-        }
-        let key = description.key;
-        let made = match is_path(description) {
-            // Such a description is opened for each process anew, whenever its number has changed.
-            true => 0,
-            false => kit.common.made.get(&key).copied().ok_or(RestoreError::Unsound {
-                pid,
-                why: "a descriptor of nothing",
-            })?,
-        };
-        let entry = (key, made, descriptor.close_on_exec);
-        installed.insert(descriptor.number, entry);
-        if blank.installed.get(&descriptor.number) == Some(&entry) {
-            continue;
-        }
-        if is_path(description) {
-            paths.push(descriptor.description as usize);
-            continue;
-        }
-        kit.common.unstow(key).during(pid, "dup")?;
-        let fd = match wanted.get(*lent.entry(key).or_insert(wanted.len())) {
-            Some(first) => Some(first.fd.try_clone()),
-            None => kit.common.descriptions.remove(&key).map(Ok),
-        };
-        let fd = fd
-            .ok_or(RestoreError::Unsound {
-                pid,
-                why: "a descriptor of nothing",
-            })?
-            .during(pid, "dup")?;
-        wanted.push(Wanted {
-            fd,
-            number: descriptor.number,
-            close_on_exec: descriptor.close_on_exec,
-        });
-    }
-    let mut script = Script::new(&blank.tracee.foothold.arena);
-    for number in blank.installed.keys().filter(|number| !installed.contains_key(number)) {
-        script.attempt("close", nr::CLOSE, &[*number as u64]);
-    }
-    blank.tracee.run(blank.tracee.host, script, "closing descriptors")?;
-    if !wanted.is_empty() {
-        let (thread, at) = (&blank.tracee.leader, blank.tracee.foothold.syscall_at);
-        let back = kit.installer.install_and_keep(thread, at, pid, wanted, kit.options);
-        for Wanted { fd, number, .. } in back.during(pid, "installing descriptors")? {
-            kit.common.descriptions.entry(installed[&number].0).or_insert(fd);
-        }
-    }
-    blank.installed = installed;
-    paths.dedup();
-    paths
-        .into_iter()
-        .try_for_each(|index| install_path(blank, files, index, kit))
 }
 
 impl Blank {

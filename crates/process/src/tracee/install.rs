@@ -11,6 +11,7 @@ use crate::error::AnyError;
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
 use dunlin_sys::addfd;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::ptrace::together::{ThreadCall, inject_all};
 use dunlin_sys::ptrace::{Options, Stopped, TraceError};
 use rustix::io::Errno;
 use std::collections::HashMap;
@@ -50,6 +51,21 @@ pub struct Wanted {
     pub number: i32,
     /// Whether it has the flag FD_CLOEXEC.
     pub close_on_exec: bool,
+}
+
+/// The descriptors for one stopped thread, whose signals are all blocked.
+#[derive(Debug)]
+pub struct Delivery<'a> {
+    /// That thread.
+    pub thread: &'a Stopped,
+    /// The address of a `syscall` instruction in its process.
+    pub at: u64,
+    /// Its TID in the nest.
+    pub tid: Pid,
+    /// Those with which it is traced.
+    pub options: Options,
+    /// What it gets.
+    pub wanted: Vec<Wanted>,
 }
 
 /// How to answer the notified call of an installation.
@@ -109,20 +125,32 @@ impl Installer {
         }
     }
 
-    /// Installs descriptors through a stopped thread. `at` is the address of a `syscall` instruction in the process.
-    /// `tid` is the thread's TID in the nest, and `options` are those with which it is traced. Gives the descriptors back.
-    pub fn install_and_keep(
-        &self,
-        thread: &Stopped,
-        at: u64,
-        tid: Pid,
-        wanted: Vec<Wanted>,
-        options: Options,
-    ) -> Result<Vec<Wanted>, InstallError> {
-        Ok(self.bring(thread, at, tid, Parcel::Numbered(wanted), options)?.1)
+    /// Installs descriptors in many processes at the same time. Gives the descriptors back, in the same order.
+    pub fn install_all(&self, deliveries: Vec<Delivery<'_>>) -> Result<Vec<Vec<Wanted>>, InstallError> {
+        let (mut calls, mut callers) = (Vec::new(), Vec::new());
+        for delivery in deliveries {
+            let Delivery {
+                thread, tid, options, ..
+            } = delivery;
+            calls.push(ThreadCall {
+                tid: thread.tid(),
+                instruction: delivery.at,
+                number: TRIGGER_CALL,
+                arguments: self.arm(thread, tid, Parcel::Numbered(delivery.wanted), options)?,
+            });
+            callers.push((thread, tid, options));
+        }
+        let finish = |((thread, tid, options), answer): ((&Stopped, _, _), Result<i64, TraceError>)| {
+            let (_, wanted) = self.outcome(tid, answer?)?;
+            thread.set_options(options)?;
+            Ok(wanted)
+        };
+        // Each outcome is taken, also after a failure.
+        let results = Vec::from_iter(callers.into_iter().zip(inject_all(&calls)).map(finish));
+        results.into_iter().collect()
     }
 
-    /// Like [`Installer::install_and_keep`], but closes the daemon's descriptors.
+    /// Installs descriptors through a stopped thread. The arguments are those of a [`Delivery`].
     pub fn install(
         &self,
         thread: &Stopped,
@@ -131,7 +159,7 @@ impl Installer {
         wanted: Vec<Wanted>,
         options: Options,
     ) -> Result<(), InstallError> {
-        self.install_and_keep(thread, at, tid, wanted, options).map(drop)
+        self.bring(thread, at, tid, Parcel::Numbered(wanted), options).map(drop)
     }
 
     /// Installs a descriptor as the lowest free number, and returns that. Other threads of the process may run.
@@ -154,16 +182,20 @@ impl Installer {
         parcel: Parcel,
         options: Options,
     ) -> Result<(i32, Vec<Wanted>), InstallError> {
+        let arguments = self.arm(thread, tid, parcel, options)?;
+        let outcome = self.outcome(tid, thread.inject(at, TRIGGER_CALL, arguments)?)?;
+        thread.set_options(options)?;
+        Ok(outcome)
+    }
+
+    /// Returns the arguments of the call that brings the parcel.
+    fn arm(&self, thread: &Stopped, tid: Pid, parcel: Parcel, options: Options) -> Result<[u64; 6], InstallError> {
         // The nest's filter must see the call, so no filter may be suspended.
         thread.set_options(Options {
             suspend_seccomp: false,
             ..options
         })?;
-        let mark = self.expect(tid, parcel)?;
-        let answer = thread.inject(at, TRIGGER_CALL, [self.foreign.0 as u64, 0, 0, 0, 0, mark])?;
-        let outcome = self.outcome(tid, answer)?;
-        thread.set_options(options)?;
-        Ok(outcome)
+        Ok([self.foreign.0 as u64, 0, 0, 0, 0, self.expect(tid, parcel)?])
     }
 
     /// Registers an installation for the next trigger call of thread `tid`. Returns the random mark that the call must

@@ -32,7 +32,7 @@ impl Blank {
                 }
             }
             let files = std::mem::take(&mut blank.image.files);
-            let installed = install_changed(blank, &files, Stage::Complete, kit);
+            let installed = install_changed(vec![(blank, &files)], Stage::Complete, kit);
             blank.image.files = files;
             match installed {
                 Ok(()) => served::stow(blank, &mut kit.common),
