@@ -3,10 +3,13 @@
     postgres   PostgreSQL with 50 clients and 300 MB of tables in a volume
     container  the same in a container
     large      the same with ten times the data
+    mariadb    MariaDB with O_DIRECT and as much data, against PostgreSQL
+    busy       the rate of four clients of PostgreSQL that never rest while the volume is copied, against that before
     redis      redis with 1 GiB, and its log in a volume
     java       a JVM with 200 threads and 1 GiB
     workers    the freeze of 50 processes that share 800 sockets, against that of one such process
     owner      a writer's longest wait while its volume of 100,000 files changes its owner, against one of 100 files
+    files      a drain of 500,000 files, against 50,000
     forks      the memory of forked workers after a drain and after their return, plain and in a container
     gap        the longest gap of one process on a free link, against CRIU's lazy migration
 
@@ -34,6 +37,9 @@ from pager import goal, tasks, workers
 
 KEYS = 1 << 18
 VALUE_BYTES = 4000
+ROWS = 2_000_000
+ACCOUNTS = f"""create database bank; use bank; create table accounts (id int primary key, balance int, filler char(100));
+insert into accounts select seq, 0, '' from seq_1_to_{ROWS}"""
 WRITER = """import os, signal, sys, time
 file, waits = os.open(sys.argv[1] + "/log", os.O_WRONLY | os.O_CREAT), []
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit(print(waits)))
@@ -120,10 +126,44 @@ def large(lab: Lab, quick: bool) -> Iterator[Row]:
     yield row("large", "the whole drain", "s", [drain.seconds], **link)
 
 
-def await_port(cluster: Cluster) -> str:
-    """Waits for a server at the port of redis, and returns its address."""
+def mariadb(lab: Lab, quick: bool) -> Iterator[Row]:
+    def drained() -> Drain:
+        settings = ["--no-defaults", "--user=root", f"--datadir={VOLUME}", "--innodb-flush-method=O_DIRECT", "--innodb-buffer-pool-size=512M"]
+        with Cluster(lab.dunlin) as cluster:
+            cluster.shell(f"mariadb-install-db {' '.join(settings)}")
+            cluster.start("--volume", VOLUME, "--", "mariadbd", *settings, "--skip-grant-tables", "--skip-name-resolve", f"--socket={VOLUME}/socket")
+            address = await_port(cluster, 3306)
+            client(cluster, "mariadb", "-h", address, "-e", ACCOUNTS)
+            run("sync")
+            with cluster.client(PYTHON, WORKLOADS / "sql_client.py", address, ROWS, 50) as asker:
+                drain: Drain = cluster.drain()
+                return drain.note(json.loads(asker.communicate(timeout=120)[0]))
+
+    own, others = [drained() for _ in samples(quick)], ordinary(lab, quick)
+    yield slowest("mariadb", own, **goal("PostgreSQL", median(one.slowest for one in others), 1.5))
+    yield row("mariadb", "freeze", "ms", [one.freeze_ms for one in own])
+
+
+def busy(lab: Lab, quick: bool) -> Iterator[Row]:
+    def share(dunlin: str) -> float:
+        with Cluster(dunlin) as cluster:
+            server = Postgres(cluster)
+            run("sync")
+            with server.load(("-c", 4)) as answers:
+                drain = cluster.drain(0)
+        before = sum(drain.began - 4 < at < drain.began for at, _ in answers) / 4
+        during = sum(drain.began < at < drain.began + drain.seconds for at, _ in answers) / drain.seconds
+        return float(during / before)
+
+    own, old = ([share(build) for _ in samples(quick) if build] for build in (lab.dunlin, lab.baseline))
+    note = f"baseline {median(old):.2f}" if old else ""
+    yield row("busy", "transactions in a drain, of those before", "", own, ratio=median(own), at_least=0.8, goal="≥ 0.8", note=note)
+
+
+def await_port(cluster: Cluster, port: int = 6379) -> str:
+    """Waits for a server, by default at the port of redis, and returns its address."""
     address: str = addresses(cluster)[0]
-    client(cluster, "timeout", 60, "bash", "-c", f"until : </dev/tcp/{address}/6379; do sleep 0.1; done")
+    client(cluster, "timeout", 60, "bash", "-c", f"until : </dev/tcp/{address}/{port}; do sleep 0.1; done")
     return address
 
 
@@ -178,23 +218,29 @@ def java(lab: Lab, quick: bool) -> Iterator[Row]:
     yield from store("java", (lab.dunlin, None), quick, start, lambda: criu.move("copy", program, alive, alive)[1])
 
 
-def owner(lab: Lab, quick: bool) -> Iterator[Row]:
+def drained_files(dunlin: str, count: int) -> Drain:
     """The writer moves too, so its wait is at least its freeze."""
+    with Cluster(dunlin) as cluster:
+        fill = "mkdir $one; for file in $(seq 100); do echo $file >$one/$file; done"
+        cluster.shell(f"mkdir {VOLUME}; cd {VOLUME}; for one in $(seq {count // 100}); do {fill}; done; sync")
+        cluster.start("--volume", VOLUME, "--", PYTHON, "-c", WRITER, VOLUME)
+        drain: Drain = cluster.drain(2)
+        cluster.call("kill", "-s", "USR1", "server")
+        cluster.call("wait", "server")
+        return drain.note(json.loads(cluster.call("logs", "server")))
 
-    def drained(dunlin: str, files: int) -> Drain:
-        with Cluster(dunlin) as cluster:
-            fill = "mkdir $one; for file in $(seq 100); do echo $file >$one/$file; done"
-            cluster.shell(f"mkdir {VOLUME}; cd {VOLUME}; for one in $(seq {files // 100}); do {fill}; done; sync")
-            cluster.start("--volume", VOLUME, "--", PYTHON, "-c", WRITER, VOLUME)
-            drain: Drain = cluster.drain(2)
-            cluster.call("kill", "-s", "USR1", "server")
-            cluster.call("wait", "server")
-            return drain.note(json.loads(cluster.call("logs", "server")))
 
-    few, many = ([drained(lab.dunlin, files) for _ in samples(quick)] for files in (100, 100_000))
+def owner(lab: Lab, quick: bool) -> Iterator[Row]:
+    few, many = ([drained_files(lab.dunlin, count) for _ in samples(quick)] for count in (100, 100_000))
     yield slowest("owner", many, **goal("with 100 files", median(one.slowest for one in few), 2))
     if lab.baseline:
-        yield slowest("owner", many, against="baseline", reference=drained(lab.baseline, 100_000).slowest)
+        yield slowest("owner", many, against="baseline", reference=drained_files(lab.baseline, 100_000).slowest)
+
+
+def files(lab: Lab, _quick: bool) -> Iterator[Row]:
+    few, many = (drained_files(lab.dunlin, count) for count in (50_000, 500_000))
+    yield row("files", "the whole drain", "s", [many.seconds], **goal("a tenth", few.seconds, 11))
+    yield slowest("files", [many], **goal("a tenth", few.slowest, 1.5))
 
 
 def forks(lab: Lab, _quick: bool) -> Iterator[Row]:
@@ -229,4 +275,4 @@ def gap(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("applications", __doc__, (postgres, container, large, redis, java, workers, owner, forks, gap))
+    main("applications", __doc__, (postgres, container, large, mariadb, busy, redis, java, workers, owner, files, forks, gap))

@@ -49,10 +49,10 @@ def await_volume(lab: Lab, node: str) -> None:
         time.sleep(0.1)
 
 
-def in_traveller(lab: Lab, pid: int, job: str) -> str:
+def in_traveller(lab: Lab, pid: int) -> str:
     """The milliseconds of a job in the process that has moved with the volume."""
     done = len(lab.call("logs", str(pid)).split())
-    lab.call("run", "--cwd", VOLUME, "--", "sh", "-ec", f"printf {job} >job; kill -USR1 {pid}")
+    lab.call("kill", "-s", "USR1", str(pid))
     while True:
         time.sleep(1)  # A question would take a CPU from the job.
         if len(times := lab.call("logs", str(pid)).split()) > done:
@@ -66,6 +66,12 @@ def volume(lab: Lab, quick: bool) -> Iterator[Row]:
             own, plain = take_turns(quick, *(partial(in_nest, apart, job, place) for place in (VOLUME, PLAIN)))
             yield compared("volume", f"{figure}, {when}", own, "in a plain directory", plain, 1.1)
 
+    def after_return(job: str) -> str:
+        apart.call("run", "--cwd", VOLUME, "--", "sh", "-ec", f"printf {job} >job")
+        apart.move(owner, "n2")
+        apart.move(owner, "n1")
+        return in_traveller(apart, owner.pid)
+
     with Lab(lab.dunlin, 3, ["--own-files"]) as apart:
         apart.call("run", "--cwd", "/", "--", "mkdir", VOLUME, PLAIN)
         owner = Workload(None, int(apart.call("run", "-d", "--cwd", "/", "--volume", VOLUME, "--", PYTHON, "-c", WORKLOAD.read_text(), "on_signal", VOLUME)))
@@ -76,8 +82,8 @@ def volume(lab: Lab, quick: bool) -> Iterator[Row]:
             await_volume(apart, node)
         yield from rows("moved")
         for job, figure in FILE_JOBS.items():
-            own, plain = take_turns(quick, partial(in_traveller, apart, owner.pid, job), partial(in_nest, apart, job, PLAIN))
-            yield compared("volume", f"{figure}, by the moved process", own, "in a plain directory", plain, 1.1)
+            own, plain = take_turns(quick, partial(after_return, job), partial(in_nest, apart, job, PLAIN))
+            yield compared("volume", f"{figure}, by a process that has just moved", own, "in a plain directory", plain, 1.1)
 
 
 def leased(lab: Lab, quick: bool) -> Iterator[Row]:

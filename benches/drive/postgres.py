@@ -48,10 +48,10 @@ class Postgres:
         return buffers + int(self.cluster.shell(f"du -sb {VOLUME}").split()[0])
 
     @contextlib.contextmanager
-    def load(self) -> Iterator[list[tuple[float, float]]]:
-        """Asks for 300 transactions a second. After the block, the list has the end of each, and the ms since it was due."""
+    def load(self, pace: tuple[object, ...] = ("-c", 50, "-R", 300)) -> Iterator[list[tuple[float, float]]]:
+        """Runs pgbench with these options. After the block, the list has the end of each, and the ms since it was due."""
         answers: list[tuple[float, float]] = []
-        words = ["-n", "-c", 50, "-R", 300, "-T", 86400, "-l", "--log-prefix", self.cluster.work / "pgbench"]
+        words = ["-n", *pace, "-T", 86400, "-l", "--log-prefix", self.cluster.work / "pgbench"]
         with self.cluster.client(*self.login, "pgbench", *words) as bench:
             yield answers
             bench.send_signal(signal.SIGALRM)  # That ends its time.

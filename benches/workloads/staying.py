@@ -118,7 +118,6 @@ def reads() -> Iterator[Work]:
 def on_signal(directory: str) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     while signal.sigwait([signal.SIGUSR1]):
-        time.sleep(0.2)  # The sender's run ends, and would take a CPU from the job.
         with open(f"{directory}/job") as job:
             main(job.read(), directory)
 
