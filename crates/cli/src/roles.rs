@@ -95,9 +95,10 @@ fn report_stalled_end() {
 type Service = fn(Option<&std::path::Path>) -> std::io::Result<()>;
 
 /// The services that a daemon starts, by their first argument.
-pub const SERVICES: [(&str, Service); 2] = [
+pub const SERVICES: [(&str, Service); 3] = [
     (dunlin_files::service::ROLE, dunlin_filesd::service::run),
     (dunlin_files::shm::service::ROLE, dunlin_filesd::shm::run),
+    (dunlin_mirror::process::ROLE, dunlin_mirror::process::run),
 ];
 
 /// Runs a service in this control group.

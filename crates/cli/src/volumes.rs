@@ -7,6 +7,7 @@ use crate::table::{Column, aligned};
 use crate::text::{bytes, plain};
 use clap::{Args, Subcommand};
 use dunlin_proto::control::{Reply, Request};
+use dunlin_proto::mirrors::{MIRROR_BYTES, MirrorRow, MirrorWish};
 use dunlin_proto::volumes::{VolumeRequest, VolumeRow};
 use serde_json::{Value, json};
 
@@ -30,6 +31,27 @@ enum Change {
         /// A directory on the node where it runs
         #[arg(value_name = "DIR", value_parser = directory)]
         path: String,
+    },
+    /// Keep an unused volume, or a directory, on two nodes from now on
+    Mirror {
+        /// The volume, or a directory of the node that is asked
+        #[arg(value_name = "DIR", value_parser = directory)]
+        path: String,
+        /// Reserve so much of both disks, such as 50G [default: 10G, or as suits the disks and its files]
+        #[arg(long, value_name = "SIZE", value_parser = size, allow_hyphen_values = true)]
+        size: Option<u64>,
+    },
+    /// Have an old copy of a mirror take over from its dead owner; all writes since that copy became stale are lost
+    Force {
+        /// The mirror
+        #[arg(value_name = "DIR", value_parser = directory)]
+        path: String,
+        /// The node that has the old copy
+        #[arg(value_name = "NODE")]
+        heir: String,
+        /// Accept that loss
+        #[arg(long)]
+        lose_writes: bool,
     },
     /// Remove the old copies that volumes have left on other nodes
     Prune {
@@ -57,6 +79,12 @@ pub fn directory(path: &str) -> Result<String, String> {
         .map_err(|_| "the path of a volume must be UTF-8".into())
 }
 
+/// Reads the size of a mirror.
+pub fn size(text: &str) -> Result<u64, String> {
+    let bytes = Some(dunlin_peers::config::parse_size(text)?).filter(|bytes| MIRROR_BYTES.contains(bytes));
+    bytes.ok_or_else(|| "a mirror has between 32M and 4T; a number without a unit counts bytes".into())
+}
+
 /// Asks for rows. A daemon that knows no volumes fails, where it would ignore those of a run.
 pub fn ask(request: VolumeRequest, target: &Target) -> Result<(Vec<VolumeRow>, Vec<String>), Failed> {
     match target.ask(&Request::Volumes(request))? {
@@ -76,6 +104,31 @@ pub fn volumes(args: VolumesArgs, target: &Target) -> Outcome {
                 other => Err(exit::unexpected(other)),
             };
         }
+        Some(Change::Mirror { path, size }) => (VolumeRequest::Mirror(path, MirrorWish { bytes: size }), |row| {
+            let mirror = row.mirror.clone().unwrap_or_default();
+            let (path, size) = (&row.path, bytes(mirror.bytes));
+            match &mirror.standby {
+                Some(standby) => format!("{path} is a mirror of {size}, on {} and {standby}", row.node),
+                None => format!("{path} is a mirror of {size}, and {}", one_copy(&mirror)),
+            }
+        }),
+        Some(Change::Force {
+            path,
+            heir,
+            lose_writes: false,
+        }) => {
+            let message = format!(
+                "{path} would lose for good all that was written since the copy on {heir} became stale, also if its owner returns\n\
+                 hint: start the owner if you can; otherwise add --lose-writes"
+            );
+            return Err(Failed::new(exit::REFUSED, message));
+        }
+        Some(Change::Force { path, heir, .. }) => (VolumeRequest::Force(path, heir), |row| {
+            format!(
+                "{} is on {} now, without the writes that this copy has missed",
+                row.path, row.node
+            )
+        }),
         Some(Change::Prune { path }) => (VolumeRequest::Prune(path), |row| {
             format!("{}: removed the old copy on {}", row.path, row.old_copies.join(", "))
         }),
@@ -106,8 +159,13 @@ fn list(as_json: bool, target: &Target) -> Outcome {
             .map(|(to, left)| format!(" to {to}, {} left", bytes(*left)));
         let state = format!("{}{}", state(row), copying.unwrap_or_default());
         let programs = or_dash(&Vec::from_iter(row.programs.iter().map(ToString::to_string)));
+        let mirror = row.mirror.as_ref();
+        let standby = or_dash(mirror.and_then(|mirror| mirror.standby.clone()).as_slice());
+        let size = or_dash(mirror.map(|mirror| bytes(mirror.bytes)).as_slice());
         [
             &row.node,
+            &standby,
+            &size,
             &state,
             &row.user,
             &programs,
@@ -116,14 +174,45 @@ fn list(as_json: bool, target: &Target) -> Outcome {
         ]
         .map(|cell| plain(cell))
     });
-    let columns = ["NODE", "STATE", "USER", "PROGRAMS", "OLD COPIES", "DIRECTORY"].map(Column::left);
+    let columns = [
+        "NODE",
+        "STANDBY",
+        "SIZE",
+        "STATE",
+        "USER",
+        "PROGRAMS",
+        "OLD COPIES",
+        "DIRECTORY",
+    ]
+    .map(Column::left);
     exit::print(&aligned(&columns, cells, None))?;
     for row in &rows {
+        if let Some(mirror) = row.mirror.as_ref().filter(|mirror| mirror.standby.is_none()) {
+            exit::say(&plain(&format!("warning: {} {}", row.path, one_copy(mirror))));
+        }
         for (node, why) in &row.faults {
             exit::say(&plain(&format!("warning: {} on {node}: {why}", row.path)));
         }
     }
     Ok(0)
+}
+
+/// The rest of a sentence on a mirror without a standby.
+fn one_copy(mirror: &MirrorRow) -> String {
+    match (&mirror.filling, &mirror.hindrance) {
+        (Some((node, left)), _) => format!(
+            "has only one current copy; {node} gets the second, {} left",
+            bytes(*left)
+        ),
+        (None, Some(why)) => format!("has only one current copy; {why}"),
+        (None, None) => "has only one current copy".into(),
+    }
+}
+
+/// How many current copies a volume has, and how many it should have.
+pub fn copies(row: &VolumeRow) -> (u8, u8) {
+    let mirror = row.mirror.as_ref();
+    mirror.map_or((1, 1), |mirror| (1 + u8::from(mirror.standby.is_some()), 2))
 }
 
 fn state(row: &VolumeRow) -> &'static str {
@@ -143,6 +232,10 @@ fn json_row(row: &VolumeRow) -> Value {
         "state": state(row),
         "copying_to": row.copying.as_ref().map(|it| &it.0),
         "bytes_left": row.copying.as_ref().map(|it| it.1),
+        "copies": copies(row).0,
+        "wanted_copies": copies(row).1,
+        "standby": row.mirror.as_ref().and_then(|mirror| mirror.standby.as_ref()),
+        "size": row.mirror.as_ref().map(|mirror| mirror.bytes),
         "programs": row.programs,
         "old_copies": row.old_copies,
         "faults": Vec::from_iter(row.faults.iter().map(|(node, text)| json!({"node": node, "text": text}))),

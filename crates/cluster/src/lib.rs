@@ -11,6 +11,7 @@ pub mod groups;
 pub mod images;
 pub mod lease;
 pub mod loans;
+pub mod mirrors;
 pub mod names;
 pub mod networks;
 pub mod page_map;

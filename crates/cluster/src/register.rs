@@ -1,5 +1,6 @@
 //! The changes of the register that nodes ask the voters for. Repeating one does no harm.
 
+use crate::mirrors::{MirrorVote, end_term};
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
 use dunlin_proto::networks::PublishedPort;
@@ -51,6 +52,8 @@ pub enum Amendment {
     Connect(String, String, Vec<PublishedPort>),
     /// The image with this full name was pulled, unless the register knows of a later pull.
     Pulled(String, Pull),
+    /// A vote on a mirror in this term.
+    Mirror(VolumeId, u64, MirrorVote),
 }
 
 /// Why a name, a service or a volume is not added.
@@ -134,12 +137,17 @@ impl Amendment {
                 let is_it = |it: &&mut Volume| (it.id, it.epoch) == (*id, *epoch) && [it.owner, *to].contains(&from);
                 if let Some(volume) = register.volumes.values_mut().find(is_it) {
                     volume.epoch += 1;
+                    volume.mirror.iter_mut().for_each(end_term);
                     volume.owner = if table.all().any(|member| member.slot == *to) {
                         *to
                     } else {
                         volume.owner
                     };
                 }
+            }
+            Amendment::Mirror(id, term, vote) => {
+                let same = register.volumes.values_mut().filter(|volume| volume.id == *id);
+                same.for_each(|volume| vote.apply((from, table), *term, volume));
             }
             Amendment::ReleaseVolume(id, epoch) => register.volumes.retain(|_, it| (it.id, it.epoch) != (*id, *epoch)),
             Amendment::PassObjects(maker, epoch, to) => {

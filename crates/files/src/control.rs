@@ -282,6 +282,9 @@ pub struct VolumeSetup {
     /// Whether the directory is an overlay on the image of a container.
     #[serde(default)]
     pub is_layer: bool,
+    /// Whether it is in a copy of the owner's disk. Its files are then an old copy, whatever their state says.
+    #[serde(default)]
+    pub is_branch: bool,
 }
 
 /// What a service knows of a volume.

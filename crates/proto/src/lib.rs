@@ -13,6 +13,7 @@ pub mod frame;
 pub mod ids;
 pub mod load;
 pub mod members;
+pub mod mirrors;
 pub mod networks;
 pub mod pages;
 pub mod peer;

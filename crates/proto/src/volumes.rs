@@ -1,6 +1,7 @@
 //! Volumes: directories that change their node along with their programs. See docs/design/volumes.md.
 
 use crate::ids::{MoveId, Pid, Slot};
+use crate::mirrors::{Mirror, MirrorRow, MirrorWish};
 use serde::{Deserialize, Serialize};
 
 /// A random number below 2^63.
@@ -20,6 +21,9 @@ pub struct Volume {
     pub owner: Slot,
     /// How many votes on the owner there have been. Before the first, the owner takes whatever the directory has.
     pub epoch: u64,
+    /// `None` for a plain volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<Mirror>,
 }
 
 /// What a node has of a volume on its disk.
@@ -77,6 +81,10 @@ pub enum VolumeRequest {
     Prune(Option<String>),
     /// Makes a volume a plain directory of its owner. The answer is `Volumes`, with its last row.
     Release(String),
+    /// Makes an unused plain volume, or a directory, a mirror. The answer is `Volumes`, with its row.
+    Mirror(String, MirrorWish),
+    /// Has the stale copy on the node with this name take over from a dead owner. The answer is `Volumes`, with its row.
+    Force(String, String),
 }
 
 /// One volume of `dunlin volumes`.
@@ -98,4 +106,7 @@ pub struct VolumeRow {
     pub old_copies: Vec<String>,
     /// What is wrong, each with the name of a node.
     pub faults: Vec<(String, String)>,
+    /// `None` for a plain volume.
+    #[serde(default)]
+    pub mirror: Option<MirrorRow>,
 }

@@ -20,6 +20,8 @@ pub enum Profile {
     FileService,
     /// It connects to the daemon, by a unix socket.
     ShmService,
+    /// It gets its connections and its one file from the daemon, and can open nothing.
+    MirrorServer,
 }
 
 const CAPABILITIES: &[CapabilitySet] = &[
@@ -96,6 +98,12 @@ const FILE_SERVICE: &[i64] = &[
 
 const SHM_SERVICE: &[i64] = &[SYS_alarm, SYS_connect, SYS_open_by_handle_at];
 
+#[rustfmt::skip]
+const MIRROR_SERVER: &[i64] = &[
+    SYS_accept4, SYS_getpeername, SYS_getsockname,
+    SYS_fstat, SYS_lseek, SYS_pread64, SYS_pwrite64, SYS_fdatasync,
+];
+
 const PR_GET_AUXV: i32 = 0x4155_5856;
 /// The commands of bpf(2) for programs that are loaded: to run one, to attach one to a tracepoint, and to read and empty maps.
 const LOADED_BPF: [i32; 7] = [10, 17, 1, 3, 4, 15, 21];
@@ -106,10 +114,12 @@ const ALL_BITS: i32 = -1;
 
 /// Confines the calling thread for good, and the threads that it starts later.
 pub fn confine(profile: Profile) -> io::Result<()> {
-    let (mut sets, kept) = (
-        capabilities(None)?,
-        CapabilitySet::from_iter(CAPABILITIES.iter().copied()),
-    );
+    let mut sets = capabilities(None)?;
+    let kept = match profile {
+        Profile::FileService | Profile::ShmService => CapabilitySet::from_iter(CAPABILITIES.iter().copied()),
+        // Its memory is locked.
+        Profile::MirrorServer => CapabilitySet::IPC_LOCK,
+    };
     sets.effective &= kept;
     sets.permitted &= kept;
     sets.inheritable = CapabilitySet::empty();
@@ -144,17 +154,18 @@ fn filter(profile: Profile) -> Result<BpfProgram, BackendError> {
             allow_if(SYS_ioctl, 1, ALL_BITS, &requests.map(|it| it as i32))?;
             // For the programs that `holders::prepare` has loaded before, and for the record of a volume's writes.
             allow_if(SYS_bpf, 0, ALL_BITS, &LOADED_BPF)?;
-            FILE_SERVICE
+            [FILES, CALLERS, FILE_SERVICE].concat()
         }
         Profile::ShmService => {
             let requests = [BACKING_OPEN, BACKING_CLOSE];
             allow_if(SYS_ioctl, 1, ALL_BITS, &requests.map(|it| it as i32))?;
             allow_if(SYS_socket, 0, ALL_BITS, &[AF_UNIX])?;
-            SHM_SERVICE
+            [FILES, CALLERS, SHM_SERVICE].concat()
         }
+        Profile::MirrorServer => MIRROR_SERVER.to_vec(),
     };
     // The kernel answers for these from a bitmap, without running the filter.
-    let always = [RUNTIME, DESCRIPTORS, FILES, CALLERS, own].concat();
+    let always = [RUNTIME, DESCRIPTORS, &own].concat();
     rules.extend(always.into_iter().map(|call| (call, Vec::new())));
     let refusal = SeccompAction::Errno(ENOSYS as u32);
     SeccompFilter::new(rules, refusal, SeccompAction::Allow, TargetArch::x86_64)?.try_into()

@@ -13,7 +13,8 @@ const ATTEMPTS: usize = 1000;
 #[repr(C)]
 struct LoopConfig {
     fd: u32,
-    before_flags: [u32; 14],
+    block_size: u32,
+    before_flags: [u32; 13],
     flags: u32,
     rest: [u64; 30],
 }
@@ -23,14 +24,25 @@ const _: () = assert!(size_of::<LoopConfig>() == 304);
 /// Gives a file a loop device. Returns its path and a descriptor. The device is free again when it is neither open nor
 /// mounted.
 pub fn attach_loop(image: BorrowedFd<'_>) -> io::Result<(PathBuf, File)> {
+    configure_loop(image, 0, 0)
+}
+
+/// The same for a file that is open with O_DIRECT, in blocks of this size. Many requests can then be under way.
+pub fn attach_direct_loop(image: BorrowedFd<'_>, block_size: u32) -> io::Result<(PathBuf, File)> {
+    const LO_FLAGS_DIRECT_IO: u32 = 16;
+    configure_loop(image, block_size, LO_FLAGS_DIRECT_IO)
+}
+
+fn configure_loop(image: BorrowedFd<'_>, block_size: u32, flags: u32) -> io::Result<(PathBuf, File)> {
     const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4c82;
     const LOOP_CONFIGURE: libc::Ioctl = 0x4c0a;
     const LO_FLAGS_AUTOCLEAR: u32 = 4;
     let control = File::open("/dev/loop-control")?;
     let config = LoopConfig {
         fd: image.as_raw_fd() as u32,
-        before_flags: [0; 14],
-        flags: LO_FLAGS_AUTOCLEAR,
+        block_size,
+        before_flags: [0; 13],
+        flags: flags | LO_FLAGS_AUTOCLEAR,
         rest: [0; 30],
     };
     for _ in 0..ATTEMPTS {

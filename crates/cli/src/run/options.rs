@@ -6,6 +6,7 @@ use crate::signals;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use dunlin_proto::control::{RootUse, RunOptions, Tmpfs};
+use dunlin_proto::mirrors::MirrorWish;
 use dunlin_proto::peer::Starter;
 use std::process::Command;
 
@@ -48,6 +49,13 @@ pub struct OptionArgs {
     /// Open a port of the container's private network at the cluster's addresses, or only at ADDRESS (repeatable)
     #[arg(short, long, value_name = "[ADDRESS:]PORT:PORT[/udp]", requires = "image", value_parser = ports::published)]
     publish: Vec<ports::Range>,
+    /// Keep each new --volume on so many nodes. With 2, a service starts on the other copy when its node dies [default: 1]
+    #[arg(long, value_name = "N", requires = "volume", value_parser = clap::value_parser!(u8).range(1..=2))]
+    copies: Option<u8>,
+    /// Reserve so much of both disks for each new volume with 2 copies, such as 50G [default: 10G, or as suits the disks and
+    /// its files]
+    #[arg(long, value_name = "SIZE", requires = "copies", value_parser = crate::volumes::size, allow_hyphen_values = true)]
+    volume_size: Option<u64>,
     /// End the program that has this --name, and take over its volumes; if the start fails, a service runs again as it was
     #[arg(long, requires_all = ["name", "detach"])]
     replace: bool,
@@ -108,6 +116,10 @@ impl OptionArgs {
             let message = "-p needs a private network, and --network host opens all ports\nhint: leave one of them out";
             return Err(Failed::new(USAGE, message));
         }
+        if self.volume_size.is_some() && self.copies != Some(2) {
+            let message = "only a volume with two copies has a size\nhint: add --copies 2, or leave --volume-size out";
+            return Err(Failed::new(USAGE, message));
+        }
         let is_private = is_container && self.network != Some(Network::Host);
         let options = RunOptions {
             published: is_private.then(|| self.publish.concat()),
@@ -120,6 +132,9 @@ impl OptionArgs {
             read_only: Default::default(),
             binds: Default::default(),
             adopts: self.adopt,
+            mirror: (self.copies == Some(2)).then_some(MirrorWish {
+                bytes: self.volume_size,
+            }),
             tmpfs: self.tmpfs,
             shm_bytes: self.shm_size,
             skips_health_check: self.no_healthcheck,

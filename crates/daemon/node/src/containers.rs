@@ -204,7 +204,8 @@ impl Containers {
         let bundle = make()
             .map_err(failed)
             .inspect_err(|_| log("removing a half-made container", self.layer(*id).remove()))?;
-        spec.volumes.extend(self.volumes.define(&[id.directory()], user, user)?);
+        spec.volumes
+            .extend(self.volumes.define(&[id.directory()], (user, user), None)?);
         spec.argv = bundle.argv();
         spec.takes_files = spec.needs_file_root();
         Ok(())

@@ -11,6 +11,7 @@ pub mod gateway;
 mod health;
 mod listing;
 mod membership;
+mod mirrors;
 pub(crate) mod moving;
 mod programs;
 pub(crate) mod remote_run;
@@ -123,17 +124,27 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
     };
     let place = match spec.container {
         Some(Container::Of(first)) => volumes::node_of(node, first)?,
-        _ => volumes::owner_for(node, &spec).map_or_else(|| node.policy.balance.place(&spec), Ok)?,
+        _ => volumes::owner_for(node, &spec)
+            .or_else(|| mirrors::place(node, &spec))
+            .map_or_else(|| node.policy.balance.place(&spec), Ok)?,
     };
     dunlin_tasks::processes::quotas::check_start(&node.tasks.peers, place, spec.limits)?;
     let containers = &node.policy.containers;
+    let warning = mirrors::make_portable(node, &mut spec);
     containers.check_new(&spec)?;
     spec.options
         .published
         .iter()
         .try_for_each(|ports| node.network.check_private(ports))?;
     containers.prepare_directories(&mut spec)?;
-    spec.volumes = node.storage.volumes.define(&spec.volumes, &caller, &identity)?;
+    let before = node.tasks.peers.members.table();
+    spec.volumes = node
+        .storage
+        .volumes
+        .define(&spec.volumes, (&caller, &identity), spec.options.mirror)?;
+    for problem in mirrors::await_copies(node, &spec, &before).into_iter().chain(warning) {
+        programs::warn(stream, problem);
+    }
     if let Some(Failure { message, hint, .. }) = containers.prepare(&mut spec, &identity)? {
         let what = format!("no second node has its image, so it cannot fail over yet: {message}");
         programs::warn(stream, Problem { what, hint });

@@ -8,6 +8,7 @@ mod leftovers;
 mod lost_files;
 mod watch;
 
+pub use failover::mirror_of;
 pub use leftovers::without_row;
 
 use crate::containers::Containers;
@@ -111,6 +112,7 @@ impl Supervisor {
             .unwrap_or_else(|| self.free_name(&launch));
         launch.spec.labels.name = Some(name.clone());
         let cwd = Path::new(OsStr::from_bytes(&launch.spec.cwd));
+        let table = self.tasks.peers.members.table();
         let service = Service {
             instance: Instance {
                 service: dunlin_sys::random() >> 1,
@@ -120,7 +122,7 @@ impl Supervisor {
             files,
             is_portable: match launch.spec.container {
                 Some(_) => !launch.spec.needs_file_root(),
-                None => self.files.shared_paths().contains(cwd),
+                None => self.files.shared_paths().contains(cwd) || mirror_of(&launch.spec, &table).is_some(),
             },
             restart,
             failures: 0,

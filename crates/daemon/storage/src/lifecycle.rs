@@ -59,7 +59,7 @@ impl Subsystem for StorageSubsystem {
 
     fn members_changed(&self, _: &Members) -> io::Result<()> {
         self.roots.follow_members();
-        Ok(())
+        self.volumes.follow_mirrors()
     }
 
     fn dependencies(&self, pid: Pid, _: Inquiry) -> io::Result<Vec<(Slot, Dependency)>> {
@@ -85,6 +85,7 @@ impl Subsystem for StorageSubsystem {
             Phase::AfterPrograms => {
                 let staying = self.volumes.hand_over(&mut |note| drain.note(note));
                 drain.stays(staying);
+                drain.stays(Vec::from_iter(self.volumes.await_stale()));
             }
             Phase::Objects | Phase::Memory | Phase::Roles => {}
         }

@@ -15,7 +15,8 @@ mod sockets;
 mod traces;
 mod volumes;
 
-pub(crate) use volumes::VolumeMount;
+pub(crate) use service::Ticket;
+pub(crate) use volumes::{Ground, VolumeMount, top_at};
 pub(crate) use ways::Way;
 pub mod waits;
 mod ways;

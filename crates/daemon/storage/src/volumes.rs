@@ -10,6 +10,7 @@ mod departure;
 mod duties;
 mod handover;
 mod images;
+mod mirrors;
 mod paths;
 mod starts;
 mod users;
@@ -18,7 +19,7 @@ pub use departure::{Departure, VolumeError};
 pub use images::FETCHED_WITHIN;
 pub use starts::Starting;
 
-use crate::roots::FileRoots;
+use crate::roots::{FileRoots, Ground};
 use dunlin_files::control::{Fulfilled, VolumeOrder, VolumeStatus};
 use dunlin_peers::events::What;
 use dunlin_peers::failure::{failure, log, unreachable};
@@ -36,7 +37,7 @@ use dunlin_tasks::Tasks;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -61,6 +62,7 @@ request!(MeasureVolume, "measure-volume", u64);
 
 /// Looks after the volumes of the cluster, as far as this node has a part in them.
 pub struct Volumes {
+    this: Weak<Volumes>,
     tasks: Arc<Tasks>,
     catalog: Arc<Catalog>,
     roots: Arc<FileRoots>,
@@ -69,6 +71,7 @@ pub struct Volumes {
     /// Why this node has not done its duty.
     undone: Mutex<BTreeMap<VolumeId, String>>,
     departures: Mutex<BTreeMap<VolumeId, Weak<Departure>>>,
+    mirrors: Mutex<BTreeMap<VolumeId, Arc<mirrors::Part>>>,
     /// The moves without processes that this node is making.
     handovers: Mutex<BTreeSet<MoveId>>,
     /// Tells whether this node takes part in a move of processes. Until it is set, each may be under way.
@@ -87,7 +90,9 @@ fn failed(error: io::Error) -> Failure {
 impl Volumes {
     /// Does nothing before [`Volumes::begin`].
     pub(crate) fn new(tasks: &Arc<Tasks>, catalog: Arc<Catalog>, roots: Arc<FileRoots>) -> Arc<Volumes> {
-        Arc::new(Volumes {
+        Arc::new_cyclic(|this| Volumes {
+            this: this.clone(),
+            mirrors: Mutex::default(),
             tasks: tasks.clone(),
             catalog,
             roots,
@@ -117,10 +122,12 @@ impl Volumes {
         self.serve_images(handlers);
         self.serve_departures(handlers);
         self.serve_duties(handlers);
+        self.serve_mirrors(handlers);
     }
 
     /// Mounts the volumes, and starts the timers. Calls wait for the one that follows the votes, so it does nothing else.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
+        self.follow_mirrors()?;
         self.mount_all();
         let when_any = || {
             self.tasks
@@ -200,8 +207,8 @@ impl Volumes {
         }
     }
 
-    /// The directory of a volume that is not mounted, and whether it is a layer.
-    fn open(&self, path: &str, volume: &Volume) -> io::Result<(OwnedFd, bool)> {
+    /// The directory of a volume that is not mounted.
+    fn open(&self, path: &str, volume: &Volume) -> io::Result<Ground> {
         let (nest, config) = (&self.tasks.nest, &self.tasks.config);
         // A file service may have been killed in a move.
         barrier::lift(path.as_ref())?;
@@ -209,12 +216,22 @@ impl Volumes {
             .filter(|_| volume.uid == 0)
             .map(|it| self.layer(it))
         else {
-            return Ok((paths::open(nest, config, path, volume)?, false));
+            let directory = paths::open(nest, config, path, volume)?;
+            let is_branch = volume.mirror.is_some() && self.check_image(volume, &directory)?;
+            return Ok(Ground {
+                directory,
+                is_layer: false,
+                is_branch,
+            });
         };
         if layer.exists() {
             layer.mount(&self.store()?)?;
         }
-        Ok((paths::open_container(nest, config, path, volume)?, layer.exists()))
+        Ok(Ground {
+            directory: paths::open_container(nest, config, path, volume)?,
+            is_layer: layer.exists(),
+            is_branch: false,
+        })
     }
 
     fn mount(&self, id: VolumeId) -> io::Result<()> {
@@ -232,7 +249,9 @@ impl Volumes {
         mounts: Option<BorrowedFd<'_>>,
     ) -> Result<BTreeSet<VolumeId>, Failure> {
         let each = paths.iter().map(|path| {
-            let id = self.permitted(path, uid)?.id;
+            let volume = self.permitted(path, uid)?;
+            self.await_image(&volume);
+            let id = volume.id;
             let checked = self.mount(id).and_then(|()| self.roots.check_volume(id, mounts));
             // The view answers a moment before the plain directory is on top.
             let checked = checked.and_then(|()| self.uncover_served(id));
@@ -317,6 +336,9 @@ impl Volumes {
         let Some(owner) = self.owner(id).filter(|it| is_leaving && *it != self.tasks.peers.own()) else {
             return Ok(());
         };
+        if self.is_mirror(id) {
+            return self.examine_mirror(id);
+        }
         let taken = self.tasks.peers.ask(owner, &MeasureVolume(id));
         let taken = taken.map_err(|error| io::Error::other(unreachable(&error).message))?;
         self.roots.tend(id, VolumeOrder::CheckRoom(taken)).map(drop)

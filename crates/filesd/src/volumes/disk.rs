@@ -77,7 +77,9 @@ impl Disk {
             own_change: Mutex::default(),
         };
         let stored = match disk.read()?.map_or_else(|| disk.migrate(), |stored| Ok(Some(stored)))? {
-            Some(stored) if stored.copy == CopyKind::Old && stored.is_placed => disk.set_aside(stored.epoch)?,
+            Some(stored) if setup.is_branch || stored.copy == CopyKind::Old && stored.is_placed => {
+                disk.set_aside(stored.epoch)?
+            }
             Some(stored) => stored,
             None => disk.adopt(setup.is_new)?,
         };

@@ -2,6 +2,7 @@
 
 use super::Limits;
 use crate::containers::{Container, ContainerId};
+use crate::mirrors::MirrorWish;
 use crate::networks::PublishedPort;
 use crate::register::Restart;
 use serde::{Deserialize, Serialize};
@@ -123,6 +124,9 @@ pub struct RunOptions {
     /// Whether a directory with the machine's own files may become a volume of its container.
     #[serde(default)]
     pub adopts: bool,
+    /// Makes its new volumes mirrors.
+    #[serde(default)]
+    pub mirror: Option<MirrorWish>,
 }
 
 /// What a container may do with the files of its image.

@@ -109,6 +109,7 @@ fn add_volume() -> (Slot, Amendment) {
         groups: Vec::new(),
         owner: FIRST,
         epoch: 0,
+        mirror: None,
     };
     (FIRST, Amendment::AddVolume(PATH.into(), volume))
 }

@@ -52,15 +52,22 @@ impl Mover {
         if leaving.is_empty() {
             return Ok(Vec::new());
         }
-        if asker == Asker::Balancer && volumes.bytes_leaving_with(&members) > MOST_BALANCED {
-            let why = format!("the balancer copies no more than {} MiB", MOST_BALANCED >> 20);
-            return Err(MoveOutcome::Refused(vec![obstacle(
+        let unbalanced = |why: String| {
+            MoveOutcome::Refused(vec![obstacle(
                 request.pid,
                 "volume",
                 "of its run",
                 why,
                 "use `dunlin move`",
-            )]));
+            )])
+        };
+        if asker == Asker::Balancer && leaving.iter().any(|id| volumes.is_mirror(*id)) {
+            let why = "the balancer moves no mirror, because that has only one copy meanwhile";
+            return Err(unbalanced(why.into()));
+        }
+        if asker == Asker::Balancer && volumes.bytes_leaving_with(&members) > MOST_BALANCED {
+            let why = format!("the balancer copies no more than {} MiB", MOST_BALANCED >> 20);
+            return Err(unbalanced(why));
         }
         let examined = self
             .preflight

@@ -175,6 +175,16 @@ fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
     let (all, _) = node.storage.volumes.assess(caller.uid);
     all.into_iter().map(|(volume, works)| {
         let (path, owner, hint) = (&volume.path, &volume.node, Some("`dunlin volumes` tells more"));
+        if let Some(mirror) = volume.mirror.as_ref().filter(|_| works) {
+            return match &mirror.standby {
+                Some(standby) => row(
+                    "volumes",
+                    format!("{path} is on {owner}, with a copy on {standby}"),
+                    None,
+                ),
+                None => row("volumes", format!("{path} has only one current copy, on {owner}"), hint),
+            };
+        }
         match volume.faults.first() {
             Some((at, why)) if works => row(
                 "volumes",

@@ -3,7 +3,7 @@
 use super::programs::volumes_of;
 use crate::node::Node;
 use dunlin_cluster::services::is_open;
-use dunlin_peers::failure::{nest_failure, no_process};
+use dunlin_peers::failure::{named_node, nest_failure, no_process};
 use dunlin_proto::containers::ContainerRequest;
 use dunlin_proto::control::{Failure, Reply};
 use dunlin_proto::control::{Placement, RunSpec};
@@ -17,6 +17,19 @@ pub fn serve(node: &Node, user: &Starter, request: &VolumeRequest) -> Result<Rep
         VolumeRequest::List => node.storage.volumes.list(user.uid),
         VolumeRequest::Prune(path) => node.storage.volumes.prune(path.as_deref(), user)?,
         VolumeRequest::Release(path) => (vec![node.storage.volumes.release(path, user)?], Vec::new()),
+        VolumeRequest::Mirror(path, wish) => {
+            let path = node.storage.volumes.mirror(path, *wish, user)?;
+            (Vec::from_iter(node.storage.volumes.await_standby(&path)), Vec::new())
+        }
+        VolumeRequest::Force(path, heir) => {
+            let path = node
+                .storage
+                .volumes
+                .force(path, named_node(&node.tasks.peers, heir)?, user)?;
+            let (mut rows, _) = node.storage.volumes.list(user.uid);
+            rows.retain(|row| row.path == path);
+            (rows, Vec::new())
+        }
         VolumeRequest::Add(pid, path) => {
             let at = node_of(node, *pid)?;
             let row = node.storage.volumes.add((at, *pid), path, user)?;

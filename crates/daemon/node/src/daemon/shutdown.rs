@@ -53,6 +53,9 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
     };
     announce_ends(node, &staying).map_err(io_error("ending the programs"))?;
     let have_ended = end_programs(node, grace).map_err(io_error("ending the programs"))?;
+    if let Err(error) = node.storage.volumes.sync_mirrors() {
+        tracing::warn!(%error, "a mirror may lose what was not synced");
+    }
     if has_network {
         node.drain.await_followers();
     }

@@ -42,6 +42,12 @@ impl Survey {
 }
 
 impl Drain {
+    /// The name of the node that has the second copy of a program's mirror.
+    pub(super) fn standby_for(&self, pid: Pid) -> Option<String> {
+        let standby = self.moves.preflight.volumes.standby_for(pid)?;
+        Some(self.tasks.peers.name(standby))
+    }
+
     pub(super) fn survey(&self) -> Survey {
         let began = Instant::now();
         let open = self.balance.other_rows().0.into_iter().filter(|row| !row.is_drained);

@@ -76,7 +76,12 @@ impl Drain {
     ) -> Result<(String, Slot), Vec<Obstacle>> {
         let (pid, asker) = (group.root(), scope.asker());
         let mut obstacles = vec![no_node(pid)];
-        for (tried, to) in survey.in_order(preferred).into_iter().enumerate() {
+        let standby = self.standby_for(pid);
+        for (tried, to) in survey
+            .in_order(standby.as_deref().or(preferred))
+            .into_iter()
+            .enumerate()
+        {
             if tried == 1 && self.is_refused_here((pid, true), scope, &obstacles) {
                 break;
             }

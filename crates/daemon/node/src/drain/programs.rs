@@ -308,7 +308,8 @@ impl Sender<'_> {
     ) -> Result<Vec<MoveReport>, Vec<Obstacle>> {
         let (drain, scope) = (self.drain, self.scope);
         let survey = self.survey.get_or_insert_with(|| drain.survey());
-        let (mut obstacles, nodes) = (vec![no_node(pid)], survey.in_order(self.meeting.as_deref()));
+        let preferred = self.meeting.clone().or_else(|| drain.standby_for(pid));
+        let (mut obstacles, nodes) = (vec![no_node(pid)], survey.in_order(preferred.as_deref()));
         for (tried, to) in nodes.iter().enumerate() {
             if tried > 0 && (scope.is_late() || tried == 1 && drain.is_refused_here((pid, tree), scope, &obstacles)) {
                 break;

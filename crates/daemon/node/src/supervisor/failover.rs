@@ -1,13 +1,15 @@
-//! Keeps the services that get a new container at each start ready for the death of their node.
+//! Keeps the services that can start on another node ready for the death of their own.
 
 use super::{Supervisor, decode};
 use crate::containers::Holders;
-use dunlin_cluster::services::{prefer_holder, warden};
+use dunlin_cluster::services::{is_open, prefer_holder, warden};
 use dunlin_peers::failure::log;
 use dunlin_peers::timers::{Next, Timer};
 use dunlin_proto::containers::ContainerId;
+use dunlin_proto::control::RunSpec;
 use dunlin_proto::members::Members;
 use dunlin_proto::register::Service;
+use dunlin_proto::volumes::Volume;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::io;
@@ -23,6 +25,21 @@ fn disposable(service: &Service) -> Option<(ContainerId, String)> {
     (service.is_portable && service.uid == 0).then_some(())?;
     let spec = decode(&service.launch).ok()?.spec;
     spec.disposable().map(|(id, image)| (id, image.into()))
+}
+
+/// The first mirror among the volumes of a run.
+pub fn mirror_of<'a>(spec: &RunSpec, table: &'a Members) -> Option<&'a Volume> {
+    let mut volumes = spec.volumes.iter().filter_map(|path| table.register.volumes.get(path));
+    volumes.find(|volume| volume.mirror.is_some())
+}
+
+/// Has the next start of a service be where its mirror is. Elsewhere it would fetch that.
+pub(super) fn start_on_mirror(next: &mut Service, table: &Members) {
+    let launch = decode(&next.launch).ok().filter(|_| next.is_portable);
+    let owner = launch.and_then(|launch| Some(mirror_of(&launch.spec, table)?.owner));
+    if let Some(owner) = owner.filter(|owner| is_open(table, *owner)) {
+        (next.node, next.files) = (owner, owner);
+    }
 }
 
 impl Supervisor {

@@ -1,6 +1,7 @@
 //! The timer that follows the services of the register.
 
 use super::Supervisor;
+use super::failover::start_on_mirror;
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::{Fate, Verdict, place, verdicts, warden};
 use dunlin_peers::events::{Program, What};
@@ -129,7 +130,7 @@ impl Supervisor {
             followed.map(|((fate, missed), _)| (missed.service, fate)),
         ))?;
         let (mut successors, mut due, holders) = (Vec::new(), Vec::new(), OnceCell::new());
-        for ((_, it), verdict) in known.into_iter().zip(decided) {
+        for ((fate, it), verdict) in known.into_iter().zip(decided) {
             if is_followed(&verdict) && !cleared.contains(&it.service.instance) {
                 continue;
             }
@@ -138,6 +139,10 @@ impl Supervisor {
                 Verdict::Replace(mut next) => {
                     if let Some(next) = &mut next {
                         self.start_near_image(it.service, next, &table, &holders);
+                        // Another node may have what that one lacks.
+                        if fate != Fate::Unstartable {
+                            start_on_mirror(next, &table);
+                        }
                     }
                     successors.push((it.service.instance, next));
                 }

@@ -52,6 +52,12 @@ pub enum What {
     VolumeArrived(String, u32),
     /// It cannot follow its program to that node, for this reason.
     VolumeStays(String, u32, String, String),
+    /// The mirror with this path has a second current copy, on that node.
+    TwoCopies(String, String),
+    /// It has lost that copy.
+    OneCopy(String),
+    /// This node has taken it over without a move.
+    MirrorTaken(String),
     /// Nothing depends on this node any more.
     Drained,
     /// This node takes programs in again.
@@ -129,6 +135,9 @@ impl What {
             What::Unstarted(..) => ("unstarted", false, None, None),
             What::VolumeArrived(..) => ("volume", false, None, None),
             What::VolumeStays(_, _, node, _) => ("volume-stays", true, Some(node), None),
+            What::TwoCopies(_, node) => ("two-copies", false, Some(node), None),
+            What::OneCopy(_) => ("one-copy", true, None, None),
+            What::MirrorTaken(_) => ("mirror-taken", true, None, None),
             What::Drained => ("drained", false, None, None),
             What::Undrained => ("undrained", false, None, None),
             What::Terminated(program, ..) => ("terminated", true, None, Some(program)),
@@ -155,6 +164,7 @@ impl What {
             program,
             uid: match self {
                 What::Unstarted(_, uid, _) | What::VolumeArrived(_, uid) | What::VolumeStays(_, uid, ..) => Some(*uid),
+                What::TwoCopies(..) | What::OneCopy(_) | What::MirrorTaken(_) => Some(0),
                 _ => program.map(|program| program.uid),
             },
         }
@@ -213,6 +223,12 @@ impl fmt::Display for What {
             }
             What::Unstarted(name, _, why) => write!(f, "the service {name} does not start: {why}"),
             What::VolumeArrived(path, _) => write!(f, "the volume {path} is on this node now"),
+            What::TwoCopies(path, node) => write!(f, "the mirror {path} has its second copy on {node}"),
+            What::OneCopy(path) => write!(f, "the mirror {path} has only one current copy"),
+            What::MirrorTaken(path) => write!(
+                f,
+                "this node has taken the mirror {path} over, and has its only current copy"
+            ),
             What::VolumeStays(path, _, node, why) => write!(f, "the volume {path} cannot go to {node}: {why}"),
             What::Drained => write!(f, "this node is drained: nothing depends on it"),
             What::Undrained => write!(f, "this node takes programs in again"),

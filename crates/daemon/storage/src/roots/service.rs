@@ -48,14 +48,16 @@ struct OpenFiles {
 
 request!(OpenFiles, "open-files", (NodeKey, Ticket));
 
-type Ticket = [u64; 2];
+pub(crate) type Ticket = [u64; 2];
+/// Takes the connection that begins with a ticket.
+type Taker = Box<dyn FnOnce(TcpStream) -> io::Result<()> + Send>;
 
 /// What the daemon knows of its file service.
 pub(super) struct Service {
     exe: PathBuf,
     /// `None` while there is no service.
     identity: Mutex<Option<ServiceIdentity>>,
-    tickets: Mutex<HashMap<Ticket, (Slot, NodeKey, Traffic, Instant)>>,
+    tickets: Mutex<HashMap<Ticket, (Taker, Instant)>>,
     /// The wishes on which a thread works.
     under_way: Mutex<Vec<Wish>>,
     /// Held while the service is told who lives, so that it does not get an older list last.
@@ -80,6 +82,11 @@ impl Service {
 }
 
 impl FileRoots {
+    /// The program that starts the services.
+    pub(crate) fn exe(&self) -> &Path {
+        &self.service.exe
+    }
+
     /// Starts the service if there is none.
     pub(crate) fn service(self: &Arc<Self>) -> io::Result<ServiceIdentity> {
         let mut known = lock(&self.service.identity);
@@ -267,28 +274,50 @@ impl FileRoots {
             .peers
             .ask(node, &OpenFiles { service, traffic })
             .map_err(io::Error::other)?;
-        let mut stream = self.peers.connect_plain(node)?;
-        stream.write_all(&[&[MARK][..], &ticket[0].to_le_bytes(), &ticket[1].to_le_bytes()].concat())?;
+        let stream = self.dial(node, ticket)?;
         self.link()?
             .tell(&Order::Call(node, key, traffic), Some(stream.as_fd()))
+    }
+
+    /// Opens the connection that a node expects.
+    pub(crate) fn dial(&self, node: Slot, ticket: Ticket) -> io::Result<TcpStream> {
+        let mut stream = self.peers.connect_plain(node)?;
+        stream.write_all(&[&[MARK][..], &ticket[0].to_le_bytes(), &ticket[1].to_le_bytes()].concat())?;
+        Ok(stream)
+    }
+
+    /// Has `take` get the connection that soon begins with the returned ticket.
+    pub(crate) fn expect_connection(
+        &self,
+        take: impl FnOnce(TcpStream) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<Ticket> {
+        let mut tickets = lock(&self.service.tickets);
+        tickets.retain(|_, (_, since)| since.elapsed() < TICKET_LASTS);
+        if tickets.len() >= MAX_TICKETS {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        let ticket = [dunlin_sys::random(), dunlin_sys::random()];
+        tickets.insert(ticket, (Box::new(take), Instant::now()));
+        Ok(ticket)
     }
 
     pub(super) fn serve_connections(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |roots, from, OpenFiles { service, traffic }| {
             let refused = |why: io::Error| failure(FailureKind::Other, format!("its file service: {why}"), None);
             let own = check_version(service).and_then(|()| roots.service()).map_err(refused)?;
-            let mut tickets = lock(&roots.service.tickets);
-            tickets.retain(|_, (.., since)| since.elapsed() < TICKET_LASTS);
-            if tickets.len() >= MAX_TICKETS || roots.peers.is_dead(from) {
+            if roots.peers.is_dead(from) {
                 return Err(refused(io::ErrorKind::ConnectionRefused.into()));
             }
-            let ticket = [dunlin_sys::random(), dunlin_sys::random()];
-            tickets.insert(ticket, (from, service.key, traffic, Instant::now()));
-            Ok((own.key, ticket))
+            let weak = Arc::downgrade(roots);
+            let ticket = roots.expect_connection(move |stream| {
+                let link = weak.upgrade().ok_or(io::ErrorKind::NotConnected)?.link()?;
+                link.tell(&Order::Answer(from, service.key, traffic), Some(stream.as_fd()))
+            });
+            Ok((own.key, ticket.map_err(refused)?))
         });
     }
 
-    /// Hands a new connection to the service if it begins with a ticket. Returns any other.
+    /// Hands a new connection to its taker if it begins with a ticket. Returns any other.
     pub fn take_connection(self: &Arc<Self>, mut stream: TcpStream) -> io::Result<Option<TcpStream>> {
         let mut bytes = [0; 17];
         // A ticket is given out before its connection is made.
@@ -305,13 +334,11 @@ impl FileRoots {
         stream.read_exact(&mut bytes)?;
         let ticket = [1, 9].map(|at| u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i])));
         let given = lock(&self.service.tickets).remove(&ticket);
-        let (node, key, traffic, _) = given
+        let (take, _) = given
             .filter(|(.., since)| since.elapsed() < TICKET_LASTS)
             .ok_or(io::ErrorKind::PermissionDenied)?;
         dunlin_peers::tune(&stream)?;
-        self.link()?
-            .tell(&Order::Answer(node, key, traffic), Some(stream.as_fd()))?;
-        Ok(None)
+        take(stream).map(|()| None)
     }
 }
 

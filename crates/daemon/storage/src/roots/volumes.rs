@@ -44,6 +44,13 @@ impl Record for VolumeRecord {
     const VERSION: u16 = 1;
 }
 
+/// The directory of a volume on this node. See [`VolumeSetup`].
+pub(crate) struct Ground {
+    pub directory: OwnedFd,
+    pub is_layer: bool,
+    pub is_branch: bool,
+}
+
 /// A volume in the nest.
 #[derive(Debug)]
 pub(crate) struct VolumeMount {
@@ -184,12 +191,12 @@ impl FileRoots {
         volume.top.get_or_init(|| top).try_clone()
     }
 
-    /// Mounts a volume in the nest, unless it is there. `open` finds its directory, and tells whether that is a layer.
-    pub fn mount_volume(
+    /// Mounts a volume in the nest, unless it is there. `open` finds its directory.
+    pub(crate) fn mount_volume(
         self: &Arc<Self>,
         path: &str,
         volume: &Volume,
-        open: impl FnOnce() -> io::Result<(OwnedFd, bool)>,
+        open: impl FnOnce() -> io::Result<Ground>,
     ) -> io::Result<()> {
         let (id, own, service) = (volume.id, self.peers.own(), self.service()?.key);
         let known = self.volume(id).ok();
@@ -202,7 +209,11 @@ impl FileRoots {
             None => {}
         }
         let link = self.link()?;
-        let (found, is_layer) = open()?;
+        let Ground {
+            directory: found,
+            is_layer,
+            is_branch,
+        } = open()?;
         let directory = match link.ask(&Order::Volume(id, VolumeOrder::Directory), None)?.1 {
             Some(directory) => directory,
             None => {
@@ -211,6 +222,7 @@ impl FileRoots {
                     user: volume.uid,
                     is_new: volume.epoch == 0 && volume.owner == own,
                     is_layer,
+                    is_branch,
                 });
                 link.tell(&Order::Volume(id, order), Some(found.as_fd()))?;
                 found
@@ -298,6 +310,11 @@ impl FileRoots {
         }
     }
 
+    /// The mount namespace of the nest.
+    pub(crate) fn nest_mounts(&self) -> BorrowedFd<'_> {
+        self.mounts.as_fd()
+    }
+
     /// The mount namespaces that are no sandboxes: those of the nest and of the file views.
     pub(crate) fn outer_namespaces(&self) -> io::Result<Vec<OwnedFd>> {
         let views = self
@@ -374,7 +391,7 @@ impl FileRoots {
 }
 
 /// The topmost mount at a point, with O_PATH.
-pub(super) fn top_at(point: &Path, namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+pub(crate) fn top_at(point: &Path, namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
     let point = relative(point.as_os_str().as_bytes());
     Ok(fs::openat2(

@@ -1,5 +1,6 @@
 //! What users do with volumes: make, list, prune and release them.
 
+use super::mirrors::ImageReport;
 use super::{SEE_LIST, Volumes, WORK_WITHIN, failed, paths};
 use dunlin_cluster::register::{Amendment, overlapping};
 use dunlin_files::control::{VolumeOrder, VolumeStatus};
@@ -9,6 +10,7 @@ use dunlin_peers::{ANSWER_WITHIN, RequestHandlers, request};
 use dunlin_process::files::proc_fd;
 use dunlin_proto::control::{Failure, FailureKind, RunRow};
 use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::mirrors::{MirrorRow, MirrorWish};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::volumes::{Volume, VolumeId, VolumeRole, VolumeRow};
 use dunlin_sys::mutex::lock;
@@ -49,9 +51,22 @@ pub(super) struct VolumeReport {
     pub status: Option<VolumeStatus>,
     pub fault: Option<String>,
     pub programs: Vec<Pid>,
+    /// `None` unless it has the image of a mirror.
+    pub image: Option<ImageReport>,
 }
 
 type Reports = Vec<(Slot, VolumeReport)>;
+
+pub(super) fn permit_mirrors(user: &Starter) -> Result<(), Failure> {
+    let why = "only root may make a mirror, because its image escapes the quotas of users";
+    (user.uid == 0).then_some(()).ok_or_else(|| {
+        failure(
+            FailureKind::Forbidden,
+            why,
+            Some("use sudo, and --user for the program"),
+        )
+    })
+}
 
 fn groups_of(user: &Starter) -> Vec<u32> {
     [user.gid]
@@ -62,7 +77,7 @@ fn groups_of(user: &Starter) -> Vec<u32> {
         .collect()
 }
 
-fn unfit(path: &str, error: &io::Error) -> Failure {
+pub(super) fn unfit(path: &str, error: &io::Error) -> Failure {
     let hint =
         "name a directory of yours on a local disk; the nodes of a lab have such disks with `lab up --own-files`";
     failure(
@@ -78,12 +93,13 @@ impl Volumes {
         handlers.add(self, |this, _, AddVolume(pid, path, user)| {
             this.add_here(pid, &path, &user)
         });
-        handlers.add(self, |this, _, PruneVolume(id)| {
-            this.roots.tend(id, VolumeOrder::Prune).map(drop).map_err(failed)
+        handlers.add(self, |this, _, PruneVolume(id)| match this.is_mirror(id) {
+            true => this.prune_image(id).map_err(failed),
+            false => this.roots.tend(id, VolumeOrder::Prune).map(drop).map_err(failed),
         });
     }
 
-    fn resolve(&self, path: &str, user: &Starter) -> Result<String, Failure> {
+    pub(super) fn resolve(&self, path: &str, user: &Starter) -> Result<String, Failure> {
         if self.tasks.peers.members.table().register.volumes.contains_key(path) {
             return Ok(path.into());
         }
@@ -109,24 +125,26 @@ impl Volumes {
     }
 
     /// Makes directories of this node volumes of a user, unless they are. Returns their resolved paths. A missing directory is
-    /// made for the user of the `program`.
-    pub fn define(&self, paths: &[String], user: &Starter, program: &Starter) -> Result<Vec<String>, Failure> {
-        self.define_for(
-            paths,
-            user,
-            Some(program).filter(|program| program.uid != user.uid),
-            false,
-        )
+    /// made for the user of the `program`. With a `wish`, they are mirrors.
+    pub fn define(
+        &self,
+        paths: &[String],
+        (user, program): (&Starter, &Starter),
+        wish: Option<MirrorWish>,
+    ) -> Result<Vec<String>, Failure> {
+        let program = Some(program).filter(|program| program.uid != user.uid);
+        self.define_for(paths, (user, program), wish, false)
     }
 
     /// A drained node gets a volume only for a program that `is_running` there, and is to leave with it.
     fn define_for(
         &self,
         paths: &[String],
-        user: &Starter,
-        program: Option<&Starter>,
+        (user, program): (&Starter, Option<&Starter>),
+        wish: Option<MirrorWish>,
         is_running: bool,
     ) -> Result<Vec<String>, Failure> {
+        wish.map(|_| permit_mirrors(user)).transpose()?;
         let resolved = paths
             .iter()
             .map(|path| self.resolve(path, user))
@@ -146,9 +164,18 @@ impl Volumes {
                 );
             }
             if table.register.volumes.contains_key(path) {
-                self.permitted(path, user.uid)?;
+                if self.permitted(path, user.uid)?.mirror.is_none() && wish.is_some() {
+                    let hint = format!("stop its programs, and give: dunlin volumes mirror {path}");
+                    return invalid(format!("{path} is a plain volume, with one copy"), &hint);
+                }
                 continue;
             }
+            let planned = new
+                .values()
+                .filter_map(|volume: &Volume| Some(volume.mirror?.bytes))
+                .sum();
+            let plan = |wish| self.plan_mirror(path, paths::find(&self.tasks.nest, path).as_ref(), wish, planned);
+            let mirror = wish.map(plan).transpose()?;
             let (id, owner) = (VolumeId(dunlin_sys::random() >> 1), self.tasks.peers.own());
             new.insert(
                 path,
@@ -158,6 +185,7 @@ impl Volumes {
                     groups: groups_of(user),
                     owner,
                     epoch: 0,
+                    mirror,
                 },
             );
         }
@@ -168,7 +196,7 @@ impl Volumes {
                     "give the command on another node",
                 );
             }
-            let is_missing = !paths::exists(&self.tasks.nest, path);
+            let is_missing = paths::find(&self.tasks.nest, path).is_none();
             let directory =
                 paths::open(&self.tasks.nest, &self.tasks.config, path, volume).map_err(|error| unfit(path, &error))?;
             if let Some(program) = program.filter(|_| is_missing) {
@@ -195,12 +223,24 @@ impl Volumes {
 
     fn register(&self, path: &str, volume: Volume) -> Result<(), Failure> {
         let (id, uid) = (volume.id, volume.uid);
+        if let Some(mirror) = volume.mirror {
+            self.make_image(path, &volume, mirror.bytes).map_err(|error| {
+                let hint = "the directory is as it was";
+                failure(
+                    FailureKind::Other,
+                    format!("{path} cannot be a mirror: {error}"),
+                    Some(hint),
+                )
+            })?;
+        }
+        let is_plain = volume.mirror.is_none();
         self.vote(uid, Amendment::AddVolume(path.into(), volume))?;
         let members = &self.tasks.peers.members;
         members.wait_until(ANSWER_WITHIN, |table| {
             table.register.volumes.values().any(|it| it.id == id)
         });
-        if let Err(error) = self.mount(id) {
+        // The files of a mirror may be only in its image by now.
+        if is_plain && let Err(error) = self.mount(id) {
             self.vote(uid, Amendment::ReleaseVolume(id, 0))?;
             self.roots.tend(id, VolumeOrder::Forget).map_err(failed)?;
             return Err(unfit(path, &error));
@@ -239,7 +279,11 @@ impl Volumes {
                 &format!("first: dunlin move {pid} {files} --tree"),
             );
         }
-        let volumes = self.check_start(&self.define_for(&[path.into()], user, None, true)?, user.uid, None)?;
+        let volumes = self.check_start(
+            &self.define_for(&[path.into()], (user, None), None, true)?,
+            user.uid,
+            None,
+        )?;
         let row = RunRow { volumes, ..row };
         self.catalog.add(&row, false);
         Ok(row)
@@ -251,9 +295,11 @@ impl Volumes {
         let table = self.tasks.peers.members.table();
         let each = table.register.volumes.values().map(|&Volume { id, .. }| {
             let unmounted = lock(&self.unmounted).get(&id).cloned();
+            let (image, of_image) = self.report_image(id);
             let report = VolumeReport {
+                image,
                 status: self.status(id).ok().filter(|_| unmounted.is_none()),
-                fault: unmounted.or_else(|| lock(&self.undone).get(&id).cloned()),
+                fault: of_image.or(unmounted).or_else(|| lock(&self.undone).get(&id).cloned()),
                 programs: self.catalog.users_of(id),
             };
             (id, report)
@@ -308,14 +354,39 @@ impl Volumes {
             path: path.into(),
             user: user_name(volume.uid),
             node: name(volume.owner),
+            mirror: volume.mirror.map(|mirror| MirrorRow {
+                bytes: mirror.bytes,
+                standby: mirror.standby.map(name),
+                ..MirrorRow::default()
+            }),
             ..VolumeRow::default()
         };
+        if let Some(mirror) = &mut row.mirror {
+            let images = reports
+                .iter()
+                .filter_map(|(node, report)| Some((*node, report.image.as_ref()?)));
+            let (at_owner, others): (Vec<_>, Vec<_>) = images.partition(|(node, _)| *node == volume.owner);
+            if let (Some((_, image)), None) = (at_owner.first(), &mirror.standby) {
+                mirror.filling = image.filling.map(|(node, left)| (name(node), left));
+                mirror.hindrance.clone_from(&image.hindrance);
+            }
+            let second = mirror
+                .standby
+                .as_ref()
+                .or(mirror.filling.as_ref().map(|(node, _)| node));
+            row.old_copies = others
+                .iter()
+                .map(|(node, _)| name(*node))
+                .filter(|node| Some(node) != second)
+                .collect();
+        }
         for (node, report) in reports {
             row.programs.extend(&report.programs);
             row.faults.extend(report.fault.clone().map(|why| (name(*node), why)));
             let Some(status) = &report.status else { continue };
             if *node != volume.owner {
-                row.old_copies.extend(status.has_old_copy.then(|| name(*node)));
+                row.old_copies
+                    .extend((status.has_old_copy && volume.mirror.is_none()).then(|| name(*node)));
                 continue;
             }
             row.is_served = status.standing.role != VolumeRole::Idle && report.fault.is_none();
@@ -390,6 +461,9 @@ impl Volumes {
                 "a program has one of its files open".into(),
                 "`dunlin stop` ends a program",
             );
+        }
+        if volume.mirror.is_some() && row.is_served {
+            return self.dissolve(&volume).map(|()| row);
         }
         if row.copying.is_none() && (row.is_served || at_owner.fault.is_some()) {
             row.is_served.then(|| self.remove_copies(&row, volume.id)).transpose()?;

@@ -1,5 +1,6 @@
 //! The steps by which a volume leaves this node in a move. See docs/design/volumes.md.
 
+use super::mirrors::Leaving;
 use super::{Volumes, WORK_WITHIN, barrier};
 use dunlin_files::control::{CopyReport, CopyTask, Fulfilled, Order, Traffic, VolumeOrder};
 use dunlin_files::link::Link;
@@ -63,6 +64,7 @@ pub struct Departure {
     /// The copy lasts as long as this.
     link: Link,
     has_ended: AtomicBool,
+    _leaving: Option<Leaving>,
 }
 
 impl Volumes {
@@ -89,7 +91,7 @@ impl Volumes {
                 .then_some(known)
                 .ok_or_else(|| self.error(id, to, "it is being copied to another node", true));
         }
-        let link = self
+        let (link, leaving) = self
             .begin_copy(id, to)
             .map_err(|error| self.error(id, to, error, false))?;
         let departure = Arc::new(Departure {
@@ -98,12 +100,13 @@ impl Volumes {
             to,
             link,
             has_ended: AtomicBool::new(false),
+            _leaving: leaving,
         });
         lock(&self.departures).insert(id, Arc::downgrade(&departure));
         Ok(departure)
     }
 
-    fn begin_copy(&self, id: VolumeId, to: Slot) -> io::Result<Link> {
+    fn begin_copy(&self, id: VolumeId, to: Slot) -> io::Result<(Link, Option<Leaving>)> {
         // A vote can record only the next owner.
         let epoch = self.status(id)?.standing.epoch;
         let is_recorded = |table: &dunlin_proto::members::Members| {
@@ -127,6 +130,7 @@ impl Volumes {
             )));
         }
 
+        let leaving = self.prepare_mirror(id, to)?;
         let link = self.roots.link()?;
         let record = load_record().inspect_err(|error| {
             tracing::warn!(%error, "this kernel does not tell which bytes are written, so each written file is compared");
@@ -135,7 +139,7 @@ impl Volumes {
             &Order::Volume(id, VolumeOrder::Lead(to)),
             record.as_ref().ok().map(AsFd::as_fd),
         )?;
-        self.roots.connect(to, Traffic::Copy(id)).map(|()| link)
+        self.roots.connect(to, Traffic::Copy(id)).map(|()| (link, leaving))
     }
 
     /// Ends the offers of a move that an earlier daemon has begun.

@@ -85,9 +85,10 @@ impl Volumes {
         }
         let mut others = self.reports().0.remove(&id).unwrap_or_default();
         others.retain(|(node, _)| *node != self.tasks.peers.own() && is_open(table, *node));
-        others.sort_by_key(|(_, report)| {
+        let standby = self.find(id).ok().and_then(|(_, volume)| volume.mirror?.standby);
+        others.sort_by_key(|(node, report)| {
             let has_old_copy = report.status.as_ref().is_some_and(|status| status.has_old_copy);
-            (report.programs.is_empty(), !has_old_copy)
+            (Some(*node) != standby, report.programs.is_empty(), !has_old_copy)
         });
         let mut whys = Vec::new();
         for (to, report) in &others {

@@ -59,7 +59,8 @@ pub(super) fn resolve(nest: &Nest, path: &str, uid: u32, groups: &[u32]) -> io::
     Err(io::Error::other("its path is not absolute"))
 }
 
-pub(super) fn exists(nest: &Nest, path: &str) -> bool {
+/// Opens a directory with O_PATH, if it exists.
+pub(super) fn find(nest: &Nest, path: &str) -> Option<OwnedFd> {
     fs::openat2(
         nest.root(),
         path,
@@ -67,7 +68,7 @@ pub(super) fn exists(nest: &Nest, path: &str) -> bool {
         Mode::empty(),
         ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
     )
-    .is_ok()
+    .ok()
 }
 
 /// Opens the directory of a volume with O_PATH, and makes what is missing of its path.

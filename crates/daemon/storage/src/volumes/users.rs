@@ -107,6 +107,16 @@ impl Volumes {
             .map(|(pid, _)| pid)
     }
 
+    /// A program that has a file of the view, or whose run has the volume.
+    pub(super) fn any_view_user(&self, id: VolumeId) -> Option<Pid> {
+        let volume = self.roots.volume(id).ok()?;
+        let mut programs = self.programs().into_iter();
+        let holder = programs
+            .find(|(_, host)| holds_view(&volume, *host))
+            .map(|(pid, _)| pid);
+        holder.or_else(|| self.catalog.users_of(id).first().copied())
+    }
+
     /// A program outside the sandboxes that has a file of the view. It would find other files under the same paths if the volume
     /// came here.
     pub(super) fn view_user(&self, id: VolumeId) -> Option<Pid> {

@@ -1,0 +1,154 @@
+//! A node's image of a mirror, and what it stores about that, in `disk_dir/mirrors/ID`.
+
+use dunlin_mirror::image::Image;
+use dunlin_peers::timers;
+use dunlin_proto::mirrors::ImageKind;
+use dunlin_proto::volumes::VolumeId;
+use serde::{Deserialize, Serialize};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const VERSION: u32 = 1;
+/// How long the last user of an image may take to close it, and how often that is checked.
+const CLOSED_WITHIN: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// An image leaves so much of its disk to the node's own state.
+const RESERVE: u64 = 64 << 20;
+
+/// A replica that is of no use yet.
+pub(super) const BLANK: ImageKind = ImageKind::Replica {
+    term: 0,
+    is_whole: false,
+};
+
+/// The file `state.json`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct State {
+    version: u32,
+    kind: ImageKind,
+    /// Whether the volume's directory on this node has files that the image has too. They are removed before it is mounted.
+    has_original: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Store {
+    disk_dir: PathBuf,
+    directory: PathBuf,
+}
+
+/// How large an image fits into a node's `disk_dir`.
+pub(super) fn room(disk_dir: &Path) -> io::Result<u64> {
+    let space = rustix::fs::statvfs(disk_dir)?;
+    Ok(space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(RESERVE))
+}
+
+impl Store {
+    pub fn new(disk_dir: &Path, id: VolumeId) -> Store {
+        Store {
+            disk_dir: disk_dir.into(),
+            directory: disk_dir.join(format!("mirrors/{:016x}", id.0)),
+        }
+    }
+
+    pub fn image_path(&self) -> PathBuf {
+        self.directory.join("image")
+    }
+
+    fn state_path(&self) -> PathBuf {
+        self.directory.join("state.json")
+    }
+
+    pub fn exists(&self) -> bool {
+        self.image_path().exists()
+    }
+
+    fn read(&self) -> io::Result<Option<State>> {
+        let path = self.state_path();
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            bytes => bytes?,
+        };
+        let state = serde_json::from_slice::<State>(&bytes).ok();
+        let unreadable = || io::Error::other(format!("{} is damaged, or of a later version", path.display()));
+        let state = state.filter(|state| state.version == VERSION).ok_or_else(unreadable)?;
+        Ok(self.exists().then_some(state))
+    }
+
+    /// `None` if there is no image.
+    pub fn kind(&self) -> io::Result<Option<ImageKind>> {
+        Ok(self.read()?.map(|state| state.kind))
+    }
+
+    pub fn has_original(&self) -> io::Result<bool> {
+        Ok(self.read()?.is_some_and(|state| state.has_original))
+    }
+
+    pub fn set_kind(&self, kind: ImageKind) -> io::Result<()> {
+        self.set(kind, self.has_original()?)
+    }
+
+    /// It is on the disk when this returns.
+    pub fn set(&self, kind: ImageKind, has_original: bool) -> io::Result<()> {
+        let state = State {
+            version: VERSION,
+            kind,
+            has_original,
+        };
+        let next = self.directory.join("next.json");
+        let mut file = File::create(&next)?;
+        file.write_all(&serde_json::to_vec(&state)?)?;
+        file.sync_all()?;
+        fs::rename(next, self.state_path())?;
+        File::open(&self.directory)?.sync_all()
+    }
+
+    /// Fails unless there is an image of this size, or room for it.
+    pub fn check_room(&self, bytes: u64) -> io::Result<()> {
+        let present = fs::metadata(self.image_path()).map_or(0, |image| image.len());
+        let room = room(&self.disk_dir)?;
+        if bytes.saturating_sub(present) > room {
+            let (needed, room, place) = (bytes >> 20, room >> 20, self.disk_dir.display());
+            let why = format!("its image takes {needed} MiB, and {place} has room for {room} MiB");
+            return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+        }
+        Ok(())
+    }
+
+    /// Opens the image, and makes a blank one if it is missing.
+    pub fn reserve(&self, bytes: u64) -> io::Result<Image> {
+        if self.kind()?.is_some() {
+            return self.open(bytes);
+        }
+        self.check_room(bytes)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        let made = self.set(BLANK, false).and_then(|()| self.open(bytes));
+        let image = made.inspect_err(|_| drop(self.remove()))?;
+        for directory in self.directory.ancestors().take(3) {
+            File::open(directory)?.sync_all()?;
+        }
+        Ok(image)
+    }
+
+    /// Waits until its last server or loop device has ended.
+    pub fn open(&self, bytes: u64) -> io::Result<Image> {
+        let is_in_use =
+            |opened: &io::Result<Image>| matches!(opened, Err(error) if error.kind() == io::ErrorKind::WouldBlock);
+        let opened = timers::retry(
+            CLOSED_WITHIN,
+            LOOK_EVERY,
+            || Image::open(&self.image_path(), bytes),
+            is_in_use,
+        );
+        opened.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.image_path().display())))
+    }
+
+    pub fn remove(&self) -> io::Result<()> {
+        match fs::remove_dir_all(&self.directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+}
