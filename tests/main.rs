@@ -46,6 +46,7 @@ mod locks;
 mod logs;
 mod machine;
 mod membership;
+mod mirrors;
 mod named_pipes;
 mod names;
 mod namespaces;

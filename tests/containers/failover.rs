@@ -62,6 +62,34 @@ fn an_ephemeral_service_outlives_one_node_after_the_other() {
 }
 
 #[test]
+fn a_container_with_a_mirror_moves_and_starts_on_the_other_copy() {
+    let it = Dock::new("box-mirror", "shell");
+    let flags = [
+        "--restart",
+        "always",
+        "-v",
+        "data:/data",
+        "--copies",
+        "2",
+        "--volume-size",
+        "64M",
+    ];
+    let started = it.run(&[&["-d", "--name", "box"], &flags[..], &SLEEPS].concat());
+    assert!(said(&started, 0).contains("outside its volumes is not kept"));
+    let pid = next(&it, Pid(0)).pid;
+    it.exec("echo first >/data/file; touch /mark");
+    must(&it.lab, &["move", "box", "n2"]);
+    until("it has two copies again", || {
+        let all = rows(&it.lab, &["volumes"]);
+        all.iter().any(|row| row["node"] == "n2" && row["standby"] == "n1")
+    });
+    it.exec("test -e /mark; echo second >>/data/file; sync /data/file");
+    must(&it.lab, &["lab", "off", "n2"]);
+    assert_eq!(next(&it, pid).node, "n1");
+    assert_eq!(it.exec("test ! -e /mark; cat /data/file"), "first\nsecond\n");
+}
+
+#[test]
 fn a_read_only_container_writes_only_where_it_may_on_any_node() {
     let it = Dock::new("box-read-only", "shell");
     it.sh("mkdir -p up/run/app; tar -C up -cf layer run/app; umoci raw add-layer --image layout:shell layer");

@@ -44,11 +44,18 @@ impl MirrorVote {
             MirrorVote::EndTerm | MirrorVote::Confirm(_) | MirrorVote::Force => None,
         };
         if let Some(heir) = heir {
-            end_term(mirror);
-            volume.owner = heir;
-            volume.epoch += 1;
-            mirror.seized = volume.epoch;
+            seize(volume, heir);
         }
+    }
+}
+
+/// Gives a mirror another owner without a move.
+pub(crate) fn seize(volume: &mut Volume, heir: Slot) {
+    volume.owner = heir;
+    volume.epoch += 1;
+    if let Some(mirror) = &mut volume.mirror {
+        end_term(mirror);
+        mirror.seized = volume.epoch;
     }
 }
 
@@ -60,7 +67,7 @@ pub(crate) fn end_term(mirror: &mut Mirror) {
 /// What a node has of a mirror.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Holding {
-    /// `None` if it has no image.
+    /// `None` if it has no image that it can read.
     pub image: Option<ImageKind>,
     /// `None` if no server runs.
     pub server: Option<Pairing>,
@@ -113,6 +120,7 @@ pub fn duty(own: Slot, (volume, mirror): (&Volume, &Mirror), table: &Members, ho
         (Some(ImageKind::Replica { is_whole: true, .. }), None) if is_owner && mirror.seized == volume.epoch => {
             MirrorDuty::Adopt
         }
+        (_, None) if is_owner && has_heir(mirror, table) => MirrorDuty::Vote(MirrorVote::Succeed),
         (_, None) if is_owner => MirrorDuty::Lack,
         (image, None) => {
             let current = ImageKind::Replica {
@@ -128,13 +136,15 @@ pub fn duty(own: Slot, (volume, mirror): (&Volume, &Mirror), table: &Members, ho
     }
 }
 
+fn has_heir(mirror: &Mirror, table: &Members) -> bool {
+    mirror.standby.is_some_and(|node| table.is_living(node))
+}
+
 fn with_server(mirror: &Mirror, table: &Members, pairing: Pairing, holding: Holding) -> MirrorDuty {
     let end = MirrorDuty::Vote(MirrorVote::EndTerm);
     match pairing {
         _ if pairing.term().is_some_and(|term| term < mirror.term) => MirrorDuty::Release,
-        Pairing::Broken | Pairing::Failed if mirror.standby.is_some_and(|node| table.is_living(node)) => {
-            MirrorDuty::Vote(MirrorVote::Succeed)
-        }
+        Pairing::Broken | Pairing::Failed if has_heir(mirror, table) => MirrorDuty::Vote(MirrorVote::Succeed),
         Pairing::Broken => MirrorDuty::Fail,
         Pairing::Failed => MirrorDuty::Wait,
         Pairing::Stalled { .. } => end,

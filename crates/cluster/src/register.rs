@@ -1,6 +1,6 @@
 //! The changes of the register that nodes ask the voters for. Repeating one does no harm.
 
-use crate::mirrors::{MirrorVote, end_term};
+use crate::mirrors::{MirrorVote, end_term, seize};
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
 use dunlin_proto::networks::PublishedPort;
@@ -202,6 +202,15 @@ fn check_room(register: &Register, new: &Service) -> Result<(), Objection> {
 pub(crate) fn tidy(register: &mut Register, nodes: &[ClusterNode]) {
     let find = |slot: &Slot| nodes.iter().find(|node| node.slot == *slot);
     register.drained.retain(|slot| find(slot).is_some());
+    for volume in register
+        .volumes
+        .values_mut()
+        .filter(|volume| find(&volume.owner).is_none())
+    {
+        if let Some(heir) = volume.mirror.and_then(|mirror| mirror.standby) {
+            seize(volume, heir);
+        }
+    }
     register.volumes.retain(|_, it| find(&it.owner).is_some());
     register.off.retain(|slot| find(slot).is_some_and(|node| node.is_away));
     register

@@ -132,7 +132,7 @@ impl Engine {
         waited.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// After an error of the disk, each request waits until the daemon has ended the programs, or has found no other copy.
+    /// After an error of the disk, each request waits until the daemon has ended the programs, or has found the standby dead.
     fn check_disk(&self) -> io::Result<()> {
         match self.wait_while(|state| state.pairing == Pairing::Broken).pairing {
             Pairing::Failed => Err(rustix::io::Errno::IO.into()),
@@ -146,9 +146,16 @@ impl Engine {
         work(&self.image).or_else(|error| {
             tracing::error!(%error, "the disk of a mirror has failed");
             let mut state = lock(&self.state);
-            if state.pairing != Pairing::Failed {
-                self.part(&mut state, Pairing::Broken);
-            }
+            // Without a standby, nothing is gained by a wait. The daemon itself may be waiting for this request.
+            let may_fail_over = state.is_strict && state.pairing != Pairing::Failed;
+            self.part(
+                &mut state,
+                if may_fail_over {
+                    Pairing::Broken
+                } else {
+                    Pairing::Failed
+                },
+            );
             drop(state);
             self.check_disk().and(Err(error))
         })

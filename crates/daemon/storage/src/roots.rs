@@ -16,7 +16,7 @@ mod traces;
 mod volumes;
 
 pub(crate) use service::Ticket;
-pub(crate) use volumes::{Ground, VolumeMount, top_at};
+pub(crate) use volumes::{VolumeMount, top_at};
 pub(crate) use ways::Way;
 pub mod waits;
 mod ways;

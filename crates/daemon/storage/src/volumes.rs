@@ -19,7 +19,7 @@ pub use departure::{Departure, VolumeError};
 pub use images::FETCHED_WITHIN;
 pub use starts::Starting;
 
-use crate::roots::{FileRoots, Ground};
+use crate::roots::FileRoots;
 use dunlin_files::control::{Fulfilled, VolumeOrder, VolumeStatus};
 use dunlin_peers::events::What;
 use dunlin_peers::failure::{failure, log, unreachable};
@@ -37,7 +37,7 @@ use dunlin_tasks::Tasks;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -207,8 +207,8 @@ impl Volumes {
         }
     }
 
-    /// The directory of a volume that is not mounted.
-    fn open(&self, path: &str, volume: &Volume) -> io::Result<Ground> {
+    /// The directory of a volume that is not mounted, and whether it is a layer.
+    fn open(&self, path: &str, volume: &Volume) -> io::Result<(OwnedFd, bool)> {
         let (nest, config) = (&self.tasks.nest, &self.tasks.config);
         // A file service may have been killed in a move.
         barrier::lift(path.as_ref())?;
@@ -217,21 +217,15 @@ impl Volumes {
             .map(|it| self.layer(it))
         else {
             let directory = paths::open(nest, config, path, volume)?;
-            let is_branch = volume.mirror.is_some() && self.check_image(volume, &directory)?;
-            return Ok(Ground {
-                directory,
-                is_layer: false,
-                is_branch,
-            });
+            if volume.mirror.is_some() {
+                self.check_image(volume, &directory)?;
+            }
+            return Ok((directory, false));
         };
         if layer.exists() {
             layer.mount(&self.store()?)?;
         }
-        Ok(Ground {
-            directory: paths::open_container(nest, config, path, volume)?,
-            is_layer: layer.exists(),
-            is_branch: false,
-        })
+        Ok((paths::open_container(nest, config, path, volume)?, layer.exists()))
     }
 
     fn mount(&self, id: VolumeId) -> io::Result<()> {

@@ -44,13 +44,6 @@ impl Record for VolumeRecord {
     const VERSION: u16 = 1;
 }
 
-/// The directory of a volume on this node. See [`VolumeSetup`].
-pub(crate) struct Ground {
-    pub directory: OwnedFd,
-    pub is_layer: bool,
-    pub is_branch: bool,
-}
-
 /// A volume in the nest.
 #[derive(Debug)]
 pub(crate) struct VolumeMount {
@@ -191,12 +184,12 @@ impl FileRoots {
         volume.top.get_or_init(|| top).try_clone()
     }
 
-    /// Mounts a volume in the nest, unless it is there. `open` finds its directory.
-    pub(crate) fn mount_volume(
+    /// Mounts a volume in the nest, unless it is there. `open` finds its directory, and tells whether that is a layer.
+    pub fn mount_volume(
         self: &Arc<Self>,
         path: &str,
         volume: &Volume,
-        open: impl FnOnce() -> io::Result<Ground>,
+        open: impl FnOnce() -> io::Result<(OwnedFd, bool)>,
     ) -> io::Result<()> {
         let (id, own, service) = (volume.id, self.peers.own(), self.service()?.key);
         let known = self.volume(id).ok();
@@ -209,11 +202,7 @@ impl FileRoots {
             None => {}
         }
         let link = self.link()?;
-        let Ground {
-            directory: found,
-            is_layer,
-            is_branch,
-        } = open()?;
+        let (found, is_layer) = open()?;
         let directory = match link.ask(&Order::Volume(id, VolumeOrder::Directory), None)?.1 {
             Some(directory) => directory,
             None => {
@@ -222,7 +211,7 @@ impl FileRoots {
                     user: volume.uid,
                     is_new: volume.epoch == 0 && volume.owner == own,
                     is_layer,
-                    is_branch,
+                    is_branch: false,
                 });
                 link.tell(&Order::Volume(id, order), Some(found.as_fd()))?;
                 found
@@ -258,6 +247,18 @@ impl FileRoots {
         lock(&self.volumes).insert(id, Arc::new(volume));
         self.announce_volumes();
         Ok(())
+    }
+
+    /// Gives the service a copy of the owner's file system, before any program can find its files.
+    pub(crate) fn open_branch(self: &Arc<Self>, volume: &Volume, top: &OwnedFd) -> io::Result<()> {
+        let order = VolumeOrder::Open(VolumeSetup {
+            own: self.peers.own(),
+            user: volume.uid,
+            is_new: false,
+            is_layer: false,
+            is_branch: true,
+        });
+        self.link()?.tell(&Order::Volume(volume.id, order), Some(top.as_fd()))
     }
 
     /// Takes a volume out of all views.

@@ -1,6 +1,6 @@
 //! What root does with mirrors: make one, turn it into a plain directory, remove a stale copy, and force one to take over.
 
-use super::mounting::UNMOUNTED_WITHIN;
+use super::mounting::{UNMOUNTED_WITHIN, lock_directory};
 use super::{Part, conversion, store};
 use crate::volumes::commands::{permit_mirrors, unfit};
 use crate::volumes::departure::VOTE_WITHIN;
@@ -309,6 +309,7 @@ impl Volumes {
             return Err(io::Error::other("the directory below it has other files"));
         }
         part.store.set(kind, true)?;
+        lock_directory(&directory, false);
         conversion::copy(&mount_image(part.store.open(mirror.bytes)?)?, &directory)?;
         // The vote may pass although its answer is lost. Then the image must not be mounted again, which would remove the files.
         let is_released = || self.find(part.id).is_err();

@@ -51,8 +51,14 @@ impl Volumes {
         memory.following.take_if(|following| following.term < mirror.term);
         self.announce_copies(path, volume, &mirror, memory);
 
+        // An owner must not make its standby stale for an image that it cannot mount.
+        let is_unserved = server.is_none() && part.is_mounted();
+        let image = is_unserved
+            .then(|| part.store.probe())
+            .transpose()
+            .and_then(|_| part.store.kind());
         let holding = Holding {
-            image: part.store.kind()?,
+            image: image.as_ref().ok().copied().flatten(),
             server,
             unserved_in: memory.unserved_in,
             is_leaving: part.leavers.load(Ordering::SeqCst) > 0,
@@ -63,7 +69,7 @@ impl Volumes {
                     "its disk has failed, and no other copy is current; mend the disk, and reboot",
                 ));
             }
-            MirrorDuty::Wait => return Ok(Next::Idle),
+            MirrorDuty::Wait => return image.map(|_| Next::Idle),
             MirrorDuty::Vote(vote) => self.vote_on_mirror(part.id, mirror.term, vote)?,
             MirrorDuty::Adopt => {
                 memory.following = None;
@@ -80,19 +86,18 @@ impl Volumes {
                 }
             }
             MirrorDuty::Yield => {
-                // A disk that has failed may take no write, so the programs end first.
                 self.kill_users(part.id);
-                self.unmount_image(part, path, Duration::ZERO)?;
-                let is_whole = !matches!(server, Some(Pairing::Broken | Pairing::Failed));
-                part.store.set_kind(ImageKind::Replica { term: 0, is_whole })?;
-                self.mount_all();
+                part.store
+                    .give_up(!matches!(server, Some(Pairing::Broken | Pairing::Failed)));
+                self.uncover_directory(part, path, Duration::ZERO)?;
             }
             MirrorDuty::Unmount => {
                 self.kill_users(part.id);
-                self.unmount_image(part, path, Duration::ZERO)?;
+                self.uncover_directory(part, path, Duration::ZERO)?;
             }
             MirrorDuty::Fail => drop(part.server.ask(ServerOrder::Fail, None)?),
             MirrorDuty::Lack => {
+                image?;
                 let image = part.store.image_path();
                 return Err(io::Error::other(format!(
                     "{} is missing; mount its disk, and reboot",
@@ -126,7 +131,7 @@ impl Volumes {
         memory.following = None;
         if let Some(path) = self.point_of_image(part.id)? {
             self.kill_users(part.id);
-            self.unmount_image(part, &path, Duration::ZERO)?;
+            self.uncover_directory(part, &path, Duration::ZERO)?;
         }
         lock(&self.mirrors).remove(&part.id);
         Ok(())

@@ -3,15 +3,20 @@
 use super::{Memory, Part, conversion};
 use crate::roots::top_at;
 use crate::volumes::{Volumes, paths};
+use dunlin_files::control::VolumeOrder;
 use dunlin_files::mount::take_off;
 use dunlin_mirror::control::{ServerOrder, Surroundings};
 use dunlin_peers::failure::log;
 use dunlin_peers::timers;
+use dunlin_process::files::proc_fd;
 use dunlin_process::files::sandbox::mounts_of;
+use dunlin_proto::mirrors::ImageKind;
 use dunlin_proto::volumes::{Volume, VolumeId};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{attach_mount, in_mounts};
+use rustix::fs::IFlags;
 use rustix::process::Signal;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -28,20 +33,29 @@ fn is_of_image(directory: &OwnedFd, id: VolumeId) -> bool {
     rustix::fs::fstatvfs(directory).is_ok_and(|found| found.f_fsid == id.0)
 }
 
+/// Makes the directory below an image immutable, or undoes that. A file that is made there while no mount covers it would be lost.
+pub(super) fn lock_directory(directory: &OwnedFd, is_locked: bool) {
+    let change = || {
+        let opened = File::open(proc_fd(directory))?;
+        let mut flags = rustix::fs::ioctl_getflags(&opened)?;
+        flags.set(IFlags::IMMUTABLE, is_locked);
+        Ok(rustix::fs::ioctl_setflags(&opened, flags)?)
+    };
+    log("changing the flags of a mirror's directory", change());
+}
+
 impl Volumes {
-    /// Fails while the directory of a mirror is about to be covered by its image. Returns whether it is an image that has
-    /// the state of another node.
-    pub(in crate::volumes) fn check_image(&self, volume: &Volume, directory: &OwnedFd) -> io::Result<bool> {
-        let is_mounted = self.part(volume.id)?.is_mounted();
-        match is_of_image(directory, volume.id) {
-            true => Ok(!is_mounted),
-            false if is_mounted || volume.owner == self.tasks.peers.own() => {
-                Err(io::Error::other("its image is not mounted yet"))
-            }
-            false => Ok(false),
-        }
+    /// Fails while the directory of a mirror is about to be covered by its image, or uncovered.
+    pub(in crate::volumes) fn check_image(&self, volume: &Volume, directory: &OwnedFd) -> io::Result<()> {
+        let part = self.part(volume.id)?;
+        let is_wanted = part.is_mounted() || volume.owner == self.tasks.peers.own();
+        let is_ready = is_of_image(directory, volume.id) == is_wanted;
+        is_ready
+            .then_some(())
+            .ok_or_else(|| io::Error::other("its image is not mounted yet"))
     }
 
+    /// An image that is no [`ImageKind::Mounted`] one yet has the owner's state, and becomes an old copy.
     pub(super) fn mount_image(&self, part: &Part, memory: &mut Memory, path: &str) -> io::Result<()> {
         let (nest, config) = (&self.tasks.nest, &self.tasks.config);
         // Both of its processes may have been killed.
@@ -61,15 +75,34 @@ impl Volumes {
         let tree = part.server.start(image, surroundings)?;
 
         let unmounted = lock(&self.unmounted);
+        if let Ok(directory) = self.roots.directory_of(part.id) {
+            lock_directory(&directory, true);
+        }
         self.take_volume_off(part.id)?;
         let place = paths::open(nest, config, path, &volume)?;
         if let (true, Some(kind)) = (part.store.has_original()?, part.store.kind()?) {
+            lock_directory(&place, false);
             conversion::empty(&place)?;
             part.store.set(kind, false)?;
+        }
+        lock_directory(&place, true);
+        if !part.is_mounted() {
+            self.roots.open_branch(&volume, &tree)?;
+            part.store.set_kind(ImageKind::Mounted { since: volume.epoch })?;
         }
         in_mounts(self.roots.nest_mounts(), || attach_mount(&tree, &place))?;
         drop(unmounted);
         self.mount_all();
+        Ok(())
+    }
+
+    /// Unmounts the image for good, and puts the view on the directory below it.
+    pub(super) fn uncover_directory(&self, part: &Part, path: &str, grace: Duration) -> io::Result<()> {
+        self.unmount_image(part, path, grace)?;
+        let directory = self.roots.directory_of(part.id).ok();
+        if let Some(directory) = directory.or_else(|| paths::find(&self.tasks.nest, path)) {
+            lock_directory(&directory, false);
+        }
         Ok(())
     }
 
@@ -88,7 +121,7 @@ impl Volumes {
         if grace.is_zero() {
             end()?;
         }
-        let _unmounted = lock(&self.unmounted);
+        let unmounted = lock(&self.unmounted);
         self.take_volume_off(part.id)?;
         loop {
             let top = top_at(Path::new(path), self.roots.nest_mounts()).ok();
@@ -97,6 +130,8 @@ impl Volumes {
                 None => break,
             }
         }
+        drop(unmounted);
+        self.mount_all();
         timers::wait_until(grace, LOOK_EVERY, has_ended);
         end()
     }
@@ -104,7 +139,8 @@ impl Volumes {
     fn take_volume_off(&self, id: VolumeId) -> io::Result<()> {
         match self.roots.volume(id) {
             Ok(_) => self.roots.unmount_volume(id),
-            Err(_) => Ok(()),
+            // A branch may have been opened, and not mounted.
+            Err(_) => self.roots.tend(id, VolumeOrder::Forget).map(drop),
         }
     }
 

@@ -4,6 +4,7 @@ use super::store::BLANK;
 use super::{Part, conversion};
 use crate::volumes::departure::VOTE_WITHIN;
 use crate::volumes::{Volumes, WORK_WITHIN, failed};
+use dunlin_cluster::mirrors::MirrorVote;
 use dunlin_peers::failure::unreachable;
 use dunlin_peers::{RequestHandlers, request, timers};
 use dunlin_process::files::proc_fd;
@@ -81,8 +82,10 @@ impl Volumes {
             return Ok(None);
         }
         let leaving = self.part_from_standby(id)?;
-        let (.., mirror) = self.find_mirror(id)?;
-        let branched = self.tasks.peers.ask_within(to, &Branch(id, mirror.term), WORK_WITHIN);
+        // A late request to follow must not find its own term at the destination.
+        let term = self.find_mirror(id)?.2.term;
+        self.vote_on_mirror(id, term, MirrorVote::EndTerm)?;
+        let branched = self.tasks.peers.ask_within(to, &Branch(id, term + 1), WORK_WITHIN);
         branched.map_err(|error| io::Error::other(unreachable(&error).message))?;
         Ok(Some(leaving))
     }
@@ -105,8 +108,12 @@ impl Volumes {
         if mirror.standby.is_some() {
             return Err(io::Error::other("the mirror still has a standby"));
         }
-        if part.is_mounted() {
-            return Ok(());
+        match part.store.kind()? {
+            Some(ImageKind::Mounted { since }) if since < mirror.seized => {
+                return Err(io::Error::other("that node is still busy with its last copy"));
+            }
+            Some(ImageKind::Mounted { .. }) => return Ok(()),
+            Some(ImageKind::Replica { .. }) | None => {}
         }
         self.examine_mirror(id)?;
         memory.following = None;
@@ -115,13 +122,10 @@ impl Volumes {
             drop(part.store.reserve(mirror.bytes)?);
             conversion::format(&part.store, id)?;
         }
-        // Its file system has the owner's state until the file service has opened it.
         part.store.set_kind(BLANK)?;
-        self.mount_image(&part, &mut memory, &path)?;
-        let since = self.find(id)?.1.epoch;
         let mounted = self
-            .mount(id)
-            .and_then(|()| part.store.set_kind(ImageKind::Mounted { since }));
+            .mount_image(&part, &mut memory, &path)
+            .and_then(|()| self.mount(id));
         part.news.fire();
         mounted
     }

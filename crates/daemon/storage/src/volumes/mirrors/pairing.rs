@@ -17,7 +17,7 @@ use dunlin_proto::volumes::{CopyKind, Volume, VolumeId, VolumeRole};
 use dunlin_sys::mutex::lock;
 use dunlin_transport::{Endpoint, Identity};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long the last standby may be silent before another node gets a whole copy. Its daemon may be restarting.
+/// How long a node that may have an image is waited for, before another one gets a whole copy. Its daemon may be restarting.
 const RETURNS_WITHIN: Duration = Duration::from_secs(10);
 /// The first and the longest pause before a node is tried again.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
@@ -75,8 +75,8 @@ impl Drop for Following {
 pub(super) struct Search {
     /// When each was tried last, and the pause after that.
     tried: BTreeMap<Slot, (Instant, Duration)>,
-    /// The last standby, and since when it is missed.
-    last: Option<(Slot, Option<Instant>)>,
+    /// Since when it has had no standby.
+    since: Option<Instant>,
 }
 
 impl Search {
@@ -90,10 +90,10 @@ impl Search {
         self.tried.insert(node, (Instant::now(), pause));
     }
 
-    /// The last standby, while no other node is to be tried.
-    fn awaited(&mut self, table: &Members) -> Option<Slot> {
-        let (node, since) = self.last.as_mut()?;
-        (is_open(table, *node) && since.get_or_insert_with(Instant::now).elapsed() < RETURNS_WITHIN).then_some(*node)
+    /// Whether a node has failed several times in a row.
+    fn is_unsteady(&self, node: Slot) -> bool {
+        let last = self.tried.get(&node);
+        last.is_some_and(|(at, pause)| at.elapsed() < STABLE_AFTER && *pause > RETURNS_WITHIN / 2)
     }
 }
 
@@ -125,8 +125,10 @@ impl Volumes {
         if nodes.is_empty() {
             hinder(Some("no other node lives and takes programs in".into()));
         }
-        let awaited = search.awaited(table);
-        nodes.retain(|node| awaited.is_none_or(|awaited| awaited == *node) && search.is_due(*node));
+        let is_early = search.since.get_or_insert_with(Instant::now).elapsed() < RETURNS_WITHIN;
+        if !nodes.iter().any(|node| search.is_due(*node)) {
+            return false;
+        }
 
         let answers = peers.ask_each(&nodes, &HasImage(volume.id), LOOK_WITHIN);
         let copies_on = |node: Slot| {
@@ -138,19 +140,20 @@ impl Volumes {
             });
             held.map(|mirror| mirror.bytes).sum::<u64>()
         };
-        let has_image = |node: Slot| {
-            answers
-                .iter()
-                .any(|(of, answer)| *of == node && matches!(answer, Ok(true)))
-        };
-        nodes.sort_by_key(|node| (!has_image(*node), copies_on(*node)));
+        let lacking = answers.iter().filter(|(_, answer)| matches!(answer, Ok(false)));
+        let lacking = BTreeSet::from_iter(lacking.map(|(node, _)| *node));
+        let is_preferred = |node: &Slot| !lacking.contains(node) && !search.is_unsteady(*node);
+        if is_early && nodes.iter().any(is_preferred) {
+            nodes.retain(is_preferred);
+        }
+        nodes.sort_by_key(|node| (search.is_unsteady(*node), lacking.contains(node), copies_on(*node)));
+        let has_answered = |node: &Slot| answers.iter().any(|(of, answer)| of == node && answer.is_ok());
+        nodes.retain(|node| search.is_due(*node) && has_answered(node));
         for node in nodes {
             search.note_try(node);
             match self.pair_with(part, node, mirror.term) {
                 Ok(()) => {
-                    // A node that fails again at once is not waited for a second time.
-                    let is_unsteady = search.tried[&node].1 > RETURNS_WITHIN / 2;
-                    search.last = (!is_unsteady).then_some((node, None));
+                    search.since = None;
                     hinder(None);
                     return true;
                 }
@@ -189,9 +192,11 @@ impl Volumes {
             )));
         }
         let (id, term, server) = (wish.id, wish.term, wish.key);
-        let (path, mirror) = self.await_term(id, from, term)?;
+        self.await_term(id, from, term)?;
         let part = self.part(id)?;
         let mut memory = lock(&part.turn);
+        // A move may have begun meanwhile, in a later term.
+        let (path, mirror) = self.await_term(id, from, term)?;
         self.give_image_up(&part, &path)?;
         if part.store.kind()?.is_none() {
             memory.following = None;
@@ -237,9 +242,7 @@ impl Volumes {
         }
         self.check_view_unused(part.id)?;
         part.store.set_kind(BLANK)?;
-        self.unmount_image(part, path, UNMOUNTED_WITHIN)?;
-        self.mount_all();
-        Ok(())
+        self.uncover_directory(part, path, UNMOUNTED_WITHIN)
     }
 
     /// The view is mounted anew whenever the image is mounted or unmounted below it.
@@ -259,13 +262,14 @@ impl Volumes {
     ) -> io::Result<()> {
         let memory: &mut Memory = &mut lock(&part.turn);
         let (_, mirror) = self.await_term(part.id, owner, term)?;
-        memory.following = None;
-        // The owner compares only what a copy of that term lacks.
-        if !matches!(part.store.kind()?, Some(ImageKind::Replica { term, .. }) if term == last_term) {
+        let replica = move |is_whole| ImageKind::Replica { term, is_whole };
+        // The owner compares only what a copy of the last term lacks. A whole copy of this one may be current.
+        let kind = part.store.kind()?.filter(|kind| *kind != replica(true));
+        if !matches!(kind, Some(ImageKind::Replica { term, .. }) if term == last_term) {
             return Err(io::Error::other("the image has changed"));
         }
+        memory.following = None;
         let image = part.store.open(mirror.bytes)?;
-        let replica = move |is_whole| ImageKind::Replica { term, is_whole };
         part.store.set_kind(replica(false))?;
         let (socket, followed) = (channel.socket().try_clone()?, part.clone());
         let thread = dunlin_sys::threads::spawn("standby", move || {

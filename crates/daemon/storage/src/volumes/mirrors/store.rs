@@ -1,14 +1,16 @@
 //! A node's image of a mirror, and what it stores about that, in `disk_dir/mirrors/ID`.
 
-use dunlin_mirror::image::Image;
+use dunlin_mirror::image::{BLOCK, Image};
 use dunlin_peers::timers;
 use dunlin_proto::mirrors::ImageKind;
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 
 const VERSION: u32 = 1;
@@ -37,6 +39,8 @@ struct State {
 pub(super) struct Store {
     disk_dir: PathBuf,
     directory: PathBuf,
+    /// The state as it was last read or written. A node must act on it also when its disk has failed.
+    known: Mutex<Option<Option<State>>>,
 }
 
 /// How large an image fits into a node's `disk_dir`.
@@ -50,6 +54,7 @@ impl Store {
         Store {
             disk_dir: disk_dir.into(),
             directory: disk_dir.join(format!("mirrors/{:016x}", id.0)),
+            known: Mutex::default(),
         }
     }
 
@@ -66,6 +71,12 @@ impl Store {
     }
 
     fn read(&self) -> io::Result<Option<State>> {
+        let mut known = lock(&self.known);
+        let state = known.map_or_else(|| self.load(), Ok)?;
+        Ok(*known.insert(state))
+    }
+
+    fn load(&self) -> io::Result<Option<State>> {
         let path = self.state_path();
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -74,7 +85,7 @@ impl Store {
         let state = serde_json::from_slice::<State>(&bytes).ok();
         let unreadable = || io::Error::other(format!("{} is damaged, or of a later version", path.display()));
         let state = state.filter(|state| state.version == VERSION).ok_or_else(unreadable)?;
-        Ok(self.exists().then_some(state))
+        Ok(fs::exists(self.image_path())?.then_some(state))
     }
 
     /// `None` if there is no image.
@@ -102,7 +113,28 @@ impl Store {
         file.write_all(&serde_json::to_vec(&state)?)?;
         file.sync_all()?;
         fs::rename(next, self.state_path())?;
-        File::open(&self.directory)?.sync_all()
+        File::open(&self.directory)?.sync_all()?;
+        *lock(&self.known) = Some(Some(state));
+        Ok(())
+    }
+
+    /// The image is of no use any more. If the disk does not take that, the next daemon finds the same by the register.
+    pub fn give_up(&self, is_whole: bool) {
+        if let Err(error) = self.set_kind(ImageKind::Replica { term: 0, is_whole }) {
+            tracing::warn!(%error, "the state of an image is not stored");
+            *lock(&self.known) = Some(Some(State {
+                version: VERSION,
+                kind: BLANK,
+                has_original: false,
+            }));
+        }
+    }
+
+    /// Fails if the disk does not give the first block of the image, or takes no write.
+    pub fn probe(&self) -> io::Result<()> {
+        let mut image = File::options().read(true).write(true).open(self.image_path())?;
+        image.read_exact(&mut [0; BLOCK])?;
+        image.sync_all()
     }
 
     /// Fails unless there is an image of this size, or room for it.
@@ -146,6 +178,7 @@ impl Store {
     }
 
     pub fn remove(&self) -> io::Result<()> {
+        *lock(&self.known) = None;
         match fs::remove_dir_all(&self.directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
