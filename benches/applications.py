@@ -27,7 +27,7 @@ from statistics import median
 
 from drive import criu
 from drive.bench import main
-from drive.cluster import LINK_BYTES_PER_SECOND, VOLUME, Cluster, Drain
+from drive.cluster import LINK_BYTES_PER_SECOND, PLAIN_VOLUME, VOLUME, Cluster, Drain
 from drive.lab import PYTHON, WORKLOADS, Broken, Lab
 from drive.outside import addresses, client, run
 from drive.postgres import SCALE, Postgres, criu_ms
@@ -82,10 +82,12 @@ def compared(point: str, own: list[Drain], old: list[Drain], goals: dict[str, fl
 
 
 @functools.cache
-def drained_postgres(dunlin: str, scale: int, in_container: bool, _sample: int) -> tuple[Drain, int]:
+def drained_postgres(
+    dunlin: str, scale: int, in_container: bool, _sample: int, storage: tuple[str, ...] = PLAIN_VOLUME
+) -> tuple[Drain, int]:
     """A drain, and the size of the server. Several points use the same samples."""
     with Cluster(dunlin) as cluster:
-        server = Postgres(cluster, scale, in_container=in_container)
+        server = Postgres(cluster, scale, in_container=in_container, storage=storage)
         size = server.size()
         run("sync")
         with server.load() as answers:

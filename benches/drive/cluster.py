@@ -13,7 +13,14 @@ from drive.lab import Broken, Lab
 from drive.outside import run
 
 VOLUME = "/srv/data"
+# The options of `dunlin run` that make it a plain volume.
+PLAIN_VOLUME = ("--volume", VOLUME)
 LINK_BYTES_PER_SECOND = 125e6
+
+
+def mirror(size: str) -> tuple[str, ...]:
+    """The options of `dunlin run` for a service whose volume is a mirror."""
+    return (*PLAIN_VOLUME, "--copies", "2", "--volume-size", size, "--restart", "always")
 
 
 @dataclass
@@ -48,6 +55,15 @@ class Cluster(Lab):
     def start(self, *words: str) -> None:
         """Starts the run `server`, with these arguments of `dunlin run`."""
         self.call("run", "-d", "--name", "server", "--cwd", "/", *words)
+
+    def disk(self, node: str) -> Path:
+        """A directory on the disk of a node, as this machine sees it."""
+        return Path("/var/lib/dunlin/lab") / self.name / f"{node}.disk"
+
+    def make_plain_directory(self, path: str) -> None:
+        """Makes a directory of n1 directly on its ext4. The node's root is an overlayfs, which would slow a floor down."""
+        below = "/var/lib/dunlin-containers/plain"
+        self.shell(f"mkdir {below} {path}; mount --bind {below} {path}")
 
     def image(self, name: str) -> str:
         """Makes an image of scripts/make-image, and returns its id on n1."""

@@ -2,17 +2,19 @@
 
 import contextlib
 import signal
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 from drive import criu
-from drive.cluster import VOLUME, Cluster
+from drive.cluster import PLAIN_VOLUME, VOLUME, Cluster
 from drive.lab import Broken
 from drive.outside import addresses, client
 
 AS_POSTGRES = "setpriv --reuid=postgres --regid=postgres --clear-groups"
 # pgbench makes 15 MB of tables for each unit of its scale.
 SCALE = 20
+ORDINARY_PACE = ("-c", 50, "-R", 300)
 WARM = "create extension pg_prewarm; select pg_prewarm('pgbench_accounts'), pg_prewarm('pgbench_accounts_pkey')"
 
 
@@ -21,9 +23,11 @@ def programs() -> Path:
 
 
 class Postgres:
-    """A filled server on n1."""
+    """A filled server on n1. Outside a container, `storage` has the options of `dunlin run` for its directory."""
 
-    def __init__(self, cluster: Cluster, scale: int = SCALE, *, in_container: bool = False) -> None:
+    def __init__(
+        self, cluster: Cluster, scale: int = SCALE, *, in_container: bool = False, storage: tuple[str, ...] = PLAIN_VOLUME
+    ) -> None:
         self.cluster, self.login = cluster, ["env", f"PGHOST={addresses(cluster)[0]}", "PGUSER=postgres"]
         make = f"{programs()}/initdb -D {VOLUME} -U postgres -A trust --no-locale --no-sync"
         cluster.shell(f"install -d -o postgres {VOLUME}; {AS_POSTGRES} env TZ=UTC {make}")
@@ -33,8 +37,8 @@ class Postgres:
             cluster.shell(f"chown -R 999:999 {VOLUME}")
             cluster.start("-p", "5432:5432", "--image", cluster.image("postgres"), "--volume", f"{VOLUME}:/data", "--", *server, "/data")
         else:
-            cluster.start("--volume", VOLUME, "--", *AS_POSTGRES.split(), *server, VOLUME)
-        self.ask("timeout", "60", "sh", "-c", "until pg_isready -q; do sleep 0.1; done")
+            cluster.start(*storage, "--", *AS_POSTGRES.split(), *server, VOLUME)
+        self.await_answer()
         self.ask("pgbench", "-i", "-q", "-s", str(scale))
         self.ask("psql", "-c", WARM, "-c", "checkpoint")
 
@@ -42,17 +46,25 @@ class Postgres:
         """Runs a client to its end."""
         return str(client(self.cluster, *self.login, *argv))
 
+    def await_answer(self) -> None:
+        """Waits until it accepts clients. Each attempt is short, because TCP repeats a lost SYN only after a second."""
+        self.ask("timeout", "120", "sh", "-c", "until timeout 0.3 pg_isready -q; do sleep 0.05; done")
+
     def size(self) -> int:
         """The bytes of its files, and of the buffers that its tables fill."""
         buffers = int(self.ask("psql", "-tAc", "select least(pg_database_size('postgres'), 512 << 20)"))
         return buffers + int(self.cluster.shell(f"du -sb {VOLUME}").split()[0])
 
+    def pgbench(self, pace: tuple[object, ...] = ORDINARY_PACE) -> contextlib.AbstractContextManager[subprocess.Popen[str]]:
+        """Runs pgbench with these options until the end of the block. It may lose its server."""
+        words = ["-n", *pace, "-T", 86400, "-l", "--log-prefix", self.cluster.work / "pgbench"]
+        return self.cluster.client(*self.login, "pgbench", *words)
+
     @contextlib.contextmanager
-    def load(self, pace: tuple[object, ...] = ("-c", 50, "-R", 300)) -> Iterator[list[tuple[float, float]]]:
+    def load(self, pace: tuple[object, ...] = ORDINARY_PACE) -> Iterator[list[tuple[float, float]]]:
         """Runs pgbench with these options. After the block, the list has the end of each, and the ms since it was due."""
         answers: list[tuple[float, float]] = []
-        words = ["-n", *pace, "-T", 86400, "-l", "--log-prefix", self.cluster.work / "pgbench"]
-        with self.cluster.client(*self.login, "pgbench", *words) as bench:
+        with self.pgbench(pace) as bench:
             yield answers
             bench.send_signal(signal.SIGALRM)  # That ends its time.
             said = bench.communicate(timeout=120)[0]

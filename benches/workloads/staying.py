@@ -25,6 +25,27 @@ def commits() -> Iterator[Work]:
         yield lambda: [db.execute("insert into t values(?)", (n,)) for n in range(3000)]
 
 
+def synced_commits() -> Iterator[Work]:
+    """The log is reused, as that of a database which has run for a while is. So a commit allocates no block."""
+    with tempfile.TemporaryDirectory(dir=".") as place, contextlib.closing(sqlite3.connect(f"{place}/db", isolation_level=None)) as db:
+        db.executescript("pragma journal_mode=wal; pragma synchronous=full; pragma wal_autocheckpoint=0; create table t(x)")
+        db.executescript("create table room as select zeroblob(6000000); pragma wal_checkpoint(restart)")
+        yield lambda: [db.execute("insert into t values(?)", (n,)) for n in range(1000)]
+
+
+def long_write() -> Iterator[Work]:
+    """Writes 1 GiB that cannot be compressed, and syncs it."""
+    def work() -> None:
+        for _ in range(1024):
+            file.write(block)
+        file.flush()
+        os.fsync(file.fileno())
+
+    block = os.urandom(1 << 20)
+    with tempfile.NamedTemporaryFile(dir=".") as file:
+        yield work
+
+
 def small_files() -> Iterator[Work]:
     def work() -> None:
         for n in range(1000):
@@ -126,7 +147,8 @@ def main(name: str, directory: str = "/") -> None:
     os.chdir(directory)
     if name == "on_signal":
         return on_signal(directory)
-    jobs = {job.__name__: job for job in (commits, small_files, cached_reads, git_status, queues, pipelines, bash_pipelines, calls, opens, reads)}
+    on_files = (commits, synced_commits, long_write, small_files, cached_reads, git_status, opens, reads)
+    jobs = {job.__name__: job for job in (*on_files, queues, pipelines, bash_pipelines, calls)}
     with contextlib.contextmanager(jobs[name])() as work:
         began = time.perf_counter()
         work()
