@@ -1,5 +1,6 @@
 //! A volume with two copies outlives its node: docs/reference/mirrors.md.
 
+mod care;
 mod commands;
 mod databases;
 mod failover;

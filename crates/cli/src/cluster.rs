@@ -18,6 +18,8 @@ pub struct Cluster {
     /// The members without a row in `nodes`, the silent ones too.
     pub absent: Vec<AbsentRow>,
     pub balancing: Balancing,
+    /// The path of each mirror, and the number of its current copies.
+    pub mirrors: Vec<(String, u8)>,
 }
 
 /// Reads the state of the cluster.
@@ -45,5 +47,6 @@ pub fn look(target: &Target) -> Result<Cluster, Failed> {
         silent,
         absent,
         balancing,
+        mirrors: crate::volumes::mirrors(target)?,
     })
 }

@@ -41,6 +41,21 @@ enum Change {
         #[arg(long, value_name = "SIZE", value_parser = size, allow_hyphen_values = true)]
         size: Option<u64>,
     },
+    /// Make a mirror larger, while its programs run
+    Grow {
+        /// The mirror
+        #[arg(value_name = "DIR", value_parser = directory)]
+        path: String,
+        /// Its new size, such as 80G
+        #[arg(value_name = "SIZE", value_parser = size)]
+        size: u64,
+    },
+    /// Compare both copies of a mirror while its programs run, and fail if they differ
+    Scrub {
+        /// The mirror
+        #[arg(value_name = "DIR", value_parser = directory)]
+        path: String,
+    },
     /// Have an old copy of a mirror take over from its dead owner; all writes since that copy became stale are lost
     Force {
         /// The mirror
@@ -129,6 +144,13 @@ pub fn volumes(args: VolumesArgs, target: &Target) -> Outcome {
                 row.path, row.node
             )
         }),
+        Some(Change::Grow { path, size }) => (VolumeRequest::Grow(path, size), |row| {
+            let size = row.mirror.as_ref().map_or(0, |mirror| mirror.bytes);
+            format!("{} has {} now", row.path, bytes(size))
+        }),
+        Some(Change::Scrub { path }) => (VolumeRequest::Scrub(path), |row| {
+            format!("both copies of {} are equal", row.path)
+        }),
         Some(Change::Prune { path }) => (VolumeRequest::Prune(path), |row| {
             format!("{}: removed the old copy on {}", row.path, row.old_copies.join(", "))
         }),
@@ -210,9 +232,17 @@ fn one_copy(mirror: &MirrorRow) -> String {
 }
 
 /// How many current copies a volume has, and how many it should have.
-pub fn copies(row: &VolumeRow) -> (u8, u8) {
+fn copies(row: &VolumeRow) -> (u8, u8) {
     let mirror = row.mirror.as_ref();
     mirror.map_or((1, 1), |mirror| (1 + u8::from(mirror.standby.is_some()), 2))
+}
+
+/// The paths of the mirrors that the caller may see, each with the number of its current copies.
+pub fn mirrors(target: &Target) -> Result<Vec<(String, u8)>, Failed> {
+    match target.ask(&Request::Volumes(VolumeRequest::Copies))? {
+        Reply::Volumes { rows, .. } => Ok(Vec::from_iter(rows.iter().map(|row| (row.path.clone(), copies(row).0)))),
+        other => Err(exit::unexpected(other)),
+    }
 }
 
 fn state(row: &VolumeRow) -> &'static str {

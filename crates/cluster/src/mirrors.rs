@@ -24,6 +24,8 @@ pub enum MirrorVote {
     Succeed,
     /// A node with a stale copy becomes the owner in place of a dead one, because root has said so.
     Force,
+    /// The owner has grown the image to this size.
+    Resize(u64),
 }
 
 impl MirrorVote {
@@ -39,9 +41,13 @@ impl MirrorVote {
                 mirror.standby = Some(node);
                 return;
             }
+            MirrorVote::Resize(bytes) if is_by_owner => {
+                mirror.bytes = bytes;
+                return;
+            }
             MirrorVote::Succeed => mirror.standby.filter(|node| is_by_owner || *node == from && is_orphan),
             MirrorVote::Force if is_orphan && !is_by_owner => Some(from),
-            MirrorVote::EndTerm | MirrorVote::Confirm(_) | MirrorVote::Force => None,
+            MirrorVote::EndTerm | MirrorVote::Confirm(_) | MirrorVote::Force | MirrorVote::Resize(_) => None,
         };
         if let Some(heir) = heir {
             seize(volume, heir);

@@ -40,6 +40,12 @@ pub enum ServerOrder {
     },
     /// The register has this term, and this node is the owner.
     Release(u64),
+    /// Gives both images this larger size.
+    Grow(u64),
+    /// Begins to compare both copies.
+    Scrub,
+    /// Comes with the FUSE device of a snapshot, and a sparse file into which so many bytes may be set aside.
+    Snapshot(u64),
     /// All requests fail from now on.
     Fail,
     /// The same, and it ends without an answer.
@@ -57,6 +63,21 @@ pub struct ServerStatus {
     pub pairing: Pairing,
     /// The bytes that are still to be compared with that copy.
     pub left: u64,
+    /// The size of its image.
+    pub bytes: u64,
+    /// The last scrub of the present standby.
+    pub scrub: Option<Scrub>,
+    /// Whether a snapshot is mounted.
+    pub has_snapshot: bool,
+}
+
+/// How far a scrub is, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scrub {
+    /// What it has not compared yet.
+    pub left: u64,
+    /// What it has found to differ.
+    pub differing: u64,
 }
 
 /// The server that listens at this path.
@@ -80,47 +101,76 @@ impl Server {
     /// Starts it. Returns the mount of its file system, which is in no directory. The server ends when that is unmounted.
     pub fn start(&self, image: Image, node: Surroundings<'_>) -> io::Result<OwnedFd> {
         let socket = dunlin_files::service::listen_for_root(&self.0, SocketType::SEQPACKET)?;
-        let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
-        let number = device.as_raw_fd().to_string();
-        let options = [
-            ("fd", &*number),
-            ("rootmode", "100600"),
-            ("user_id", "0"),
-            ("group_id", "0"),
-        ];
-        let shown = mount_new("fuse", &options, &[])?;
+        let (device, shown) = connect_file()?;
         let given = [socket.as_fd(), device.as_fd(), image.as_fd(), node.init];
         dunlin_files::process::start(node.exe, ROLE, node.state_dir, node.cgroup, &given)?;
         // If this process kept the device, it would wait for ever for a server that has died.
         drop((socket, device, image));
-        let how = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
-        mount_image(rustix::fs::open(
-            dunlin_files::local::link_of(&shown),
-            how,
-            Mode::empty(),
-        )?)
+        mount_image(open_shown(&shown)?)
+    }
+
+    /// Mounts the present instant of its `image` read-only, in no directory. It takes so much room of the disk at most.
+    pub fn snapshot(&self, image: &Path, room: u64) -> io::Result<OwnedFd> {
+        let how = OFlags::TMPFILE | OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
+        let aside = rustix::fs::open(image.parent().unwrap_or(image), how, Mode::RUSR | Mode::WUSR)?;
+        rustix::fs::ftruncate(&aside, image.metadata()?.len())?;
+        let (device, shown) = connect_file()?;
+        let status = self.ask_with(ServerOrder::Snapshot(room), &[device.as_fd(), aside.as_fd()]);
+        drop(device);
+        status?.ok_or(io::ErrorKind::NotConnected)?;
+        mount_ext4(open_shown(&shown)?, &["ro"])
     }
 
     /// `None` if there is no server.
     pub fn ask(&self, order: ServerOrder, fd: Option<BorrowedFd<'_>>) -> io::Result<Option<ServerStatus>> {
+        self.ask_with(order, fd.as_slice())
+    }
+
+    fn ask_with(&self, order: ServerOrder, fds: &[BorrowedFd<'_>]) -> io::Result<Option<ServerStatus>> {
         let socket = net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         match net::connect(&socket, &SocketAddrUnix::new(&self.0)?) {
             Err(rustix::io::Errno::NOENT | rustix::io::Errno::CONNREFUSED) => return Ok(None),
             connected => connected?,
         }
         sockopt::set_socket_timeout(&socket, Timeout::Recv, Some(PATIENCE))?;
-        send(&socket, &order, fd.as_slice())?;
+        send(&socket, &order, fds)?;
         let (answer, _): (Result<ServerStatus, String>, _) = receive(&socket)?;
         answer.map(Some).map_err(io::Error::other)
     }
 }
 
+/// The device of a new FUSE connection, and the mount of its one file.
+fn connect_file() -> io::Result<(OwnedFd, OwnedFd)> {
+    let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
+    let number = device.as_raw_fd().to_string();
+    let options = [
+        ("fd", &*number),
+        ("rootmode", "100600"),
+        ("user_id", "0"),
+        ("group_id", "0"),
+    ];
+    Ok((device, mount_new("fuse", &options, &[])?))
+}
+
+fn open_shown(shown: &OwnedFd) -> io::Result<OwnedFd> {
+    let how = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(
+        dunlin_files::local::link_of(shown),
+        how,
+        Mode::empty(),
+    )?)
+}
+
 /// Mounts the ext4 in a file that is open with O_DIRECT, in no directory. Its loop device ends with the last mount.
 pub fn mount_image(file: impl AsFd) -> io::Result<OwnedFd> {
-    let (device, _open) = dunlin_sys::disk::attach_direct_loop(file.as_fd(), BLOCK as u32)?;
     // A new image reads as zeros, so the tables of inodes need no writes.
+    mount_ext4(file, &["noinit_itable"])
+}
+
+fn mount_ext4(file: impl AsFd, flags: &[&str]) -> io::Result<OwnedFd> {
+    let (device, _open) = dunlin_sys::disk::attach_direct_loop(file.as_fd(), BLOCK as u32)?;
     let options = [("source", &*device.to_string_lossy()), ("errors", "remount-ro")];
-    mount_new("ext4", &options, &["noinit_itable"])
+    mount_new("ext4", &options, flags)
 }
 
 fn mount_new(kind: &str, options: &[(&str, &str)], flags: &[&str]) -> io::Result<OwnedFd> {

@@ -3,9 +3,11 @@
 //! A write goes to both copies, and is answered at once. A flush is answered when each copy that the voters may call current has
 //! all earlier writes on its disk. No request times out, because ext4 would become read-only.
 
+use crate::fuse::Disk;
 use crate::image::Image;
 use crate::missed::Missed;
 use crate::session::Session;
+use crate::snapshot::Snapshot;
 use crate::wire::BlockStep;
 use dunlin_proto::frame;
 use dunlin_proto::mirrors::Pairing;
@@ -14,15 +16,19 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard, Weak};
 use std::time::Duration;
 
+/// Each snapshot makes the first write of a block slower.
+const MAX_SNAPSHOTS: usize = 4;
+
 pub(crate) struct Engine {
-    image: Image,
+    image: Arc<Image>,
     /// Has the pairing for the successor of a killed server.
     legacy: File,
     /// A write shares it from before it is sent until it is in the image. So whoever holds it alone reads what was sent last.
-    writing: RwLock<()>,
+    /// It has the snapshots, for which each write keeps the old blocks.
+    writing: RwLock<Vec<Weak<Snapshot>>>,
     /// Held during a flush.
     flushing: Mutex<()>,
     /// Whether a write has ended since the last flush began. ext4 also flushes for a clean file.
@@ -61,7 +67,7 @@ impl Engine {
         let earlier: Option<Pairing> = frame::take(&mut &bytes[..length], bytes.len())?;
         let pairing = earlier.map_or(Pairing::Alone { last_term: 0 }, Pairing::without_connection);
         Ok(Engine {
-            image,
+            image: Arc::new(image),
             legacy,
             writing: RwLock::default(),
             flushing: Mutex::default(),
@@ -79,34 +85,39 @@ impl Engine {
             changed: Condvar::new(),
         })
     }
+}
 
-    pub fn bytes(&self) -> u64 {
+impl Disk for Engine {
+    fn bytes(&self) -> u64 {
         self.image.bytes()
     }
 
-    pub fn read(&self, offset: u64, blocks: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, blocks: &mut [u8]) -> io::Result<()> {
         self.image.check(offset, blocks.len())?;
         self.on_disk(|image| image.read(offset, blocks))
     }
 
-    pub fn write(&self, offset: u64, blocks: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, blocks: &[u8]) -> io::Result<()> {
         self.image.check(offset, blocks.len())?;
-        let _shared = self.writing.read().unwrap_or_else(PoisonError::into_inner);
-        let session = lock(&self.state).session.clone();
-        if let Some(session) = session {
+        let snapshots = self.writing.read().unwrap_or_else(PoisonError::into_inner);
+        let written = offset..offset + blocks.len() as u64;
+        for snapshot in snapshots.iter().filter_map(Weak::upgrade) {
+            snapshot.preserve(written.clone());
+        }
+        if let Some(session) = self.session() {
             session.send(BlockStep::Write(offset, blocks.len() as u32), blocks);
         }
         // A flush with a later number is sent after this write.
         let mut state = lock(&self.state);
         let next_flush = state.sent + 1;
-        state.missed.note(offset..offset + blocks.len() as u64, next_flush);
+        state.missed.note(written, next_flush);
         drop(state);
         self.on_disk(|image| image.write(offset, blocks))?;
         self.is_written.store(true, Ordering::SeqCst);
         Ok(())
     }
 
-    pub fn flush(&self) -> io::Result<()> {
+    fn flush(&self) -> io::Result<()> {
         let _turn = lock(&self.flushing);
         if !self.is_written.swap(false, Ordering::SeqCst) {
             return self.check_disk();
@@ -125,6 +136,13 @@ impl Engine {
             awaits_standby && state.is_strict && state.confirmed < number && state.pairing != Pairing::Failed
         }));
         self.check_disk()
+    }
+}
+
+impl Engine {
+    /// No write is under way until the result is dropped.
+    pub fn hold_writes(&self) -> RwLockWriteGuard<'_, Vec<Weak<Snapshot>>> {
+        self.writing.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn wait_while(&self, waits: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
@@ -190,7 +208,7 @@ impl Engine {
 
     /// Begins to fill the copy that a node has from its `last_term`. Each term has one session.
     pub fn pair(self: &Arc<Self>, session: Arc<Session>, last_term: u64) -> io::Result<()> {
-        let _alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let _held = self.hold_writes();
         let mut state = lock(&self.state);
         let (node, term) = (session.node, session.term);
         if !matches!(state.pairing, Pairing::Alone { last_term } if last_term < term) {
@@ -217,13 +235,41 @@ impl Engine {
         self.part(&mut lock(&self.state), Pairing::Failed);
     }
 
+    /// Makes both images larger. A standby without room for that ends its session.
+    pub fn grow(&self, bytes: u64) -> io::Result<()> {
+        if bytes < self.bytes() {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        self.image.resize(bytes)?;
+        if let Some(session) = self.session() {
+            session.send(BlockStep::Grow(bytes), &[]);
+        }
+        Ok(())
+    }
+
+    /// So many bytes may go `aside`. The snapshot lasts as long as the result.
+    pub fn snapshot(&self, aside: Image, room: u64) -> io::Result<Arc<Snapshot>> {
+        let mut all = self.hold_writes();
+        all.retain(|snapshot| snapshot.strong_count() > 0);
+        if all.len() >= MAX_SNAPSHOTS {
+            return Err(io::Error::other(format!("{MAX_SNAPSHOTS} commands have one already")));
+        }
+        let snapshot = Arc::new(Snapshot::new(self.image.clone(), aside, room));
+        all.push(Arc::downgrade(&snapshot));
+        Ok(snapshot)
+    }
+
+    pub fn session(&self) -> Option<Arc<Session>> {
+        lock(&self.state).session.clone()
+    }
+
     pub fn note_left(&self, bytes: u64) {
         self.left.store(bytes, Ordering::Relaxed);
     }
 
     /// Sends blocks as the image has them.
     pub fn repeat(&self, session: &Session, offset: u64, blocks: &mut [u8]) -> io::Result<()> {
-        let _alone = self.writing.write().unwrap_or_else(PoisonError::into_inner);
+        let _held = self.hold_writes();
         self.on_disk(|image| image.read(offset, blocks))?;
         session.send(BlockStep::Write(offset, blocks.len() as u32), blocks);
         Ok(())

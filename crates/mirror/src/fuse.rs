@@ -2,7 +2,6 @@
 //!
 //! The library `fuser` cannot give O_DIRECT the blocks of a request without a copy, and five requests are enough.
 
-use crate::engine::Engine;
 use crate::image::{BLOCK, Buffer, LARGEST};
 use rustix::io::Errno;
 use std::io::{self, IoSlice};
@@ -30,8 +29,25 @@ const HOW_OPEN: u32 = 1 | 1 << 5 | 1 << 6;
 /// How many requests may wait for the server.
 const BACKLOG: u32 = 128;
 
+/// What a loop device needs of its file.
+pub(crate) trait Disk {
+    fn bytes(&self) -> u64;
+    fn read(&self, offset: u64, blocks: &mut [u8]) -> io::Result<()>;
+    fn write(&self, offset: u64, blocks: &[u8]) -> io::Result<()>;
+    /// Returns when all writes that have ended are durable.
+    fn flush(&self) -> io::Result<()>;
+}
+
+/// Tells the kernel that the file has grown. No other notification changes the size that it has cached.
+pub(crate) fn announce_size(device: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
+    const NOTIFY_STORE: u32 = 4;
+    // A store of no bytes, at the new end of the root.
+    let message = words(&[40, NOTIFY_STORE, 0, 0, 1, 0, bytes as u32, (bytes >> 32) as u32], 40);
+    Ok(rustix::io::write(device, &message).map(drop)?)
+}
+
 /// Answers requests until the file system is unmounted.
-pub(crate) fn serve(device: BorrowedFd<'_>, engine: &Engine) -> io::Result<()> {
+pub(crate) fn serve(device: BorrowedFd<'_>, disk: &impl Disk) -> io::Result<()> {
     let mut buffer = Buffer::new();
     loop {
         let request = buffer.with_header(HEADERS);
@@ -46,13 +62,13 @@ pub(crate) fn serve(device: BorrowedFd<'_>, engine: &Engine) -> io::Result<()> {
         let offset = u64::from_ne_bytes(field(headers, HEADER + 8));
         let length = u32::from_ne_bytes(field(headers, HEADER + 16));
         let outcome = match code {
-            READ => engine.read(offset, &mut blocks[..length as usize]).map(|()| None),
-            WRITE => engine
+            READ => disk.read(offset, &mut blocks[..length as usize]).map(|()| None),
+            WRITE => disk
                 .write(offset, &blocks[..length as usize])
                 .map(|()| Some(words(&[length], 8))),
-            FSYNC => engine.flush().map(|()| Some(Vec::new())),
+            FSYNC => disk.flush().map(|()| Some(Vec::new())),
             FORGET | BATCH_FORGET | INTERRUPT => continue,
-            other => describe(other, engine.bytes()).map(Some),
+            other => describe(other, disk.bytes()).map(Some),
         };
         let (error, body) = match &outcome {
             Ok(Some(body)) => (0, &body[..]),

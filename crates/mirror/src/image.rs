@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// All offsets and lengths are multiples of this.
 pub const BLOCK: usize = 4096;
@@ -45,39 +46,53 @@ impl Buffer {
 #[derive(Debug)]
 pub struct Image {
     file: File,
-    bytes: u64,
+    bytes: AtomicU64,
 }
 
 impl Image {
-    /// Makes the file if it is missing, and reserves at least so many bytes. A sparse one would give EIO on a full disk.
+    /// Makes the file if it is missing, and gives it this size, if one is named.
     ///
     /// Fails with `WouldBlock` while it is in use.
-    pub fn open(path: &Path, bytes: u64) -> io::Result<Image> {
+    pub fn open(path: &Path, bytes: Option<u64>) -> io::Result<Image> {
         let mut options = File::options();
-        options.read(true).write(true).create(true).mode(0o600);
+        options.read(true).write(true).create(bytes.is_some()).mode(0o600);
         let file = options.custom_flags(OFlags::DIRECT.bits() as i32).open(path)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        if file.metadata()?.len() < bytes {
-            rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
-            file.sync_all()?;
+        let image = Image::of(file.into())?;
+        bytes.map(|bytes| image.resize(bytes)).transpose()?;
+        Ok(image)
+    }
+
+    /// Reserves all its blocks. A sparse image would give EIO on a full disk.
+    pub(crate) fn resize(&self, bytes: u64) -> io::Result<()> {
+        let before = self.bytes();
+        if bytes > before {
+            let reserved = rustix::fs::fallocate(&self.file, FallocateFlags::empty(), before, bytes - before);
+            // A part may have been reserved.
+            reserved.inspect_err(|_| drop(self.file.set_len(before)))?;
         }
-        Image::of(file.into())
+        if bytes != before {
+            self.file.set_len(bytes)?;
+            self.file.sync_all()?;
+        }
+        self.bytes.store(bytes, Ordering::SeqCst);
+        Ok(())
     }
 
     pub(crate) fn of(file: OwnedFd) -> io::Result<Image> {
         let file = File::from(file);
-        let bytes = file.metadata()?.len();
+        let bytes = file.metadata()?.len().into();
         Ok(Image { file, bytes })
     }
 
     /// Its size.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes.load(Ordering::SeqCst)
     }
 
     /// Fails for a range that the image lacks, so that a peer cannot make it grow.
     pub(crate) fn check(&self, offset: u64, length: usize) -> io::Result<()> {
-        let is_within = offset.checked_add(length as u64).is_some_and(|end| end <= self.bytes);
+        let is_within = offset.checked_add(length as u64).is_some_and(|end| end <= self.bytes());
         let is_aligned = offset.is_multiple_of(BLOCK as u64) && length.is_multiple_of(BLOCK);
         (is_within && is_aligned).then_some(()).ok_or(Errno::INVAL.into())
     }

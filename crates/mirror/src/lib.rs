@@ -10,5 +10,6 @@ pub mod image;
 mod missed;
 pub mod process;
 mod session;
+mod snapshot;
 pub mod standby;
 pub mod wire;

@@ -4,12 +4,17 @@
 
 use crate::control::{QUIET_FOR, ServerOrder, ServerStatus};
 use crate::engine::Engine;
+use crate::fuse::{self, Disk};
 use crate::image::Image;
 use crate::session::Session;
 use crate::wire::VERSION;
-use dunlin_files::control::{receive, send};
+use dunlin_files::control::send;
+use dunlin_proto::form;
 use dunlin_proto::members::NodeKey;
+use dunlin_proto::mirrors::Pairing;
 use dunlin_sys::confinement::{Profile, confine};
+use dunlin_sys::fdpass;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::{Fork, fork};
 use dunlin_sys::threads::spawn;
 use dunlin_transport::{Endpoint, Identity};
@@ -75,6 +80,9 @@ struct Server {
     engine: Arc<Engine>,
     key: NodeKey,
     endpoint: Endpoint,
+    device: OwnedFd,
+    /// The thread of each snapshot has a clone.
+    snapshots: Arc<()>,
 }
 
 fn serve(socket: &OwnedFd, device: OwnedFd, engine: Engine) -> io::Result<Infallible> {
@@ -93,12 +101,13 @@ fn serve(socket: &OwnedFd, device: OwnedFd, engine: Engine) -> io::Result<Infall
         key: identity.public(),
         // Each connection is compared with the key that the daemon has named for it.
         endpoint: Endpoint::new(&identity, |_| true),
+        device,
+        snapshots: Arc::default(),
     });
-    let device = Arc::new(device);
     for _ in 0..READERS {
-        let (engine, device) = (server.engine.clone(), device.clone());
+        let server = server.clone();
         spawn("mirror", move || {
-            let served = crate::fuse::serve(device.as_fd(), &engine);
+            let served = fuse::serve(server.device.as_fd(), &*server.engine);
             let served = served.inspect_err(|error| tracing::error!(%error, "the requests of a mirror cannot be read"));
             std::process::exit(served.is_err().into())
         })?;
@@ -107,14 +116,16 @@ fn serve(socket: &OwnedFd, device: OwnedFd, engine: Engine) -> io::Result<Infall
         let connection = rustix::io::retry_on_intr(|| net::accept_with(socket, SocketFlags::CLOEXEC))?;
         let server = server.clone();
         spawn("mirror order", move || {
-            let answer = receive(&connection).and_then(|(order, fd)| server.obey(order, fd));
+            let answer = fdpass::receive(&connection, true)
+                .and_then(|order| server.obey(form::decode(&order.bytes)?, order.fds));
             send(&connection, &answer.map_err(|error| error.to_string()), &[])
         })?;
     }
 }
 
 impl Server {
-    fn obey(&self, order: ServerOrder, fd: Option<OwnedFd>) -> io::Result<ServerStatus> {
+    fn obey(&self, order: ServerOrder, mut fds: Vec<OwnedFd>) -> io::Result<ServerStatus> {
+        let mut last_fd = || fds.pop().ok_or(io::ErrorKind::InvalidInput);
         let mut seen = None;
         match order {
             ServerOrder::Report => {}
@@ -125,11 +136,34 @@ impl Server {
                 last_term,
                 term,
             } => {
-                let stream = fd.ok_or(io::ErrorKind::InvalidInput)?.into();
+                let stream = last_fd()?.into();
                 let channel = self.endpoint.connect(stream, &[key], Instant::now() + GREET_WITHIN)?;
                 self.engine.pair(Session::new(node, term, channel)?, last_term)?;
             }
             ServerOrder::Release(term) => self.engine.release(term),
+            ServerOrder::Grow(bytes) => {
+                self.engine.grow(bytes)?;
+                fuse::announce_size(self.device.as_fd(), bytes)?;
+            }
+            ServerOrder::Scrub => {
+                let session = self.engine.session();
+                let (pairing, _) = self.engine.status(None, Duration::ZERO);
+                let session = session.filter(|session| {
+                    pairing
+                        == Pairing::Paired {
+                            node: session.node,
+                            term: session.term,
+                        }
+                });
+                session.map(|session| session.begin_scrub(&self.engine)).transpose()?;
+            }
+            ServerOrder::Snapshot(room) => {
+                let snapshot = self.engine.snapshot(Image::of(last_fd()?)?, room)?;
+                let (device, counted) = (last_fd()?, self.snapshots.clone());
+                spawn("snapshot", move || {
+                    (fuse::serve(device.as_fd(), &*snapshot), drop(counted))
+                })?;
+            }
             ServerOrder::Fail => self.engine.fail(),
             ServerOrder::End => std::process::exit(0),
         }
@@ -139,6 +173,9 @@ impl Server {
             key: self.key,
             pairing,
             left,
+            bytes: self.engine.bytes(),
+            scrub: self.engine.session().and_then(|session| *lock(&session.scrub)),
+            has_snapshot: Arc::strong_count(&self.snapshots) > 1,
         })
     }
 }

@@ -3,6 +3,7 @@
 use crate::image::{Buffer, Image, LARGEST};
 use crate::wire::{BATCH, BEAT_EVERY, BlockReceipt, BlockStep, MAX_FRAME, SILENT_AFTER};
 use dunlin_proto::frame;
+use dunlin_proto::mirrors::MIRROR_BYTES;
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::convert::Infallible;
@@ -87,7 +88,12 @@ impl Standby<'_> {
                     note_whole()?;
                     self.tell(&BlockReceipt::Flushed(number))?;
                 }
-                BlockStep::Write(..) | BlockStep::Compare(..) => return Err(io::ErrorKind::InvalidData.into()),
+                BlockStep::Grow(bytes) if (self.image.bytes()..=*MIRROR_BYTES.end()).contains(&bytes) => {
+                    self.image.resize(bytes)?
+                }
+                BlockStep::Write(..) | BlockStep::Compare(..) | BlockStep::Grow(_) => {
+                    return Err(io::ErrorKind::InvalidData.into());
+                }
             }
             *lock(&self.busy_since) = None;
         }

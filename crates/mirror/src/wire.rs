@@ -26,6 +26,8 @@ pub enum BlockStep {
     Compare(u64, u32),
     /// The same as a flush. The copies are equal now, so it also stores that its image is whole.
     Complete(u64),
+    /// Gives its image this larger size.
+    Grow(u64),
 }
 
 /// What the standby answers.

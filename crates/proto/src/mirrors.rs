@@ -12,7 +12,9 @@ pub const MIRROR_BYTES: RangeInclusive<u64> = 32 << 20..=4 << 40;
 pub struct Mirror {
     /// The size of its image.
     pub bytes: u64,
-    /// Grows with each vote that makes a copy stale, and with each epoch.
+    /// Whether it grows by itself, because nobody has named its size.
+    pub grows: bool,
+    /// Rises with each vote that makes a copy stale, and with each epoch.
     pub term: u64,
     /// The epoch that has begun when a node last took it without a move, or 0.
     pub seized: u64,

@@ -85,6 +85,12 @@ pub enum VolumeRequest {
     Mirror(String, MirrorWish),
     /// Has the stale copy on the node with this name take over from a dead owner. The answer is `Volumes`, with its row.
     Force(String, String),
+    /// Gives a mirror this larger size. The answer is the same.
+    Grow(String, u64),
+    /// Fails unless both copies of a mirror are equal. The answer is the same.
+    Scrub(String),
+    /// The answer is `Volumes`, with what the register has of the caller's mirrors. No other node is asked.
+    Copies,
 }
 
 /// One volume of `dunlin volumes`.

@@ -20,7 +20,7 @@ pub enum Profile {
     FileService,
     /// It connects to the daemon, by a unix socket.
     ShmService,
-    /// It gets its connections and its one file from the daemon, and can open nothing.
+    /// It gets its connections and its files from the daemon, and can open nothing.
     MirrorServer,
 }
 
@@ -101,7 +101,7 @@ const SHM_SERVICE: &[i64] = &[SYS_alarm, SYS_connect, SYS_open_by_handle_at];
 #[rustfmt::skip]
 const MIRROR_SERVER: &[i64] = &[
     SYS_accept4, SYS_getpeername, SYS_getsockname,
-    SYS_fstat, SYS_lseek, SYS_pread64, SYS_pwrite64, SYS_fdatasync,
+    SYS_fstat, SYS_statx, SYS_lseek, SYS_pread64, SYS_pwrite64, SYS_fallocate, SYS_ftruncate, SYS_fsync, SYS_fdatasync,
 ];
 
 const PR_GET_AUXV: i32 = 0x4155_5856;

@@ -1,4 +1,4 @@
-//! Disks in files, and their loss of power. See loop(4) and ioctl_xfs_goingdown(2), which ext4 has too.
+//! Disks in files, their growth, and their loss of power. See loop(4) and ioctl_xfs_goingdown(2), which ext4 has too.
 
 use crate::{Errno, check};
 use std::fs::File;
@@ -58,6 +58,22 @@ fn configure_loop(image: BorrowedFd<'_>, block_size: u32, flags: u32) -> io::Res
         }
     }
     Err(Errno(libc::EBUSY).into())
+}
+
+/// Grows the mounted ext4 of this file, and the loop device below it, to the size that its image has now. Needs CAP_SYS_RESOURCE.
+pub fn grow_ext4(file: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
+    const LOOP_SET_CAPACITY: libc::Ioctl = 0x4c07;
+    const EXT4_IOC_RESIZE_FS: libc::Ioctl = 0x4008_6610;
+    let number = rustix::fs::fstat(file)?.st_dev;
+    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+    let described = std::fs::read_link(format!("/sys/dev/block/{major}:{minor}"))?;
+    let device = File::open(PathBuf::from("/dev").join(described.file_name().unwrap_or_default()))?;
+    // SAFETY: the request takes no argument.
+    check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_SET_CAPACITY, 0) }.into())?;
+    let blocks: u64 = bytes / rustix::fs::fstatvfs(file)?.f_frsize;
+    // SAFETY: the kernel reads eight bytes, which outlive the call.
+    check(unsafe { libc::ioctl(file.as_raw_fd(), EXT4_IOC_RESIZE_FS, &raw const blocks) }.into())?;
+    Ok(())
 }
 
 /// Stops the whole file system of this file. It writes neither its data nor its journal, and later calls fail with EIO.

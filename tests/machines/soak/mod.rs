@@ -3,6 +3,7 @@
 mod containers;
 mod disks;
 mod kernels;
+mod mirrors;
 mod network;
 mod nfs;
 mod rolling;

@@ -56,6 +56,9 @@ pub struct OptionArgs {
     /// its files]
     #[arg(long, value_name = "SIZE", requires = "copies", value_parser = crate::volumes::size, allow_hyphen_values = true)]
     volume_size: Option<u64>,
+    /// Show it one instant of this volume with 2 copies, read-only, while other programs go on writing there (repeatable)
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["image", "restart", "on", "volume"], value_parser = crate::volumes::directory)]
+    snapshot: Vec<String>,
     /// End the program that has this --name, and take over its volumes; if the start fails, a service runs again as it was
     #[arg(long, requires_all = ["name", "detach"])]
     replace: bool,
@@ -132,6 +135,7 @@ impl OptionArgs {
             read_only: Default::default(),
             binds: Default::default(),
             adopts: self.adopt,
+            snapshots: self.snapshot,
             mirror: (self.copies == Some(2)).then_some(MirrorWish {
                 bytes: self.volume_size,
             }),

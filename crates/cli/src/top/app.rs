@@ -130,6 +130,7 @@ impl App {
                 silent,
                 absent,
                 balancing,
+                mirrors: _,
             }) => {
                 for node in &nodes {
                     let history = self.history.entry(node.name.clone()).or_default();

@@ -182,6 +182,7 @@ async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refus
         "processes": processes::json_rows(&cluster.processes),
         "programs": cluster.programs.iter().map(Program::json).collect::<Vec<_>>(),
         "silent": cluster.silent,
+        "mirrors": cluster.mirrors.iter().map(|(path, copies)| json!({"path": path, "copies": copies})).collect::<Vec<_>>(),
         "absent": cluster.absent.iter().map(nodes::absent_json_row).collect::<Vec<_>>(),
         "balancing": match cluster.balancing {
             Balancing::Off => "off",

@@ -27,6 +27,11 @@ struct OfLoan {
     lender: String,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct OfMirror {
+    path: String,
+}
+
 type Gauges = Family<OfNode, Gauge<f64, AtomicU64>>;
 
 /// One figure of each node: its name, its meaning and its value.
@@ -137,6 +142,7 @@ pub fn text(cluster: &Cluster) -> String {
         following,
     );
     register_loans(&mut registry, cluster);
+    register_mirrors(&mut registry, cluster);
     let balancing: Gauge = Gauge::default();
     balancing.set(i64::from(cluster.balancing == Balancing::On));
     registry.register("balancing", "1 if nodes send programs away by themselves", balancing);
@@ -169,6 +175,25 @@ fn register_loans(registry: &mut Registry, cluster: &Cluster) {
         register(registry, "node_memory_borrowed", help, Some(Unit::Bytes), lent);
         let help = "Pages for which the node's present borrowers have waited";
         register(registry, "node_borrower_faults", help, None, faults);
+    }
+}
+
+/// A cluster without mirrors has no such lines.
+fn register_mirrors(registry: &mut Registry, cluster: &Cluster) {
+    let gauges = Family::<OfMirror, Gauge<f64, AtomicU64>>::default();
+    for (path, copies) in &cluster.mirrors {
+        // The library writes the value of a label as it is.
+        let path = path.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        gauges.get_or_create(&OfMirror { path }).set(f64::from(*copies));
+    }
+    if !cluster.mirrors.is_empty() {
+        register(
+            registry,
+            "mirror_copies",
+            "Current copies of the mirror, of 2",
+            None,
+            gauges,
+        );
     }
 }
 
@@ -223,6 +248,7 @@ mod tests {
                 is_drained: false,
             }],
             balancing: Balancing::On,
+            mirrors: vec![("/srv/db".into(), 1), ("/a\"\\\n".into(), 2)],
         };
         let text = text(&cluster);
         for line in [
@@ -234,6 +260,8 @@ mod tests {
             "dunlin_node_freeze_seconds_total{node=\"n1\"} 0.0015",
             "dunlin_node_losses_total{node=\"n1\"} 1.0",
             "dunlin_balancing 1",
+            "dunlin_mirror_copies{path=\"/srv/db\"} 1.0",
+            r#"dunlin_mirror_copies{path="/a\"\\\n"} 2.0"#,
             "# EOF",
         ] {
             assert!(text.lines().any(|found| found == line), "{line} is not in:\n{text}");

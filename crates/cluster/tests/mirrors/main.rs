@@ -85,6 +85,7 @@ fn first_table(nodes: u16) -> Members {
         protocol: 0,
     };
     let mirror = Mirror {
+        grows: false,
         bytes: 0,
         term: 1,
         seized: 0,

@@ -122,9 +122,11 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         true => renewal::Predecessor::of(node, &caller, identity.uid, &mut spec)?,
         false => None,
     };
+    let of_snapshots = mirrors::place_snapshots(node, &mut spec, &caller)?;
     let place = match spec.container {
         Some(Container::Of(first)) => volumes::node_of(node, first)?,
-        _ => volumes::owner_for(node, &spec)
+        _ => of_snapshots
+            .or_else(|| volumes::owner_for(node, &spec))
             .or_else(|| mirrors::place(node, &spec))
             .map_or_else(|| node.policy.balance.place(&spec), Ok)?,
     };

@@ -112,7 +112,7 @@ impl Launcher {
     }
 
     /// After an error, nothing of the program is left.
-    pub fn start(&self, launch: Launch, setting: Setting) -> Result<Arc<Run>, Failure> {
+    pub fn start(&self, launch: Launch, mut setting: Setting) -> Result<Arc<Run>, Failure> {
         let volume_user = launch.volume_user();
         let Launch {
             starter, bounds, spec, ..
@@ -127,6 +127,13 @@ impl Launcher {
         let starting = self
             .volumes
             .for_start(&spec.volumes, volume_user, setting.mounts.as_ref().map(AsFd::as_fd))?;
+        if !spec.options.snapshots.is_empty() {
+            let mounts = setting.mounts.as_ref().map(AsFd::as_fd);
+            setting.mounts = Some(
+                self.volumes
+                    .with_snapshots(&spec.options.snapshots, volume_user, mounts)?,
+            );
+        }
         let container = self.containers.entrance(&spec)?;
         let wiring = match (spec.detach, spec.tty) {
             (true, size) => Wiring::Detached(size),

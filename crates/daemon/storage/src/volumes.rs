@@ -128,6 +128,7 @@ impl Volumes {
     /// Mounts the volumes, and starts the timers. Calls wait for the one that follows the votes, so it does nothing else.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
         self.follow_mirrors()?;
+        self.begin_care()?;
         self.mount_all();
         let when_any = || {
             self.tasks

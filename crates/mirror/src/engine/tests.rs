@@ -28,7 +28,7 @@ impl Disks {
     }
 
     fn image(&self, name: &str) -> Image {
-        Image::open(&self.0.join(name), BYTES).unwrap()
+        Image::open(&self.0.join(name), Some(BYTES)).unwrap()
     }
 
     fn engine(&self) -> Arc<Engine> {

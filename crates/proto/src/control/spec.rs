@@ -127,6 +127,9 @@ pub struct RunOptions {
     /// Makes its new volumes mirrors.
     #[serde(default)]
     pub mirror: Option<MirrorWish>,
+    /// The mirrors of which it sees one instant.
+    #[serde(default)]
+    pub snapshots: Vec<String>,
 }
 
 /// What a container may do with the files of its image.

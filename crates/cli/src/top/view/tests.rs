@@ -59,6 +59,7 @@ fn process(pid: i32, node: &str, wanted: u32) -> ProcessRow {
 
 fn news(runs: Vec<ProgramRow>, processes: Vec<ProcessRow>) -> News {
     News::Cluster(Cluster {
+        mirrors: Vec::new(),
         nodes: vec![node("n1", 1500), node("n2", 0), node("n3", 0)],
         programs: group(runs, &processes),
         processes,

@@ -209,6 +209,11 @@ export function draw(cluster, filter, moving, opened) {
   });
   const hue = (process) => (Math.max(0, names.indexOf(process.home)) * 137) % 360;
   const drawProcess = (item, process) => drawCard(item, process, hue(process), moving.get(process.pid));
+  const lone = cluster.mirrors.filter((mirror) => mirror.copies < 2).map((mirror) => mirror.path);
+  const warning = lone.length ? `Only one copy is current of ${lone.join(', ')}` : '';
+  // A reader announces an alert each time that it is written.
+  if (byId('lone').textContent !== warning) byId('lone').textContent = warning;
+  byId('lone').hidden = !warning;
   const focused = document.activeElement;
   reconcile(byId('nodes'), names, makeNode).forEach((node) => {
     const name = node.dataset.node;

@@ -3,9 +3,11 @@
 use crate::node::Node;
 use crate::supervisor::mirror_of;
 use dunlin_cluster::services::is_open;
-use dunlin_proto::control::{Placement, RootUse, RunSpec};
+use dunlin_peers::failure::invalid;
+use dunlin_proto::control::{Failure, Placement, RootUse, RunSpec};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
+use dunlin_proto::peer::Starter;
 use dunlin_proto::problem::Problem;
 
 /// The node of a program's mirror, unless its user has named nodes. Any other node would fetch the mirror first.
@@ -14,6 +16,20 @@ pub fn place(node: &Node, spec: &RunSpec) -> Option<Slot> {
     let owner = mirror_of(spec, &table).map(|volume| volume.owner);
     let owner = owner.or(spec.options.mirror.map(|_| node.slot()))?;
     (!matches!(spec.placement, Placement::Best(_)) && is_open(&table, owner)).then_some(owner)
+}
+
+/// The node on which a command gets its snapshots, if it asks for any. It stays there.
+pub fn place_snapshots(node: &Node, spec: &mut RunSpec, caller: &Starter) -> Result<Option<Slot>, Failure> {
+    let (paths, owner) = node.storage.volumes.place_snapshots(&spec.options.snapshots, caller)?;
+    if owner.is_some() && (spec.restart.is_some() || spec.container.is_some()) {
+        return invalid(
+            "a service or a container gets no snapshot",
+            "give the command without --restart and --image",
+        );
+    }
+    spec.options.snapshots = paths;
+    spec.labels.stays |= owner.is_some();
+    Ok(owner)
 }
 
 /// Lets a service with a mirror start on another node. Returns what its user must know of that.

@@ -13,26 +13,29 @@ use dunlin_proto::volumes::VolumeRequest;
 use dunlin_runs::locator::Place;
 
 pub fn serve(node: &Node, user: &Starter, request: &VolumeRequest) -> Result<Reply, Failure> {
+    let volumes = &node.storage.volumes;
+    let only = |path: String| {
+        let (rows, _) = volumes.list(user.uid);
+        (
+            Vec::from_iter(rows.into_iter().filter(|row| row.path == path)),
+            Vec::new(),
+        )
+    };
     let (rows, silent) = match request {
-        VolumeRequest::List => node.storage.volumes.list(user.uid),
-        VolumeRequest::Prune(path) => node.storage.volumes.prune(path.as_deref(), user)?,
-        VolumeRequest::Release(path) => (vec![node.storage.volumes.release(path, user)?], Vec::new()),
+        VolumeRequest::List => volumes.list(user.uid),
+        VolumeRequest::Prune(path) => volumes.prune(path.as_deref(), user)?,
+        VolumeRequest::Release(path) => (vec![volumes.release(path, user)?], Vec::new()),
         VolumeRequest::Mirror(path, wish) => {
-            let path = node.storage.volumes.mirror(path, *wish, user)?;
-            (Vec::from_iter(node.storage.volumes.await_standby(&path)), Vec::new())
+            let path = volumes.mirror(path, *wish, user)?;
+            (Vec::from_iter(volumes.await_standby(&path)), Vec::new())
         }
-        VolumeRequest::Force(path, heir) => {
-            let path = node
-                .storage
-                .volumes
-                .force(path, named_node(&node.tasks.peers, heir)?, user)?;
-            let (mut rows, _) = node.storage.volumes.list(user.uid);
-            rows.retain(|row| row.path == path);
-            (rows, Vec::new())
-        }
+        VolumeRequest::Force(path, heir) => only(volumes.force(path, named_node(&node.tasks.peers, heir)?, user)?),
+        VolumeRequest::Copies => (volumes.list_mirrors(user.uid), Vec::new()),
+        VolumeRequest::Grow(path, bytes) => only(volumes.grow(path, *bytes, user)?),
+        VolumeRequest::Scrub(path) => only(volumes.scrub(path, user)?),
         VolumeRequest::Add(pid, path) => {
             let at = node_of(node, *pid)?;
-            let row = node.storage.volumes.add((at, *pid), path, user)?;
+            let row = volumes.add((at, *pid), path, user)?;
             if let Some(instance) = row.instance {
                 node.policy
                     .supervisor

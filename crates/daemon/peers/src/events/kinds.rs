@@ -58,6 +58,8 @@ pub enum What {
     OneCopy(String),
     /// This node has taken it over without a move.
     MirrorTaken(String),
+    /// A scrub has found its copies to differ.
+    CopiesDiffer(String),
     /// Nothing depends on this node any more.
     Drained,
     /// This node takes programs in again.
@@ -137,6 +139,7 @@ impl What {
             What::VolumeStays(_, _, node, _) => ("volume-stays", true, Some(node), None),
             What::TwoCopies(_, node) => ("two-copies", false, Some(node), None),
             What::OneCopy(_) => ("one-copy", true, None, None),
+            What::CopiesDiffer(_) => ("copies-differ", true, None, None),
             What::MirrorTaken(_) => ("mirror-taken", true, None, None),
             What::Drained => ("drained", false, None, None),
             What::Undrained => ("undrained", false, None, None),
@@ -164,7 +167,7 @@ impl What {
             program,
             uid: match self {
                 What::Unstarted(_, uid, _) | What::VolumeArrived(_, uid) | What::VolumeStays(_, uid, ..) => Some(*uid),
-                What::TwoCopies(..) | What::OneCopy(_) | What::MirrorTaken(_) => Some(0),
+                What::TwoCopies(..) | What::OneCopy(_) | What::MirrorTaken(_) | What::CopiesDiffer(_) => Some(0),
                 _ => program.map(|program| program.uid),
             },
         }
@@ -224,6 +227,7 @@ impl fmt::Display for What {
             What::Unstarted(name, _, why) => write!(f, "the service {name} does not start: {why}"),
             What::VolumeArrived(path, _) => write!(f, "the volume {path} is on this node now"),
             What::TwoCopies(path, node) => write!(f, "the mirror {path} has its second copy on {node}"),
+            What::CopiesDiffer(path) => write!(f, "a scrub has found the copies of the mirror {path} to differ"),
             What::OneCopy(path) => write!(f, "the mirror {path} has only one current copy"),
             What::MirrorTaken(path) => write!(
                 f,

@@ -327,6 +327,19 @@ impl Volumes {
         (all.into_iter().map(|it| it.0).collect(), silent)
     }
 
+    /// What the register has of the mirrors of a user.
+    pub fn list_mirrors(&self, uid: u32) -> Vec<VolumeRow> {
+        let table = self.tasks.peers.members.table();
+        let mirrors = table
+            .register
+            .volumes
+            .iter()
+            .filter(|(_, volume)| volume.mirror.is_some() && volume.uid == uid);
+        mirrors
+            .map(|(path, volume)| self.row(path, volume, &Vec::new()))
+            .collect()
+    }
+
     /// Like [`Volumes::list`], and tells of each whether it works. Its faults then only keep it from nodes that do not need it.
     pub fn assess(&self, uid: u32) -> (Vec<(VolumeRow, bool)>, Vec<String>) {
         if self.tasks.peers.members.table().register.volumes.is_empty() {
@@ -383,6 +396,8 @@ impl Volumes {
         for (node, report) in reports {
             row.programs.extend(&report.programs);
             row.faults.extend(report.fault.clone().map(|why| (name(*node), why)));
+            let difference = report.image.as_ref().and_then(|image| image.difference.clone());
+            row.faults.extend(difference.map(|why| (name(*node), why)));
             let Some(status) = &report.status else { continue };
             if *node != volume.owner {
                 row.old_copies

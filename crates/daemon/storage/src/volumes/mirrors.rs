@@ -2,6 +2,7 @@
 //!
 //! A node that mounts its image has it at the volume's path. All else treats that as the directory of a plain volume.
 
+mod care;
 mod commands;
 mod conversion;
 mod duties;
@@ -23,7 +24,7 @@ use dunlin_sys::mutex::lock;
 use pairing::{Following, Search};
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use store::Store;
 
@@ -38,6 +39,10 @@ pub(super) struct Part {
     turn: Mutex<Memory>,
     /// How many moves and commands want it without a standby.
     leavers: AtomicUsize,
+    /// Held while it grows.
+    growing: Mutex<()>,
+    /// The bytes that the last scrub has found to differ.
+    differing: AtomicU64,
     /// Whether a thread waits for the server's news.
     is_watched: AtomicBool,
     /// Why this node has not done its duty, and why it finds no standby.
@@ -62,12 +67,22 @@ pub(super) struct ImageReport {
     /// The node whose copy it fills, and the bytes that are still to be compared.
     pub filling: Option<(Slot, u64)>,
     pub hindrance: Option<String>,
+    /// What the last scrub has found.
+    pub difference: Option<String>,
 }
 
 impl Part {
     /// `None` if no server runs.
     fn status(&self) -> io::Result<Option<ServerStatus>> {
         self.server.ask(ServerOrder::Report, None)
+    }
+
+    /// Fails while a command has a snapshot of the image.
+    fn check_no_snapshot(&self) -> io::Result<()> {
+        match self.status()?.is_some_and(|status| status.has_snapshot) {
+            true => Err(io::Error::other("a command has a snapshot of it")),
+            false => Ok(()),
+        }
     }
 
     fn is_mounted(&self) -> bool {
@@ -79,6 +94,7 @@ impl Volumes {
     pub(super) fn serve_mirrors(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         self.serve_pairings(handlers);
         self.serve_branches(handlers);
+        self.serve_care(handlers);
         self.serve_mirror_commands(handlers);
     }
 
@@ -108,6 +124,8 @@ impl Volumes {
             news: Trigger::default(),
             turn: Mutex::default(),
             leavers: AtomicUsize::new(0),
+            growing: Mutex::default(),
+            differing: AtomicU64::new(0),
             is_watched: AtomicBool::new(false),
             fault: Mutex::default(),
             hindrance: Mutex::default(),
@@ -139,9 +157,11 @@ impl Volumes {
             Pairing::Filling { node, .. } | Pairing::Paired { node, .. } => Some((node, status.left)),
             _ => None,
         });
+        let differing = status.and_then(|status| status.scrub).map(|scrub| scrub.differing);
         let report = ImageReport {
             filling,
             hindrance: lock(&part.hindrance).clone(),
+            difference: differing.filter(|bytes| *bytes > 0).map(care::difference),
         };
         (part.store.exists().then_some(report), lock(&part.fault).clone())
     }

@@ -130,9 +130,7 @@ impl Volumes {
             let why = "that needs two nodes that take programs in, and a third voter";
             return invalid(why, "add a node or a witness; `dunlin nodes` lists them").map_err(refused);
         }
-        let answers = peers.ask_each(&open, &RoomForImage, LOOK_WITHIN).into_iter();
-        let elsewhere = answers.filter_map(|(_, room)| room.ok()).max().unwrap_or(0);
-        let room = store::room(&self.tasks.config.disk_dir).map_err(failed)?.min(elsewhere);
+        let room = self.room_with(open)?;
         let content = directory
             .map(conversion::measure)
             .transpose()
@@ -140,10 +138,19 @@ impl Volumes {
             .map_err(refused)?;
         Ok(Mirror {
             bytes: choose_size(wish, content.unwrap_or(0), room.saturating_sub(others)).map_err(refused)?,
+            grows: wish.bytes.is_none(),
             term: 1,
             seized: 0,
             standby: None,
         })
+    }
+
+    /// The room that this node and the roomiest of some others both have, or this node alone if there are none.
+    pub(super) fn room_with(&self, others: Vec<Slot>) -> Result<u64, Failure> {
+        let answers = self.tasks.peers.ask_each(&others, &RoomForImage, LOOK_WITHIN);
+        let elsewhere = answers.into_iter().map(|(_, room)| room.unwrap_or(0)).max();
+        let here = store::room(&self.tasks.config.disk_dir).map_err(failed)?;
+        Ok(here.min(elsewhere.unwrap_or(here)))
     }
 
     /// Fails if the files of a directory could not be replaced by those of an image.
@@ -293,10 +300,11 @@ impl Volumes {
         if let Some((pid, _)) = self.plain_users(part.id, &[]).first() {
             return Err(io::Error::other(format!("process {pid} uses it")));
         }
+        part.check_no_snapshot()?;
         // The timer mounts it again after a failure.
         let _leaving = self.part_from_standby(part.id)?;
         let _turn = lock(&part.turn);
-        let (path, volume, mirror) = self.find_mirror(part.id)?;
+        let (path, volume, _) = self.find_mirror(part.id)?;
         let kind = part.store.kind()?.filter(|_| volume.owner == self.tasks.peers.own());
         let kind = kind.filter(|_| self.status(part.id).is_ok_and(|status| status.sending.is_none()));
         let kind = kind.ok_or_else(|| io::Error::other("it is changing its node"))?;
@@ -310,7 +318,7 @@ impl Volumes {
         }
         part.store.set(kind, true)?;
         lock_directory(&directory, false);
-        conversion::copy(&mount_image(part.store.open(mirror.bytes)?)?, &directory)?;
+        conversion::copy(&mount_image(part.store.open(None)?)?, &directory)?;
         // The vote may pass although its answer is lost. Then the image must not be mounted again, which would remove the files.
         let is_released = || self.find(part.id).is_err();
         while !is_released() && self.find(part.id)?.1.epoch == volume.epoch {

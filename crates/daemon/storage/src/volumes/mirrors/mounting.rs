@@ -63,14 +63,14 @@ impl Volumes {
             self.kill_users(part.id);
             self.unmount_image(part, path, Duration::ZERO)?;
         }
-        let (_, volume, mirror) = self.find_mirror(part.id)?;
+        let (_, volume, _) = self.find_mirror(part.id)?;
         let surroundings = Surroundings {
             exe: self.roots.exe(),
             state_dir: &config.state_dir,
             cgroup: nest.cgroup(),
             init: nest.init(),
         };
-        let image = part.store.open(mirror.bytes)?;
+        let image = part.store.open(None)?;
         memory.unserved_in = None;
         let tree = part.server.start(image, surroundings)?;
 

@@ -65,7 +65,7 @@ impl Volumes {
         }
     }
 
-    fn sync_mirror(&self, id: VolumeId) -> io::Result<()> {
+    pub(super) fn sync_mirror(&self, id: VolumeId) -> io::Result<()> {
         Ok(rustix::fs::syncfs(File::open(proc_fd(&self.roots.directory_of(id)?))?)?)
     }
 

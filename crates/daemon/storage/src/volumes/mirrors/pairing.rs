@@ -47,6 +47,7 @@ struct Follow {
     /// Those of the server.
     key: NodeKey,
     version: u32,
+    bytes: u64,
 }
 request!(Follow, "mirror-follow", (NodeKey, Ticket, u64));
 
@@ -170,6 +171,7 @@ impl Volumes {
             term,
             key: server.key,
             version: server.version,
+            bytes: server.bytes,
         };
         let answer = self.tasks.peers.ask_within(node, &wish, WORK_WITHIN);
         let (key, ticket, last_term) = answer.map_err(|error| io::Error::other(unreachable(&error).message))?;
@@ -191,16 +193,17 @@ impl Volumes {
                 wish.version
             )));
         }
-        let (id, term, server) = (wish.id, wish.term, wish.key);
+        let (id, term, server, bytes) = (wish.id, wish.term, wish.key, wish.bytes);
         self.await_term(id, from, term)?;
         let part = self.part(id)?;
         let mut memory = lock(&part.turn);
         // A move may have begun meanwhile, in a later term.
-        let (path, mirror) = self.await_term(id, from, term)?;
+        let (path, _) = self.await_term(id, from, term)?;
+        part.store.check_room(bytes)?;
         self.give_image_up(&part, &path)?;
         if part.store.kind()?.is_none() {
             memory.following = None;
-            part.store.reserve(mirror.bytes)?;
+            part.store.reserve(bytes)?;
         }
         let Some(ImageKind::Replica { term: last_term, .. }) = part.store.kind()? else {
             return Err(io::ErrorKind::InvalidData.into());
@@ -212,7 +215,7 @@ impl Volumes {
         let ticket = self.roots.expect_connection(move |stream| {
             let endpoint = Endpoint::new(&identity, move |key| *key == server);
             let (channel, _) = endpoint.accept(stream, Instant::now() + GREET_WITHIN)?;
-            this.follow(&part, channel, from, [last_term, term])
+            this.follow(&part, channel, (from, bytes), [last_term, term])
         })?;
         Ok((key, ticket, last_term))
     }
@@ -241,6 +244,7 @@ impl Volumes {
             return Err(io::Error::other("it is still busy with the last move"));
         }
         self.check_view_unused(part.id)?;
+        part.check_no_snapshot()?;
         part.store.set_kind(BLANK)?;
         self.uncover_directory(part, path, UNMOUNTED_WITHIN)
     }
@@ -257,11 +261,11 @@ impl Volumes {
         &self,
         part: &Arc<Part>,
         channel: dunlin_transport::Channel,
-        owner: Slot,
+        (owner, bytes): (Slot, u64),
         [last_term, term]: [u64; 2],
     ) -> io::Result<()> {
         let memory: &mut Memory = &mut lock(&part.turn);
-        let (_, mirror) = self.await_term(part.id, owner, term)?;
+        self.await_term(part.id, owner, term)?;
         let replica = move |is_whole| ImageKind::Replica { term, is_whole };
         // The owner compares only what a copy of the last term lacks. A whole copy of this one may be current.
         let kind = part.store.kind()?.filter(|kind| *kind != replica(true));
@@ -269,8 +273,8 @@ impl Volumes {
             return Err(io::Error::other("the image has changed"));
         }
         memory.following = None;
-        let image = part.store.open(mirror.bytes)?;
         part.store.set_kind(replica(false))?;
+        let image = part.store.open(Some(bytes))?;
         let (socket, followed) = (channel.socket().try_clone()?, part.clone());
         let thread = dunlin_sys::threads::spawn("standby", move || {
             let Err(error) =

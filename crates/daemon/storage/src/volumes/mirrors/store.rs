@@ -11,7 +11,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 const VERSION: u32 = 1;
 /// How long the last user of an image may take to close it, and how often that is checked.
@@ -152,11 +152,11 @@ impl Store {
     /// Opens the image, and makes a blank one if it is missing.
     pub fn reserve(&self, bytes: u64) -> io::Result<Image> {
         if self.kind()?.is_some() {
-            return self.open(bytes);
+            return self.open(Some(bytes));
         }
         self.check_room(bytes)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let made = self.set(BLANK, false).and_then(|()| self.open(bytes));
+        let made = self.set(BLANK, false).and_then(|()| self.open(Some(bytes)));
         let image = made.inspect_err(|_| drop(self.remove()))?;
         for directory in self.directory.ancestors().take(3) {
             File::open(directory)?.sync_all()?;
@@ -164,8 +164,8 @@ impl Store {
         Ok(image)
     }
 
-    /// Waits until its last server or loop device has ended.
-    pub fn open(&self, bytes: u64) -> io::Result<Image> {
+    /// Waits until its last server or loop device has ended. It gets this size, if one is named.
+    pub fn open(&self, bytes: Option<u64>) -> io::Result<Image> {
         let is_in_use =
             |opened: &io::Result<Image>| matches!(opened, Err(error) if error.kind() == io::ErrorKind::WouldBlock);
         let opened = timers::retry(
@@ -175,6 +175,18 @@ impl Store {
             is_in_use,
         );
         opened.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", self.image_path().display())))
+    }
+
+    /// The time since the last scrub, or since the image has become what it is. Both set the time of the state's file.
+    pub fn scrubbed_for(&self) -> io::Result<Duration> {
+        Ok(fs::metadata(self.state_path())?
+            .modified()?
+            .elapsed()
+            .unwrap_or_default())
+    }
+
+    pub fn note_scrub(&self) -> io::Result<()> {
+        File::open(self.state_path())?.set_modified(SystemTime::now())
     }
 
     pub fn remove(&self) -> io::Result<()> {

@@ -36,6 +36,7 @@ fn stored_by_0_3_0(state: &str, file: &str) -> Scratch {
 
 fn open(scratch: &Scratch) -> io::Result<(Disk, Stored)> {
     let setup = VolumeSetup {
+        is_branch: false,
         own: Slot(1),
         user: 0,
         is_new: false,
