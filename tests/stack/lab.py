@@ -66,6 +66,11 @@ class Lab:
     def complaints(self, node):
         return [check["text"] for check in self.json("--node", node, "status")["checks"] if not check["ok"]]
 
+    def outages(self, node: str) -> list[str]:
+        """The complaints about services and volumes."""
+        checks = self.json("--node", node, "status")["checks"]
+        return [check["text"] for check in checks if not check["ok"] and check["topic"] in ("services", "volumes")]
+
     def absences(self):
         """What keeps the cluster from bearing the loss of another node."""
         checks = [check for node in NODES for check in self.json("--node", node, "status")["checks"]]

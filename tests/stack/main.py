@@ -1,4 +1,4 @@
-"""main.py DUNLIN stack|private SEED MINUTES: the soak of a stack of real programs. See docs/testing.md."""
+"""main.py DUNLIN stack|private|mirrored SEED MINUTES: the soak of a stack of real programs. See docs/testing.md."""
 
 import os
 import random
@@ -10,16 +10,18 @@ from collections import Counter
 from pathlib import Path
 
 from lab import Broken, Lab, say
+from mirrored import MirroredStack
 from private import PrivateStack
 from stack import HERE, Stack
 from steps import ROUND, Step
 
+STACKS = {"stack": Stack, "private": PrivateStack, "mirrored": MirroredStack}
 LEAST_DONE = {"move": 3 / 4, "drain": 1 / 3}
 
 
 def disturb(stack, seed, minutes):
     """Makes at least one round."""
-    steps = [kind for kind in ROUND if kind not in stack.spared]
+    steps = [kind for kind in (*ROUND, *stack.added) if kind not in stack.spared]
     chance, kinds, number = random.Random(seed), [], 0
     counts, moved, end = Counter(), Counter(), time.monotonic() + minutes * 60
     while number < len(steps) or time.monotonic() < end:
@@ -50,7 +52,7 @@ def main(binary, kind, seed, minutes):
     # The nodes start with the files of the machine, but for those of a tmpfs.
     with tempfile.TemporaryDirectory(prefix=lab.name, dir="/var/tmp") as work:
         try:
-            stack = {"stack": Stack, "private": PrivateStack}[kind](lab, Path(work))
+            stack = STACKS[kind](lab, Path(work))
             stack.start()
             disturb(stack, int(seed), float(minutes))
         except Exception as error:

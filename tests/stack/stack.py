@@ -25,8 +25,9 @@ HARMLESS = {"home", "streams"}
 
 class Stack:
     services = (*PROGRAMS, "box")
-    # The steps of steps.py that do not suit it.
+    # The steps of steps.py that do not suit it, and those that it has beyond a round.
     spared = ()
+    added: tuple[str, ...] = ()
 
     def __init__(self, lab, work):
         self.lab, self.work, self.clients = lab, work, all_clients(lab)
@@ -52,8 +53,13 @@ class Stack:
         self.lab.must(*run, self.work / "files/install")
         service = [*run, "-d", "--restart", "always", "--name"]
         for name, command in PROGRAMS.items():
-            self.lab.must(*service, name, "--volume", f"/srv/{name}", "--cwd", f"/srv/{name}", *shlex.split(command))
-        self.lab.must(*service, "box", "--network", "host", "--image", image, "--", "sh", "-c", (HERE / "files/redis").read_text())
+            self.lab.must(*service, name, *self.storage(name), *shlex.split(command))
+        container = ["--network", "host", "--image", image, *self.storage("box")]
+        self.lab.must(*service, "box", *container, "--", "sh", "-c", (HERE / "files/redis").read_text())
+
+    def storage(self, name: str) -> list[str]:
+        """The options that say where a service keeps its data. The container keeps it in its own files."""
+        return [] if name == "box" else ["--volume", f"/srv/{name}", "--cwd", f"/srv/{name}"]
 
     def owner_of(self, _container):
         return "box"
@@ -136,6 +142,10 @@ class Stack:
         """All works again. Only the `harmed` services may have started anew, or have failed their clients."""
         if harmed:
             until_none(lambda: self.lab.complaints(node))
+        self.check_services(harmed, node)
+
+    def check_services(self, harmed: set[str], node: str) -> None:
+        """The part of `check` that does not need all nodes."""
         for client in self.clients:
             if client.needs & harmed:
                 client.hang_up()

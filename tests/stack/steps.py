@@ -144,13 +144,34 @@ class Step:
         self.lab.make_room(self.node)
         return harmed
 
+    def stay_off(self) -> set[str]:
+        """With two copies of each mirror, the other nodes do all the work. The node's return then harms nobody."""
+        self.aim_at(next(self.stack.turns))
+        # Give the node something to lose.
+        if self.node not in map(self.place, self.stack.services):
+            self.attempt(*self.move_words(self.name, self.node))
+        until_none(lambda: self.lab.complaints(self.asked))
+        harmed = self.stack.needing(self.node, self.asked)
+        say(f"  {self.node} is off until all services answer, which may harm {sorted(harmed)}")
+        self.lab.must("lab", "off", self.node)
+        self.until_missed()
+        until_none(lambda: self.lab.outages(self.asked))
+        self.stack.check_services(harmed, self.asked)
+        say(f"  all services answer without {self.node}")
+        self.lab.must("lab", "on", self.node)
+        until_none(self.lab.absences)
+        return set()
+
+    def until_missed(self) -> None:
+        missed = {f"{self.node} is dead", f"{self.node} is off"}
+        until_none(lambda: missed.isdisjoint(self.lab.complaints(self.asked)) and f"nobody misses {self.node}")
+
     def off_and_on(self, harmed):
         is_long = self.chance.random() < 0.5
         say(f"  {self.node} is off {'until it is missed' if is_long else 'briefly'}, which may harm {sorted(harmed)}")
         self.lab.must("lab", "off", self.node)
         if is_long:
-            missed = {f"{self.node} is dead", f"{self.node} is off"}
-            until_none(lambda: missed.isdisjoint(self.lab.complaints(self.asked)) and f"nobody misses {self.node}")
+            self.until_missed()
             self.stack.until_spared_are_served(harmed)
         self.lab.must("lab", "on", self.node)
         until_none(self.lab.absences)
