@@ -43,7 +43,9 @@ enum { IN_PLACE = 0x13 };
 enum { XFS_IOCTLS = 'X' };
 /* The low halves of the ioctls that exchange the extents of two files. */
 enum { EXT4_MOVE = 0x660f, XFS_SWAP = 0x586d, XFS_EXCHANGE = 0x5881, XFS_COMMIT = 0x5883 };
-enum { I386_TRUNCATE = 92, I386_TRUNCATE64 = 193, X32_CALL = 1 << 30 };
+/* The low half of BTRFS_IOC_ENCODED_WRITE. */
+enum { BTRFS_ENCODED = 0x9440 };
+enum { I386_MMAP = 90, I386_MMAP2 = 192, I386_TRUNCATE = 92, I386_TRUNCATE64 = 193, X32_CALL = 1 << 30 };
 /* A later call may write in a way that is unknown here. */
 enum { LAST_KNOWN_CALL = 469 };
 enum { MOST_REQUESTS = 64 };
@@ -52,8 +54,8 @@ enum { MOST_REQUESTS = 64 };
 
 /* As `Change` in ranges.rs. */
 enum change { WRITTEN, ANYWHERE, MAPPED, REQUESTED, SUBMITTED };
-/* As `Doubt` there. */
-enum doubt { MISPLACED, BLIND, UNNAMED };
+/* As `take_doubts` there reads them. */
+enum doubt { MISPLACED, BLIND, UNNAMED, UNNAMED_MAPPING };
 
 /* The low half of a counter is the number of calls under way. The high half rises when one begins or ends. */
 enum counter {
@@ -186,6 +188,8 @@ INLINE int note(__u64 file, enum change change, __u64 from, __u64 to)
 /* The register that has an argument of the call. */
 #define ARGUMENT(place) read(registers + (place), 8)
 
+INLINE int shares_file(__u64 mmap_flags) { return (mmap_flags & (MAP_SHARED | MAP_ANONYMOUS)) == MAP_SHARED; }
+
 /* A call either changes what others rely on, or may write, or both. Returns whether it does any of that. */
 INLINE int classify(__u64 registers, long number, struct call *call)
 {
@@ -226,11 +230,12 @@ INLINE int classify(__u64 registers, long number, struct call *call)
   case __NR_ioctl: {
     __u32 request = ARGUMENT(RSI);
     call->form = UNTOLD;
-    return request == FICLONE || request == FICLONERANGE || (request >> 8 & 0xff) == XFS_IOCTLS;
+    int is_clone = request == FICLONE || request == FICLONERANGE;
+    return is_clone || (__u16)request == BTRFS_ENCODED || (request >> 8 & 0xff) == XFS_IOCTLS;
   }
   case __NR_mmap:
     call->form = MAPPING;
-    return (ARGUMENT(R10) & (MAP_SHARED | MAP_ANONYMOUS)) == MAP_SHARED;
+    return shares_file(ARGUMENT(R10));
   case __NR_creat:
     call->form = OPENING;
     return 1;
@@ -256,6 +261,14 @@ INLINE int classify(__u64 registers, long number, struct call *call)
 INLINE int is_foreign(long number)
 {
   return NUMBER(current_task(), TASK_STATUS) & TS_COMPAT || number > LAST_KNOWN_CALL;
+}
+
+/* Whether a foreign call may have made a shared mapping of a file. The oldest one has its flags in memory. */
+INLINE int may_have_mapped(__u64 registers, long number)
+{
+  if (number == I386_MMAP2)
+    return shares_file(ARGUMENT(RSI));
+  return number == I386_MMAP || (number == (X32_CALL | __NR_mmap) && shares_file(ARGUMENT(R10)));
 }
 
 /* Whether a call has changed a file for which it has no descriptor in a register. */
@@ -418,7 +431,9 @@ INLINE void note_write(const struct call *call, long result)
 /* The file of a call is not known. */
 INLINE void doubt_file(enum form form, long result)
 {
-  if (form == MAPPING || form == REQUESTS)
+  if (form == MAPPING)
+    doubt(UNNAMED_MAPPING);
+  else if (form == REQUESTS)
     doubt(BLIND);
   else if (form != TRUNCATION)
     doubt(MISPLACED);
@@ -473,7 +488,7 @@ SEC("raw_tp/sys_exit") int call_left(__u64 *arguments)
   if (has_changed_unnamed(registers, number, result))
     doubt(UNNAMED);
   if (is_foreign(number)) {
-    doubt(BLIND);
+    doubt(may_have_mapped(registers, number) ? UNNAMED_MAPPING : BLIND);
     return 0;
   }
 

@@ -9,11 +9,11 @@ mod tests;
 mod trial;
 
 use super::dirt::Dirt;
-use super::writable::{mapped_for_writing, writable_by};
+use super::writable::{mapped_for_writing, may_have_aio, writable_by};
 use dunlin_files::local::{Inode, stat_at};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::write_watch::WriteWatch;
-use dunlin_sys::write_watch::ranges::{Change, Doubt, FileNumber, Note, RangeRecord};
+use dunlin_sys::write_watch::ranges::{Change, Doubt, FileNumber, Note, RangeRecord, counts_requests};
 use dunlin_sys::{holders, procfs};
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -129,8 +129,8 @@ impl Record {
         })
     }
 
-    /// Begins to note ranges with the loaded programs. Without that, each written file is compared.
-    pub fn note_ranges(&mut self, loaded: OwnedFd) -> io::Result<()> {
+    /// Begins to note ranges with the loaded programs, for files below `top`. Without that, each written file is compared.
+    pub fn note_ranges(&mut self, loaded: OwnedFd, top: &OwnedFd) -> io::Result<()> {
         let notes = Arc::new(Mutex::new(Notes {
             ranges: RangeRecord::begin(loaded)?,
             dirt: HashMap::new(),
@@ -147,7 +147,10 @@ impl Record {
             }
         })?;
         // A ring from before the record can be used without any call.
-        let with_rings = procfs::pids()?.filter(|process| has_io_uring(*process));
+        // Without a count, nothing tells when an earlier request of Linux AIO has ended.
+        let has_counts = counts_requests(top.as_fd());
+        let with_rings =
+            procfs::pids()?.filter(|process| has_io_uring(*process) || !has_counts && may_have_aio(*process));
         self.doubts.extend(with_rings.map(Doubt::Blind));
         self.notes = Some(notes);
         Ok(())

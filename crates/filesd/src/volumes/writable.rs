@@ -35,6 +35,16 @@ pub(super) fn writable_mappings(process: i32) -> io::Result<Vec<(PathBuf, Inode)
     })
 }
 
+/// Whether a process may have a context of Linux AIO.
+pub(super) fn may_have_aio(process: i32) -> bool {
+    let read = move || ProcDir::process(process).bytes("maps").unwrap_or_default();
+    let has_ring = |maps: Vec<u8>| {
+        let mut lines = maps.split(|byte| *byte == b'\n');
+        lines.any(|line| line.ends_with(b" /[aio] (deleted)"))
+    };
+    READ_MAPS.run(Subject::Process(process), read).map_or(true, has_ring)
+}
+
 /// The files that a process can write through its mappings.
 pub(super) fn mapped_for_writing(process: i32) -> io::Result<Vec<Inode>> {
     Ok(writable_mappings(process)?.into_iter().map(|(_, file)| file).collect())

@@ -168,16 +168,9 @@ impl RangeRecord {
         (number != 0).then_some(FileNumber(number))
     }
 
-    /// Whether it is certain that no direct request of a file is under way. Overlayfs counts them at the file below.
+    /// Whether it is certain that no direct request of a file is under way.
     pub fn is_settled(&self, file: BorrowedFd<'_>) -> bool {
-        let has_counts = [
-            libc::EXT4_SUPER_MAGIC,
-            libc::XFS_SUPER_MAGIC,
-            libc::BTRFS_SUPER_MAGIC,
-            libc::TMPFS_MAGIC,
-        ];
-        rustix::fs::fstatfs(file).is_ok_and(|system| has_counts.contains(&system.f_type))
-            && run(&self.direct_requests, file, [0; 3]).is_ok_and(|count| count == 0)
+        counts_requests(file) && run(&self.direct_requests, file, [0; 3]).is_ok_and(|count| count == 0)
     }
 
     /// Whether it is certain that a direct request of a file is under way.
@@ -202,11 +195,13 @@ impl RangeRecord {
         for key in self.doubts.keys()? {
             self.doubts.remove(&key)?;
             let [process, kind] = [0, 1].map(|at| i32::from_ne_bytes(key.as_chunks().0[at]));
-            all.push(match kind {
-                0 => Doubt::Misplaced(process),
-                1 => Doubt::Blind(process),
-                _ => Doubt::Total,
-            });
+            match kind {
+                0 => all.push(Doubt::Misplaced(process)),
+                1 => all.push(Doubt::Blind(process)),
+                2 => all.push(Doubt::Total),
+                // The mapping of an unknown file may have ended before anybody looks for it.
+                _ => all.extend([Doubt::Blind(process), Doubt::Total]),
+            }
         }
         let lost = self.counters.get(&LOST.to_ne_bytes())?.unwrap_or_default();
         if std::mem::replace(&mut self.lost, lost) != self.lost {
@@ -218,6 +213,17 @@ impl RangeRecord {
         }
         Ok(all)
     }
+}
+
+/// Whether a file has a count of its direct requests. Overlayfs counts them at the file below.
+pub fn counts_requests(file: BorrowedFd<'_>) -> bool {
+    let counting = [
+        libc::EXT4_SUPER_MAGIC,
+        libc::XFS_SUPER_MAGIC,
+        libc::BTRFS_SUPER_MAGIC,
+        libc::TMPFS_MAGIC,
+    ];
+    rustix::fs::fstatfs(file).is_ok_and(|system| counting.contains(&system.f_type))
 }
 
 /// The kernel skips a program that is already running on the same CPU. That happens where it can preempt one.

@@ -195,6 +195,7 @@ fn a_copy_within_the_kernel_has_its_target_compared() {
             "os.write(sink, data()); os.splice(source, a, BLOCK, None, 9 * BLOCK)",
             "attempt(16, a, 0x4020940d, placed(struct.pack('4Q', b, BLOCK, BLOCK, 11 * BLOCK)))  # FICLONERANGE",
             "attempt(16, a, 0x40049409, b)  # FICLONE",
+            "attempt(16, a, 0x40809440, placed(bytes(128)))  # BTRFS_IOC_ENCODED_WRITE",
         ] {
             let [target, source] = trial.round_of_both(code);
             assert!(target.is_unknown, "{code}");
@@ -546,6 +547,22 @@ fn all_that_a_process_has_written_is_compared_when_it_turns_out_to_be_blind() {
 fn the_files_of_a_process_that_makes_32_bit_calls_are_compared() {
     let dirt = Trial::new().round("call32(181, a, low(data()), BLOCK, 5 * BLOCK, 0)");
     assert!(dirt.is_unknown);
+}
+
+#[test]
+fn a_32_bit_mapping_makes_all_files_doubtful_although_its_process_has_ended() {
+    assert!(makes_all_doubtful(
+        "finish(in_child(lambda: call32(192, low(b''), BLOCK, 3, mmap.MAP_SHARED | 0x10, a, 0)))  # MAP_FIXED"
+    ));
+}
+
+#[test]
+fn the_files_of_an_older_aio_context_are_compared_where_requests_are_not_counted() {
+    let mut trial = Trial::without_notes();
+    trial.writer.run("submit(request(a, 5 * BLOCK))");
+    trial.note_ranges_like(&std::fs::File::open("/proc").unwrap().into());
+    trial.follow();
+    assert!(trial.take().0[0].is_unknown);
 }
 
 #[test]

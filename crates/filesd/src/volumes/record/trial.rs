@@ -89,7 +89,12 @@ impl Trial {
     }
 
     pub fn note_ranges(&mut self) {
-        self.record.note_ranges(load_record().unwrap()).unwrap();
+        self.note_ranges_like(&self.scratch.open("."));
+    }
+
+    /// The record takes the files to be on the file system of `top`.
+    pub fn note_ranges_like(&mut self, top: &OwnedFd) {
+        self.record.note_ranges(load_record().unwrap(), top).unwrap();
         // The writer's last answer may have been a call that is older than the record.
         self.writer.run("");
     }
