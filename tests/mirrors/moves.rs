@@ -1,7 +1,8 @@
 //! A program moves with its mirror.
 
-use super::{DATA, Ledger, listed, shell, until_paired};
+use super::{DATA, Ledger, MIRROR, listed, shell, until_paired};
 use crate::support::commands::{must, start};
+use crate::support::outside::PYTHON;
 use crate::support::until;
 
 #[test]
@@ -18,6 +19,35 @@ fn a_drain_goes_to_the_standby_without_its_files() {
     must(lab, &["lab", "off", "n1"]);
     assert_eq!(shell(lab, "n3", &sum), original);
     ledger.finish("n3");
+}
+
+#[test]
+fn a_move_to_the_standby_reads_only_what_was_cached_and_misses_no_write() {
+    let lab = super::lab("mirror-cached");
+    // Neither the size nor the times tell of these writes.
+    let overwrites = "import os, random, time
+file = os.open('busy', os.O_RDWR)
+while True:
+    os.pwrite(file, os.urandom(100), random.randrange(8 << 20)); os.utime(file, (0, 0)); time.sleep(0.005)";
+    let script = format!(
+        "for name in busy hot cold; do head -c 9M /dev/urandom >$name; done; sync -f .
+        dd if=cold iflag=nocache count=0; dd if=hot iflag=nocache skip=4 bs=1M count=0
+        echo ready; exec {PYTHON} -c \"{overwrites}\""
+    );
+    let pid = start(&lab, "n1", &[&MIRROR[..], &["--cwd", DATA]].concat(), &script);
+    until("it writes", || lab.node("n1").logs(pid).contains("ready"));
+    let cached = |node| shell(&lab, node, &format!("fincore -bnro RES {DATA}/hot {DATA}/cold"));
+    let expected = format!("{}\n0\n", 4 << 20);
+    assert_eq!(cached("n1"), expected);
+    must(&lab, &["move", &pid.to_string(), "n2"]);
+    until("the same pages are cached", || cached("n2") == expected);
+
+    for _ in 0..2 {
+        let [_, standby] = until_paired(&lab, "n3", |owner, _| {
+            lab.process(pid).is_some_and(|row| row.node == owner)
+        });
+        must(&lab, &["move", "--verify", &pid.to_string(), &standby]);
+    }
 }
 
 #[test]

@@ -64,6 +64,10 @@ dunlin top
 dunlin web --port 8080
 dunlin volumes
 dunlin volumes add db /srv/db
+dunlin volumes mirror /srv/db --size 20G
+dunlin volumes grow /srv/db 40G
+dunlin volumes scrub /srv/db
+dunlin volumes force /srv/db n2 --lose-writes
 dunlin volumes prune /srv/db
 dunlin volumes release /srv/db
 dunlin images

@@ -98,7 +98,7 @@ type Service = fn(Option<&std::path::Path>) -> std::io::Result<()>;
 pub const SERVICES: [(&str, Service); 3] = [
     (dunlin_files::service::ROLE, dunlin_filesd::service::run),
     (dunlin_files::shm::service::ROLE, dunlin_filesd::shm::run),
-    (dunlin_mirror::process::ROLE, dunlin_mirror::process::run),
+    (dunlin_mirror::control::ROLE, dunlin_mirror::process::run),
 ];
 
 /// Runs a service in this control group.

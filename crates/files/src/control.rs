@@ -232,6 +232,10 @@ pub enum VolumeOrder {
 /// What the owner's service does for a move, in this order. PIDs are those on the machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyTask {
+    /// Before the connection: begins to record the changes of all files.
+    Survey,
+    /// After that: the receiver has a copy of the file system's blocks, from after a sync that has followed the survey.
+    Vouch,
     /// Rounds, until the copy is close or comes no closer. Looks for other users than these processes that /proc does not show.
     Approach(Vec<i32>),
     /// One round, so that the destination finds the files of the plans.

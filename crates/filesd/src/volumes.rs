@@ -5,6 +5,7 @@
 
 mod arrival;
 mod ballast;
+mod cache;
 mod census;
 mod content;
 mod departure;
@@ -22,6 +23,7 @@ mod scratch;
 mod sender;
 mod staging;
 pub mod steps;
+mod survey;
 mod tree;
 mod window;
 mod writable;

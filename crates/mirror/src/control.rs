@@ -1,7 +1,6 @@
 //! The daemon's connection to the server of a mirror.
 
 use crate::image::{BLOCK, Image};
-use crate::process::ROLE;
 use dunlin_files::control::{receive, send};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
@@ -15,6 +14,9 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// The first argument that makes `dunlin` the [processes](crate::process) of a mirror.
+pub const ROLE: &str = "mirror";
 
 /// How long a server waits for a change, and how long the daemon waits for any answer.
 pub(crate) const QUIET_FOR: Duration = Duration::from_secs(10);
@@ -154,11 +156,10 @@ fn connect_file() -> io::Result<(OwnedFd, OwnedFd)> {
 
 fn open_shown(shown: &OwnedFd) -> io::Result<OwnedFd> {
     let how = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(
-        dunlin_files::local::link_of(shown),
-        how,
-        Mode::empty(),
-    )?)
+    let file = rustix::fs::open(dunlin_files::local::link_of(shown), how, Mode::empty())?;
+    // The loop device of Linux 6.12 takes the size that the kernel has cached, without asking for it.
+    rustix::fs::fstat(&file)?;
+    Ok(file)
 }
 
 /// Mounts the ext4 in a file that is open with O_DIRECT, in no directory. Its loop device ends with the last mount.

@@ -3,10 +3,13 @@
 //! A write goes to both copies, and is answered at once. A flush is answered when each copy that the voters may call current has
 //! all earlier writes on its disk. No request times out, because ext4 would become read-only.
 
+mod session;
+
+pub(crate) use session::Session;
+
 use crate::fuse::Disk;
 use crate::image::Image;
 use crate::missed::Missed;
-use crate::session::Session;
 use crate::snapshot::Snapshot;
 use crate::wire::BlockStep;
 use dunlin_proto::frame;

@@ -9,7 +9,6 @@ mod fuse;
 pub mod image;
 mod missed;
 pub mod process;
-mod session;
 mod snapshot;
 pub mod standby;
 pub mod wire;

@@ -3,10 +3,9 @@
 //! Neither has a file of the mirror open, because its last close would wait for themselves. They outlive the daemon.
 
 use crate::control::{QUIET_FOR, ServerOrder, ServerStatus};
-use crate::engine::Engine;
+use crate::engine::{Engine, Session};
 use crate::fuse::{self, Disk};
 use crate::image::Image;
-use crate::session::Session;
 use crate::wire::VERSION;
 use dunlin_files::control::send;
 use dunlin_proto::form;
@@ -30,9 +29,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-/// The first argument that makes `dunlin` these processes.
-pub const ROLE: &str = "mirror";
 
 /// How many requests are served at a time. One may be a flush that waits.
 const READERS: usize = 4;

@@ -93,7 +93,7 @@ const FILE_SERVICE: &[i64] = &[
     SYS_accept4, SYS_getpeername, SYS_getsockname,
     SYS_epoll_create1, SYS_epoll_ctl, SYS_epoll_wait, SYS_epoll_pwait, SYS_epoll_pwait2,
     SYS_fanotify_init, SYS_fanotify_mark, SYS_inotify_init1, SYS_inotify_add_watch, SYS_inotify_rm_watch,
-    SYS_kcmp, SYS_pidfd_open, SYS_pidfd_getfd,
+    crate::nr::CACHESTAT, SYS_kcmp, SYS_pidfd_open, SYS_pidfd_getfd,
 ];
 
 const SHM_SERVICE: &[i64] = &[SYS_alarm, SYS_connect, SYS_open_by_handle_at];

@@ -40,9 +40,15 @@ pub fn truncate(path: impl rustix::path::Arg, size: u64) -> rustix::io::Result<(
 
 /// How many pages of a file are in the page cache. See cachestat(2).
 pub fn cached_pages(fd: BorrowedFd<'_>) -> Result<u64, Errno> {
-    let (whole, mut counts) = ([0u64; 2], [0u64; 5]);
+    cached_pages_in(fd, 0..0)
+}
+
+/// The same for a range of bytes. An empty one reaches to the end of the file.
+pub fn cached_pages_in(fd: BorrowedFd<'_>, bytes: std::ops::Range<u64>) -> Result<u64, Errno> {
+    let range = [bytes.start, bytes.end.saturating_sub(bytes.start)];
+    let mut counts = [0u64; 5];
     // SAFETY: the kernel reads a range of two words and writes five counts. Both outlive the call.
-    check(unsafe { libc::syscall(nr::CACHESTAT, fd.as_raw_fd(), whole.as_ptr(), counts.as_mut_ptr(), 0) })?;
+    check(unsafe { libc::syscall(nr::CACHESTAT, fd.as_raw_fd(), range.as_ptr(), counts.as_mut_ptr(), 0) })?;
     Ok(counts[0])
 }
 

@@ -46,6 +46,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const IDLE_FOR: Duration = Duration::from_secs(2);
 /// How long a node may take to start its file service and mount a volume, or to remove a copy.
 const WORK_WITHIN: Duration = Duration::from_secs(30);
+/// How long a volume may wait for the vote on its last move.
+const VOTE_WITHIN: Duration = Duration::from_secs(15);
 const SEE_LIST: &str = "`dunlin volumes` shows what is wrong on which node";
 
 /// Asks a node why a process with this file root could not use this volume there, and with `true`, take it along.
@@ -81,6 +83,16 @@ pub struct Volumes {
     voting: Mutex<()>,
     /// Held while an image is fetched or copied.
     expecting: Mutex<()>,
+}
+
+fn unfit(path: &str, error: &io::Error) -> Failure {
+    let hint =
+        "name a directory of yours on a local disk; the nodes of a lab have such disks with `lab up --own-files`";
+    failure(
+        FailureKind::Invalid,
+        format!("{path} cannot be a volume: {error}"),
+        Some(hint),
+    )
 }
 
 fn failed(error: io::Error) -> Failure {

@@ -65,6 +65,13 @@ impl Census {
         })
     }
 
+    /// Has the record tell ranges, if the daemon could load its programs.
+    pub fn note_ranges(&mut self, tree: Tree<'_>, programs: Option<OwnedFd>) {
+        if let Some(Err(error)) = programs.map(|loaded| self.record.note_ranges(loaded, tree.top)) {
+            tracing::warn!(%error, "the record of writes cannot begin, so each written file is compared");
+        }
+    }
+
     pub fn spots_of(&self, file: Inode) -> impl Iterator<Item = &Spot> {
         let from = self.spots.range((file, Spot::TOP)..);
         from.take_while(move |it| it.0 == file).map(|it| &it.1)

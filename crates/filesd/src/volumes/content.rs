@@ -1,5 +1,6 @@
 //! Sends steps to the receiver of a volume, and with them the parts of a file that its copy lacks.
 
+use super::cache::{MAX_CACHED, cached_parts};
 use super::dirt::{BLOCK, Dirt};
 use super::lead::Lead;
 use super::packing::Packer;
@@ -55,10 +56,7 @@ impl<'a> Feed<'a> {
     /// Counts work of the round as done. Fails if the copy is not wanted any more.
     pub fn advance(&self, work: u64) -> io::Result<()> {
         self.expect(self.lead.left.load(Ordering::Relaxed).saturating_sub(work));
-        match self.lead.ending() {
-            Some(_) => Err(io::Error::other("its move has ended")),
-            None => Ok(()),
-        }
+        self.lead.check_wanted()
     }
 
     /// What the selected copy has differently from a file with these properties. A regular one comes with its size.
@@ -149,6 +147,20 @@ impl<'a> Feed<'a> {
             self.send_range(file, 0..tail, true)?;
         }
         self.send_range(file, tail..size, false)
+    }
+
+    /// Has the selected copy read what the page cache has of a file.
+    pub fn send_cached(&mut self, file: &OwnedFd, size: u64) -> io::Result<()> {
+        for part in cached_parts(file, 0..size.next_multiple_of(BLOCK)) {
+            for offset in part.clone().step_by(MAX_CACHED as usize) {
+                let length = MAX_CACHED.min(part.end - offset);
+                self.send(&CopyStep::Cache(offset, length))?;
+                // Its disk needs time for them too.
+                self.unchecked += length as usize;
+                self.advance(0)?;
+            }
+        }
+        Ok(())
     }
 
     fn send_range(&mut self, file: &OwnedFd, Range { mut start, end }: Range<u64>, compares: bool) -> io::Result<()> {

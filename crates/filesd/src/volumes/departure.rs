@@ -1,6 +1,7 @@
 //! The owner's part in a move: the copy, the offer, and what becomes of that.
 
 use super::lead::{End, Lead};
+use super::survey::survey;
 use super::{NEWS_WITHIN, State, Stored, Volume, Work, sender};
 use crate::server::Passage;
 use crate::server::blocker::OpenBlocker;
@@ -12,6 +13,7 @@ use dunlin_transport::Channel;
 use rustix::io::Errno;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -136,6 +138,11 @@ impl Leader {
     /// Gives the copy a task. Returns the obstacle if that cannot begin.
     pub fn post(&self, task: CopyTask) -> io::Result<Option<String>> {
         match &task {
+            CopyTask::Survey => return self.begin_survey().map(|()| None),
+            CopyTask::Vouch => {
+                self.lead.is_vouched.store(true, Ordering::SeqCst);
+                return Ok(None);
+            }
             CopyTask::Still => {
                 let server = self.volume.server(Duration::ZERO)?;
                 if !server.hold_calls(CALLS_END_WITHIN) {
@@ -157,6 +164,21 @@ impl Leader {
         }
         self.lead.post(task);
         Ok(None)
+    }
+
+    fn begin_survey(&self) -> io::Result<()> {
+        let server = self.volume.server(Duration::ZERO)?;
+        let volume = self.volume.clone();
+        let lead = self.lead.clone();
+        lead.post(CopyTask::Survey);
+        let work = move || {
+            match survey(volume.disk.tree(), &server, &lead) {
+                Ok(census) => *lock(&lead.survey) = Some(census),
+                Err(error) => tracing::warn!(%error, "the survey of a volume has failed, so all files are compared"),
+            }
+            lead.finish(None, Duration::ZERO);
+        };
+        dunlin_sys::threads::spawn("survey", work).map(drop)
     }
 
     pub fn report(&self, within: Duration) -> CopyReport {

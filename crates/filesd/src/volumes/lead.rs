@@ -1,5 +1,6 @@
 //! Passes the daemon's tasks to the thread that copies a volume, and their results back.
 
+use super::census::Census;
 use crate::server::blocker::OpenBlocker;
 use dunlin_files::control::{CopyReport, CopyTask};
 use dunlin_proto::ids::Slot;
@@ -7,7 +8,7 @@ use dunlin_sys::mutex::{lock, lock_after};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
@@ -28,6 +29,10 @@ pub(crate) struct Lead {
     pub blocker: Option<Arc<OpenBlocker>>,
     /// The programs that record writes, if the daemon could load them.
     record: Mutex<Option<OwnedFd>>,
+    /// What [`CopyTask::Survey`] has found, until the copy begins.
+    pub survey: Mutex<Option<Census>>,
+    /// Whether the receiver's copy has all that the files had at the end of that survey.
+    pub is_vouched: AtomicBool,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -52,6 +57,8 @@ impl Lead {
             left: AtomicU64::new(0),
             blocker: blocker.map(Arc::new),
             record: Mutex::new(record),
+            survey: Mutex::default(),
+            is_vouched: AtomicBool::new(false),
             state: Mutex::default(),
             changed: Condvar::new(),
         }
@@ -92,6 +99,14 @@ impl Lead {
 
     pub fn ending(&self) -> Option<End> {
         lock(&self.state).end
+    }
+
+    /// Fails if the copy is not wanted any more.
+    pub fn check_wanted(&self) -> io::Result<()> {
+        match self.ending() {
+            Some(_) => Err(io::Error::other("its move has ended")),
+            None => Ok(()),
+        }
     }
 
     /// Waits for a task or the end. [`Lead::finish`] must follow a task.

@@ -1,5 +1,6 @@
 //! Carries out the steps of a volume's owner on the copy in the directory here.
 
+use super::cache::read_ahead;
 use super::content::digest;
 use super::dirt::BLOCK;
 use super::disk::{Disk, SPARE};
@@ -249,6 +250,9 @@ impl<'a> Receiver<'a> {
                         .chunks(BLOCK as usize)
                         .flat_map(|block| *blake3::hash(block).as_bytes());
                     tell(channel, &Receipt::Digests(each.collect()))?;
+                }
+                CopyStep::Cache(offset, length) => {
+                    read_ahead(&reopen(self.regular()?.0, OFlags::RDONLY)?, offset, length)?;
                 }
                 CopyStep::Finish(properties, number) => self.finish(properties, number)?,
                 CopyStep::List => tell_names(channel, &self.tree().scan(|_| Ok(true))?)?,

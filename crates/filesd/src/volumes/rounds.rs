@@ -4,6 +4,7 @@ use super::census::{Census, Difference};
 use super::content::Feed;
 use super::dirt::Dirt;
 use super::disk::Disk;
+use super::lead::Lead;
 use super::renaming;
 use super::staging::Staging;
 use super::steps::{CopyStep, FileProperties, Receipt, Shape, Spot};
@@ -11,15 +12,16 @@ use super::tree::{Inventory, Look, MAX_NAMES, properties_of, reopen};
 use crate::server::Server;
 use dunlin_files::local::Inode;
 use rustix::fs::OFlags;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::OwnedFd;
+use std::sync::atomic::Ordering;
 
 /// What a changed name or file counts for, beside its content.
 pub(super) const PER_FILE: u64 = 4 << 10;
 
 /// The kernel's queues have a limit, so they are emptied after so many files.
-const READ_EVERY: usize = 64;
+pub(super) const READ_EVERY: usize = 64;
 
 pub(super) struct Rounds<'a> {
     pub disk: &'a Disk,
@@ -31,6 +33,8 @@ pub(super) struct Rounds<'a> {
     dirt: HashMap<Inode, Dirt>,
     /// The dirt that is newer than the census of the present round.
     later: HashMap<Inode, Dirt>,
+    /// The files whose copies are believed without a look, until those are cached as the originals are.
+    uncached: HashSet<Inode>,
     /// Whether the record has missed something, so that all files are to be compared.
     pub is_in_doubt: bool,
 }
@@ -43,6 +47,25 @@ pub(super) struct Plan {
     pub work: u64,
 }
 
+/// The regular files of the survey that a copy of the same file system has under their present names and numbers.
+fn twins(copy: &[(Spot, Inode, Shape)], surveyed: &Inventory, now: &Inventory) -> HashSet<Inode> {
+    let mut found = HashSet::new();
+    let mut strangers = HashSet::new();
+    for (spot, theirs, shape) in copy {
+        let Some(ours) = now.names.get(spot) else { continue };
+        let was_regular = surveyed
+            .files
+            .get(ours)
+            .is_some_and(|look| look.shape == Shape::Regular);
+        match ours.1 == theirs.1 && *shape == Shape::Regular && was_regular {
+            true => found.insert(*ours),
+            // The file may be paired with this one, which has another of its names.
+            false => strangers.insert(*ours),
+        };
+    }
+    &found - &strangers
+}
+
 impl<'a> Rounds<'a> {
     pub fn new(disk: &'a Disk, server: &'a Server, feed: Feed<'a>, census: Census) -> Rounds<'a> {
         Rounds {
@@ -53,19 +76,32 @@ impl<'a> Rounds<'a> {
             staging: Staging::default(),
             dirt: HashMap::new(),
             later: HashMap::new(),
+            uncached: HashSet::new(),
             is_in_doubt: false,
         }
     }
 
     /// Lists the files, and pairs them with those of the receiver's old copy.
-    pub fn begin(&mut self, epoch: u64, record: Option<OwnedFd>) -> io::Result<Plan> {
-        let now = self.census.take(self.disk.tree(), self.server, std::iter::empty())?.now;
-        if let Some(Err(error)) = record.map(|loaded| self.census.record.note_ranges(loaded)) {
-            tracing::warn!(%error, "the record of writes cannot begin, so each written file is compared");
-        }
+    pub fn begin(&mut self, epoch: u64, lead: &Lead) -> io::Result<Plan> {
+        self.census.distrust();
+        let Difference { before: surveyed, now } =
+            self.census.take(self.disk.tree(), self.server, std::iter::empty())?;
+        self.census.note_ranges(self.disk.tree(), lead.take_record());
         self.feed.receipt()?;
-        let before = renaming::pair(self.list_copy(&CopyStep::Begin(epoch, now.taken()))?, &now);
-        self.distrust(before.files.keys().copied());
+        let listed = self.list_copy(&CopyStep::Begin(epoch, now.taken()))?;
+        if lead.is_vouched.load(Ordering::SeqCst) {
+            self.uncached = twins(&listed, &surveyed, &now);
+        }
+
+        let mut before = renaming::pair(listed, &now);
+        for (file, look) in &mut before.files {
+            let dirt = self.dirt.entry(*file).or_default();
+            match self.uncached.contains(file) {
+                // The next round has what the record has noted since the survey.
+                true => *look = surveyed.files[file].clone(),
+                false => dirt.is_unknown = true,
+            }
+        }
         Ok(self.plan_for(Difference { before, now }))
     }
 
@@ -267,6 +303,9 @@ impl<'a> Rounds<'a> {
                 .for_each(|more| dirt.merge(more));
             self.feed
                 .send_content(&content, self.census.all.files[&file].size, &dirt)?;
+            if self.uncached.remove(&file) {
+                self.feed.send_cached(&content, look.size)?;
+            }
         }
         let properties = self.properties_of(file, spot, found, look)?;
         self.feed

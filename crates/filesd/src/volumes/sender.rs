@@ -11,6 +11,7 @@ use crate::server::Server;
 use dunlin_files::control::CopyTask;
 use dunlin_files::local::Inode;
 use dunlin_proto::volumes::Offer;
+use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::io;
 use std::sync::atomic::Ordering;
@@ -53,7 +54,8 @@ enum Stage {
 
 /// Returns when the copy has been ended, or has failed.
 pub(super) fn send(volume: &Volume, server: &Server, lead: &Lead, epoch: u64, channel: Channel) -> io::Result<()> {
-    let census = Census::new(lead.blocker.clone())?;
+    let surveyed = lock(&lead.survey).take();
+    let census = surveyed.map_or_else(|| Census::new(lead.blocker.clone()), Ok)?;
     let mut sender = Sender {
         volume,
         lead,
@@ -84,7 +86,7 @@ pub(super) fn send(volume: &Volume, server: &Server, lead: &Lead, epoch: u64, ch
 impl Sender<'_> {
     fn run(&mut self, epoch: u64) -> io::Result<()> {
         self.rounds.feed.set_patience(PATIENCE)?;
-        let first = self.rounds.begin(epoch, self.lead.take_record())?;
+        let first = self.rounds.begin(epoch, self.lead)?;
         self.send_round(Instant::now(), &first)?;
         while self.lead.ending().is_none() {
             // Rounds take at most a quarter of the time, because the memory needs the link too.
@@ -104,6 +106,8 @@ impl Sender<'_> {
 
     fn carry_out(&mut self, task: CopyTask) -> io::Result<()> {
         match task {
+            // Both come before the connection.
+            CopyTask::Survey | CopyTask::Vouch => Err(io::ErrorKind::InvalidInput.into()),
             CopyTask::Approach(members) => self.approach().and_then(|()| self.search_once(&members)),
             CopyTask::Round => self.rounds.feed.send(&CopyStep::Unveil).and_then(|()| self.round()),
             CopyTask::Prepare(members) => self.prepare(&members),

@@ -123,6 +123,8 @@ pub enum CopyStep {
     Punch(u64, u64),
     /// Hashes the blocks from an offset on, for a length. The receipt is `Digests`.
     Digests(u64, u64),
+    /// Reads from an offset on, for a length, into the page cache.
+    Cache(u64, u64),
     /// Sets the properties, and the inode number that programs see.
     Finish(FileProperties, u64),
     /// The receipt is `Done`.

@@ -1,7 +1,8 @@
 //! What users do with volumes: make, list, prune and release them.
 
 use super::mirrors::ImageReport;
-use super::{SEE_LIST, Volumes, WORK_WITHIN, failed, paths};
+use super::mirrors::permit_mirrors;
+use super::{SEE_LIST, Volumes, WORK_WITHIN, failed, paths, unfit};
 use dunlin_cluster::register::{Amendment, overlapping};
 use dunlin_files::control::{VolumeOrder, VolumeStatus};
 use dunlin_files::{VOLUME_COPY, VOLUME_DIRECTORY};
@@ -17,7 +18,6 @@ use dunlin_sys::mutex::lock;
 use dunlin_tasks::processes::user_name;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,17 +57,6 @@ pub(super) struct VolumeReport {
 
 type Reports = Vec<(Slot, VolumeReport)>;
 
-pub(super) fn permit_mirrors(user: &Starter) -> Result<(), Failure> {
-    let why = "only root may make a mirror, because its image escapes the quotas of users";
-    (user.uid == 0).then_some(()).ok_or_else(|| {
-        failure(
-            FailureKind::Forbidden,
-            why,
-            Some("use sudo, and --user for the program"),
-        )
-    })
-}
-
 fn groups_of(user: &Starter) -> Vec<u32> {
     [user.gid]
         .iter()
@@ -75,16 +64,6 @@ fn groups_of(user: &Starter) -> Vec<u32> {
         .take(MAX_GROUPS)
         .copied()
         .collect()
-}
-
-pub(super) fn unfit(path: &str, error: &io::Error) -> Failure {
-    let hint =
-        "name a directory of yours on a local disk; the nodes of a lab have such disks with `lab up --own-files`";
-    failure(
-        FailureKind::Invalid,
-        format!("{path} cannot be a volume: {error}"),
-        Some(hint),
-    )
 }
 
 impl Volumes {

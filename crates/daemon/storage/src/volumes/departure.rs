@@ -1,7 +1,7 @@
 //! The steps by which a volume leaves this node in a move. See docs/design/volumes.md.
 
 use super::mirrors::Leaving;
-use super::{Volumes, WORK_WITHIN, barrier};
+use super::{VOTE_WITHIN, Volumes, WORK_WITHIN, barrier};
 use dunlin_files::control::{CopyReport, CopyTask, Fulfilled, Order, Traffic, VolumeOrder};
 use dunlin_files::link::Link;
 use dunlin_peers::failure::{log, unreachable};
@@ -20,8 +20,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 pub(super) const MAKE_WAY: &str = "each node needs room and an empty directory of the volume's user at that path; only programs that move along may use it";
-/// How long a volume may wait for the vote on its last move.
-pub(super) const VOTE_WITHIN: Duration = Duration::from_secs(15);
 /// How often an abort tries to store that the volume stays.
 const WITHDRAW_EVERY: Duration = Duration::from_millis(250);
 
@@ -130,7 +128,6 @@ impl Volumes {
             )));
         }
 
-        let leaving = self.prepare_mirror(id, to)?;
         let link = self.roots.link()?;
         let record = load_record().inspect_err(|error| {
             tracing::warn!(%error, "this kernel does not tell which bytes are written, so each written file is compared");
@@ -139,6 +136,7 @@ impl Volumes {
             &Order::Volume(id, VolumeOrder::Lead(to)),
             record.as_ref().ok().map(AsFd::as_fd),
         )?;
+        let leaving = self.prepare_mirror(id, to, &link)?;
         self.roots.connect(to, Traffic::Copy(id)).map(|()| (link, leaving))
     }
 

@@ -1,6 +1,7 @@
 //! Moves a volume that no program of this node uses: for a drain, and for a program that is to start elsewhere.
 
-use super::departure::{MAKE_WAY, VOTE_WITHIN};
+use super::VOTE_WITHIN;
+use super::departure::MAKE_WAY;
 use super::{Departure, VolumeError, Volumes, failed};
 use dunlin_cluster::services::is_open;
 use dunlin_peers::failure::unreachable;

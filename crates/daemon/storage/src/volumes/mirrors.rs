@@ -16,9 +16,12 @@ pub(super) use moving::Leaving;
 use super::Volumes;
 use dunlin_mirror::control::{Server, ServerOrder, ServerStatus};
 use dunlin_peers::RequestHandlers;
+use dunlin_peers::failure::failure;
 use dunlin_peers::timers::{Timer, Trigger};
+use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::mirrors::{ImageKind, Mirror, Pairing};
+use dunlin_proto::peer::Starter;
 use dunlin_proto::volumes::{Volume, VolumeId};
 use dunlin_sys::mutex::lock;
 use pairing::{Following, Search};
@@ -69,6 +72,17 @@ pub(super) struct ImageReport {
     pub hindrance: Option<String>,
     /// What the last scrub has found.
     pub difference: Option<String>,
+}
+
+pub(super) fn permit_mirrors(user: &Starter) -> Result<(), Failure> {
+    let why = "only root may make a mirror, because its image escapes the quotas of users";
+    (user.uid == 0).then_some(()).ok_or_else(|| {
+        failure(
+            FailureKind::Forbidden,
+            why,
+            Some("use sudo, and --user for the program"),
+        )
+    })
 }
 
 impl Part {

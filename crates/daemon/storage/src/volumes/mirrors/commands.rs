@@ -1,10 +1,8 @@
 //! What root does with mirrors: make one, turn it into a plain directory, remove a stale copy, and force one to take over.
 
 use super::mounting::{UNMOUNTED_WITHIN, lock_directory};
-use super::{Part, conversion, store};
-use crate::volumes::commands::{permit_mirrors, unfit};
-use crate::volumes::departure::VOTE_WITHIN;
-use crate::volumes::{Volumes, failed, paths};
+use super::{Part, conversion, permit_mirrors, store};
+use crate::volumes::{VOTE_WITHIN, Volumes, failed, paths, unfit};
 use dunlin_cluster::mirrors::MirrorVote;
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::is_open;
@@ -301,6 +299,7 @@ impl Volumes {
             return Err(io::Error::other(format!("process {pid} uses it")));
         }
         part.check_no_snapshot()?;
+        self.sync_mirror(part.id)?;
         // The timer mounts it again after a failure.
         let _leaving = self.part_from_standby(part.id)?;
         let _turn = lock(&part.turn);

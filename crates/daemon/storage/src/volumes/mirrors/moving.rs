@@ -1,10 +1,12 @@
-//! Lets a mirror move as a plain volume does. The destination mounts its image, which is an old copy that lacks little.
+//! Lets a mirror move as a plain volume does. The destination mounts its image as an old copy. That of the standby lacks only
+//! what is written from then on.
 
 use super::store::BLANK;
 use super::{Part, conversion};
-use crate::volumes::departure::VOTE_WITHIN;
-use crate::volumes::{Volumes, WORK_WITHIN, failed};
+use crate::volumes::{VOTE_WITHIN, Volumes, WORK_WITHIN, failed};
 use dunlin_cluster::mirrors::MirrorVote;
+use dunlin_files::control::{CopyReport, CopyTask, Fulfilled, Order, VolumeOrder};
+use dunlin_files::link::Link;
 use dunlin_peers::failure::unreachable;
 use dunlin_peers::{RequestHandlers, request, timers};
 use dunlin_process::files::proc_fd;
@@ -24,10 +26,10 @@ use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// Has a node mount its image, or a new one, for a copy from the owner of this term.
+/// Has a node mount its image, or a new one, for a copy from the owner of this term. The reply is what the image was.
 #[derive(Debug, Serialize, Deserialize)]
 struct Branch(VolumeId, u64);
-request!(Branch, "mirror-branch", ());
+request!(Branch, "mirror-branch", Option<ImageKind>);
 
 /// The mirror has no standby for as long as this exists.
 pub(in crate::volumes) struct Leaving(Arc<Part>);
@@ -48,8 +50,6 @@ impl Volumes {
 
     /// Has the voters call the standby stale, so that it cannot take over beside a move.
     pub(super) fn part_from_standby(&self, id: VolumeId) -> io::Result<Leaving> {
-        // The standby then has all files as they are now.
-        self.sync_mirror(id)?;
         let part = self.part(id)?;
         part.leavers.fetch_add(1, Ordering::SeqCst);
         let leaving = Leaving(part.clone());
@@ -76,18 +76,44 @@ impl Volumes {
         own.try_for_each(|id| self.sync_mirror(id))
     }
 
-    /// Prepares both nodes for the copy of a volume. Does nothing unless that is a mirror.
-    pub(in crate::volumes) fn prepare_mirror(&self, id: VolumeId, to: Slot) -> io::Result<Option<Leaving>> {
+    /// Prepares both nodes for the copy that `link` leads. Does nothing unless the volume is a mirror.
+    pub(in crate::volumes) fn prepare_mirror(
+        &self,
+        id: VolumeId,
+        to: Slot,
+        link: &Link,
+    ) -> io::Result<Option<Leaving>> {
         if !self.is_mirror(id) {
             return Ok(None);
         }
+        let ask = |order| link.ask(&Order::Volume(id, order), None).map(|(answer, _)| answer);
+        let paired_in = self.term_with(id, to)?;
+        if paired_in.is_some() {
+            ask(VolumeOrder::Post(CopyTask::Survey))?;
+            while matches!(ask(VolumeOrder::AwaitTasks)?, Fulfilled::Copy(CopyReport::Working(_))) {}
+        }
+        self.sync_mirror(id)?;
+        // A term has one connection, so each flush of that sync has waited for the destination.
+        let synced_in = self.term_with(id, to)?.filter(|term| paired_in == Some(*term));
+
         let leaving = self.part_from_standby(id)?;
         // A late request to follow must not find its own term at the destination.
         let term = self.find_mirror(id)?.2.term;
         self.vote_on_mirror(id, term, MirrorVote::EndTerm)?;
         let branched = self.tasks.peers.ask_within(to, &Branch(id, term + 1), WORK_WITHIN);
-        branched.map_err(|error| io::Error::other(unreachable(&error).message))?;
+        let image = branched.map_err(|error| io::Error::other(unreachable(&error).message))?;
+        if synced_in.is_some_and(|term| image == Some(ImageKind::Replica { term, is_whole: true })) {
+            ask(VolumeOrder::Post(CopyTask::Vouch))?;
+        }
         Ok(Some(leaving))
+    }
+
+    /// The term in which flushes wait for this node, if they do.
+    fn term_with(&self, id: VolumeId, standby: Slot) -> io::Result<Option<u64>> {
+        Ok(match self.part(id)?.status()?.map(|status| status.pairing) {
+            Some(Pairing::Paired { node, term }) if node == standby => Some(term),
+            _ => None,
+        })
     }
 
     /// Fails if this node could not take a mirror in.
@@ -101,7 +127,7 @@ impl Volumes {
         }
     }
 
-    fn branch(&self, id: VolumeId, owner: Slot, term: u64) -> io::Result<()> {
+    fn branch(&self, id: VolumeId, owner: Slot, term: u64) -> io::Result<Option<ImageKind>> {
         let part = self.part(id)?;
         let mut memory = lock(&part.turn);
         let (path, mirror) = self.await_term(id, owner, term)?;
@@ -112,12 +138,13 @@ impl Volumes {
             Some(ImageKind::Mounted { since }) if since < mirror.seized => {
                 return Err(io::Error::other("that node is still busy with its last copy"));
             }
-            Some(ImageKind::Mounted { .. }) => return Ok(()),
+            mounted @ Some(ImageKind::Mounted { .. }) => return Ok(mounted),
             Some(ImageKind::Replica { .. }) | None => {}
         }
         self.examine_mirror(id)?;
         memory.following = None;
-        if !matches!(part.store.kind()?, Some(ImageKind::Replica { is_whole: true, .. })) {
+        let image = part.store.kind()?;
+        if !matches!(image, Some(ImageKind::Replica { is_whole: true, .. })) {
             part.store.remove()?;
             drop(part.store.reserve(mirror.bytes)?);
             conversion::format(&part.store, id)?;
@@ -127,7 +154,7 @@ impl Volumes {
             .mount_image(&part, &mut memory, &path)
             .and_then(|()| self.mount(id));
         part.news.fire();
-        mounted
+        mounted.map(|()| image)
     }
 
     /// The node to which the mirror of a run's first process goes without a whole copy.
