@@ -89,6 +89,8 @@ pub fn is_unconfined(label: &str) -> bool {
     // `kernel` is SELinux without a policy, and `_` is Smack's default. AppArmor ends each profile with its mode.
     let selinux_type = label.split(':').nth(2).filter(|_| !label.ends_with(')'));
     matches!(label, "unconfined" | "kernel" | "_")
+        // Such a profile only gives its program a name. Debian has some for servers.
+        || label.ends_with(" (unconfined)")
         || matches!(selinux_type, Some("unconfined_t" | "unconfined_service_t"))
 }
 
@@ -135,9 +137,8 @@ fn present() -> impl Iterator<Item = &'static str> {
 
 fn confines(label: &[u8]) -> bool {
     let label = text(label);
-    // AppArmor forbids nothing in these modes, and the profile of a container allows unix sockets.
-    let is_lenient =
-        label.ends_with(" (complain)") || label.ends_with(" (unconfined)") || of_container(&label).is_some();
+    // AppArmor forbids nothing in this mode, and the profile of a container allows unix sockets.
+    let is_lenient = label.ends_with(" (complain)") || of_container(&label).is_some();
     let is_own = |file: &str| ProcDir::own().bytes(file).is_ok_and(|own| text(&own) == label);
     !(label.is_empty() || is_lenient || is_unconfined(&label) || present().any(is_own))
 }
