@@ -18,8 +18,7 @@ pub struct Cluster {
     /// The members without a row in `nodes`, the silent ones too.
     pub absent: Vec<AbsentRow>,
     pub balancing: Balancing,
-    /// The path of each mirror, and the number of its current copies.
-    pub mirrors: Vec<(String, u8)>,
+    pub volumes: Vec<crate::volumes::Copies>,
 }
 
 /// Reads the state of the cluster.
@@ -41,12 +40,12 @@ pub fn look(target: &Target) -> Result<Cluster, Failed> {
         _ => Balancing::Off,
     };
     Ok(Cluster {
+        volumes: crate::volumes::copies_of_all(target, &absent)?,
         nodes,
         programs: listing::group(listing::ask(target)?, &processes),
         processes,
         silent,
         absent,
         balancing,
-        mirrors: crate::volumes::mirrors(target)?,
     })
 }

@@ -2,6 +2,8 @@
 
 mod plan;
 
+pub use plan::Plan;
+
 use crate::Target;
 use crate::exit::{self, Failed, Outcome};
 use crate::mode::Mode;

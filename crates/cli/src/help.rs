@@ -15,7 +15,10 @@ const GROUPS: &[(&str, &[&str])] = &[
             "run", "shell", "logs", "attach", "wait", "stop", "restart", "kill", "rm",
         ],
     ),
-    ("Move programs", &["move", "can-move", "drain", "balance", "why"]),
+    (
+        "Move programs",
+        &["move", "can-move", "drain", "reboot", "balance", "why"],
+    ),
     (
         "Watch the cluster",
         &["status", "ps", "inspect", "nodes", "events", "top", "web"],
@@ -51,6 +54,9 @@ dunlin can-move --tree db n2
 dunlin drain n1 --dry-run
 dunlin drain n1
 dunlin drain n1 --undo
+dunlin reboot --all --before /usr/local/sbin/update
+dunlin reboot n2 n3 --if-needed
+dunlin reboot --cancel
 dunlin balance advise
 dunlin balance on
 dunlin why job

@@ -214,7 +214,7 @@ pub fn main(args: LabArgs, target: &Target) -> Outcome {
     }
 }
 
-fn own_program() -> Result<PathBuf, Failed> {
+pub fn own_program() -> Result<PathBuf, Failed> {
     std::env::current_exe().map_err(|e| Failed::new(exit::FAILED, format!("finding the dunlin binary: {e}")))
 }
 

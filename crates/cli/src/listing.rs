@@ -131,6 +131,10 @@ impl Program {
             .fold(0, |sum, it| sum.saturating_add(it.rss_bytes))
     }
 
+    pub fn has_replaced_code(&self) -> bool {
+        self.processes.iter().any(|process| process.has_replaced_code)
+    }
+
     fn ports(&self) -> Vec<String> {
         let each = self.about.ports.iter();
         each.map(|(port, proto)| format!("{port}/{}", proto.to_string().to_lowercase()))
@@ -195,16 +199,21 @@ impl Program {
             "volumes": about.volumes,
             "health": about.health.map(health_word),
             "restarts": about.restarts,
+            "replaced_code": self.has_replaced_code(),
+            "waits": about.waits.as_ref().map(|problem| json!({"why": problem.what, "hint": problem.hint})),
         })
     }
 }
 
 /// `dunlin ps --programs`.
 pub fn ps(json: bool, target: &Target) -> Outcome {
-    let all = group(ask(target)?, &processes::rows(target)?);
+    let runs = ask(target)?;
+    let rows = processes::rows(target)?;
+    let all = group(runs, &rows);
     if json {
         return exit::print_json(&Vec::from_iter(all.iter().map(Program::json)));
     }
+    processes::with_replaced_code(&rows).inspect(|line| exit::say(line));
     let width = terminal::size(std::io::stdout()).map(|size| usize::from(size.cols));
     exit::print(&table::aligned(&COLUMNS, all.iter().map(Program::cells), width))
 }

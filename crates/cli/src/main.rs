@@ -33,6 +33,7 @@ mod output;
 mod processes;
 mod programs;
 mod progress;
+mod reboot;
 mod relay;
 mod roles;
 mod run;
@@ -111,7 +112,7 @@ enum Command {
     Ps {
         /// As JSON: an array of {pid, ppid, home, node, state, threads, cpu {used, wanted, waiting}, rss_bytes,
         /// limits {cpus, memory_bytes, borrow_bytes}, pages_elsewhere {node: count}, lent {pages, holders, faults},
-        /// lost_ports {port: node}, segments [{id, name, bytes, traffic}], depends_on {node: [what, ...]}, moves, user, name, command, exit}
+        /// lost_ports {port: node}, segments [{id, name, bytes, traffic}], depends_on {node: [what, ...]}, replaced_code, moves, user, name, command, exit}
         #[arg(long)]
         json: bool,
         /// Also list the programs of `dunlin run` that have ended; in JSON their state is X, and exit is {code, signal, at_ms,
@@ -119,7 +120,7 @@ enum Command {
         #[arg(short, long)]
         all: bool,
         /// One row for each run and each waiting service, in place of one for each process; as JSON: {pid, name, state, nodes,
-        /// processes [pid, ...], cpu, rss_bytes, user, command, image, ports, volumes, health, restarts}
+        /// processes [pid, ...], cpu, rss_bytes, user, command, image, ports, volumes, health, restarts, replaced_code, waits {why, hint}}
         #[arg(short, long, conflicts_with = "all")]
         programs: bool,
     },
@@ -137,7 +138,8 @@ enum Command {
     /// not waited for each other.
     Nodes {
         /// As JSON: an array of {name, cpus, cpu {used, wanted, waiting}, memory_bytes, available_bytes, processes,
-        /// drained, state}; state is up, or silent, dead, off or witness with all figures 0
+        /// drained, drain {state, remaining, obstacles}, state}; state is up, or silent, dead, off or witness with all figures 0;
+        /// that of a drain is draining, refused or safe
         #[arg(long)]
         json: bool,
     },
@@ -223,6 +225,11 @@ enum Command {
     /// Ends with 0 only when nothing depends on the node any more: its memory, names, logs and the gateway have left too. What
     /// cannot go is named, and the exit code is 4. The node takes no programs in until --undo, even after a reboot.
     Drain(drain::DrainArgs),
+    /// Update and reboot machines one after the other, while their programs run on
+    ///
+    /// Each node in turn checks the cluster, is drained, runs the command of --before, reboots, and takes its programs back. The
+    /// daemons do that, so it goes on if this command ends or its machine reboots. It stops at the first trouble.
+    Reboot(reboot::RebootArgs),
     /// Show or set whether nodes send programs away by themselves
     Balance {
         /// The new setting, for the whole cluster
@@ -459,6 +466,7 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Shell { name } => run::shell(name, target),
         Command::Attach { process } => attach::attach(&process, target),
         Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),
+        Command::Reboot(args) => reboot::main(args, target),
         Command::Drain(args) => drain::main(args, target),
         Command::Balance { mode } => balance::balance(mode, target),
         Command::Why { about, json } => balance::why(&about, json, target),

@@ -2,11 +2,12 @@
 
 use crate::Target;
 use crate::exit::{self, Outcome};
+use crate::moving::{JsonObstacle, json_obstacle};
 use crate::processes::{JsonLoad, cpus, warn_of_silent};
 use crate::table::{self, Column};
 use crate::terminal;
 use crate::text::bytes;
-use dunlin_proto::control::{Absence, AbsentRow, PathRow, Reply, Request};
+use dunlin_proto::control::{Absence, AbsentRow, DrainState, PathRow, Reply, Request};
 use dunlin_proto::load::{CpuLoad, NodeRow};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -22,7 +23,37 @@ pub struct JsonRow<'a> {
     available_bytes: u64,
     processes: u32,
     drained: bool,
+    drain: Option<JsonDrain<'a>>,
     state: &'static str,
+}
+
+#[derive(Debug, Serialize)]
+struct JsonDrain<'a> {
+    state: &'static str,
+    /// The processes that a running drain has not moved yet.
+    remaining: Option<u32>,
+    obstacles: Vec<JsonObstacle<'a>>,
+}
+
+fn json_drain(state: &DrainState) -> JsonDrain<'_> {
+    let (remaining, obstacles) = match state {
+        DrainState::Draining(remaining) => (Some(*remaining), &[][..]),
+        DrainState::Refused(obstacles) => (None, &obstacles[..]),
+        DrainState::Safe => (None, &[][..]),
+    };
+    JsonDrain {
+        state: state.word(),
+        remaining,
+        obstacles: obstacles.iter().map(json_obstacle).collect(),
+    }
+}
+
+/// The word for a node's drain in a table. Only a node that can be switched off is `drained`.
+pub fn drain_word(row: &NodeRow) -> Option<&'static str> {
+    row.drain.as_ref().map(|state| match state {
+        DrainState::Safe => "drained",
+        DrainState::Draining(_) | DrainState::Refused(_) => state.word(),
+    })
 }
 
 /// Lists every member of the cluster.
@@ -40,10 +71,16 @@ pub fn nodes(json: bool, target: &Target) -> Outcome {
     let width = terminal::size(io::stdout()).map(|size| usize::from(size.cols));
     let lines = rows.iter().map(cells).chain(absent.iter().map(absent_cells));
     exit::print(&table::aligned(&COLUMNS, lines, width))?;
+    if rows.iter().any(|row| matches!(row.drain, Some(DrainState::Refused(_)))) {
+        exit::say(
+            "a node whose drain is refused must not be switched off\nhint: `dunlin status` tells what depends on it",
+        );
+    }
     let (witnesses, deaths_are_noticed) = match target.ask(&Request::Voting)? {
         Reply::Voting {
             witnesses,
             deaths_are_noticed,
+            ..
         } => (witnesses, deaths_are_noticed),
         other => return Err(exit::unexpected(other)),
     };
@@ -100,6 +137,7 @@ pub fn json_row(row: &NodeRow) -> JsonRow<'_> {
         available_bytes: row.available_bytes,
         processes: row.processes,
         drained: row.is_drained,
+        drain: row.drain.as_ref().map(json_drain),
         state: "up",
     }
 }
@@ -114,6 +152,7 @@ pub fn absent_json_row(row: &AbsentRow) -> JsonRow<'_> {
         available_bytes: 0,
         processes: 0,
         drained: row.is_drained,
+        drain: None,
         state: row.state.word(),
     }
 }
@@ -138,7 +177,7 @@ fn cells(row: &NodeRow) -> [String; 8] {
         bytes(row.memory_bytes),
         bytes(row.available_bytes),
         row.processes.to_string(),
-        if row.is_drained { "drained" } else { "-" }.into(),
+        drain_word(row).unwrap_or("-").into(),
     ]
 }
 

@@ -11,7 +11,7 @@ use dunlin_proto::control::{ProcessRow, Reply, Request, RunRow, SegmentRow};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::CpuLoad;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 /// A process in the output of `ps --json`. Scripts rely on the names.
@@ -32,6 +32,7 @@ pub struct JsonRow<'a> {
     lost_ports: &'a BTreeMap<String, String>,
     segments: &'a [SegmentRow],
     depends_on: Dependencies<'a>,
+    replaced_code: bool,
     moves: u32,
     user: &'a str,
     name: Option<&'a str>,
@@ -95,6 +96,7 @@ pub fn ps(json: bool, all: bool, target: &Target) -> Outcome {
         shared_over_nodes(&rows),
         crate::lent::lines(&rows),
         dependencies::lines(&rows),
+        Vec::from_iter(with_replaced_code(&rows)),
     ]
     .concat()
     {
@@ -105,6 +107,21 @@ pub fn ps(json: bool, all: bool, target: &Target) -> Outcome {
         true => exit::print(&table(&rows, width)),
         false => exit::print(&format!("{}\n{}", table(&rows, width), ended::table(&over, width))),
     }
+}
+
+/// A line on the processes that a restart would give newer code.
+pub fn with_replaced_code(rows: &[ProcessRow]) -> Option<String> {
+    let outdated = rows.iter().filter(|row| row.has_replaced_code);
+    let pids = BTreeSet::from_iter(outdated.clone().map(|row| row.pid));
+    let first_ones = outdated.filter(|row| !pids.contains(&row.ppid));
+    let names = Vec::from_iter(first_ones.map(|row| row.name.clone().unwrap_or_else(|| row.pid.to_string())));
+    let hint = "`dunlin restart` gives a service the new code";
+    (!names.is_empty()).then(|| {
+        format!(
+            "these run code that an update has replaced: {}\nhint: {hint}",
+            plain(&names.join(", "))
+        )
+    })
 }
 
 /// A line for each memory that processes of several nodes share, and one for its traffic.
@@ -170,6 +187,7 @@ fn json_row<'a>((row, depends_on): (&'a ProcessRow, Dependencies<'a>)) -> JsonRo
         lost_ports: &row.lost_ports,
         segments: &row.segments,
         depends_on,
+        replaced_code: row.has_replaced_code,
         moves: row.moves,
         user: &row.user,
         name: row.name.as_deref(),
@@ -196,6 +214,7 @@ fn ended_json_row(row: &RunRow) -> JsonRow<'_> {
         lost_ports: &NO_PORTS,
         segments: &[],
         depends_on: Dependencies::default(),
+        replaced_code: false,
         moves: 0,
         user: &row.user,
         name: row.labels.name.as_deref(),
@@ -275,6 +294,7 @@ mod tests {
             lost_ports: BTreeMap::new(),
             segments: Vec::new(),
             lent: None,
+            has_replaced_code: false,
             moves: 3,
             user: "root".into(),
             uid: Some(0),

@@ -249,17 +249,7 @@ pub fn wait(process: &str, target: &Target) -> Outcome {
 
 /// Shows the output of a detached run.
 pub fn logs(process: &str, follow: bool, tail: Option<u64>, target: &Target) -> Outcome {
-    let pid = match ended::find(process, target)? {
-        Named::Process(pid) => pid,
-        Named::Over(run, false) => run.pid,
-        Named::Over(run, true) => {
-            let message = format!(
-                "the log of {process} is gone: a later program has got its PID {}\nhint: `dunlin ps -a` shows both",
-                run.pid
-            );
-            return Err(Failed::new(NOT_THERE, message));
-        }
-    };
+    let pid = logged(process, target)?;
     let mut connection = target.connect()?;
     let request = Request::Logs { pid, follow, tail };
     connection.send(&request).map_err(|e| lost(&connection, &e))?;
@@ -272,6 +262,21 @@ pub fn logs(process: &str, follow: bool, tail: Option<u64>, target: &Target) -> 
             }
             Reply::Done => return Ok(0),
             other => return Err(exit::unexpected(other)),
+        }
+    }
+}
+
+/// The PID under which the log of a program is kept.
+pub fn logged(process: &str, target: &Target) -> Result<Pid, Failed> {
+    match ended::find(process, target)? {
+        Named::Process(pid) => Ok(pid),
+        Named::Over(run, false) => Ok(run.pid),
+        Named::Over(run, true) => {
+            let message = format!(
+                "the log of {process} is gone: a later program has got its PID {}\nhint: `dunlin ps -a` shows both",
+                run.pid
+            );
+            Err(Failed::new(NOT_THERE, message))
         }
     }
 }

@@ -237,10 +237,29 @@ fn copies(row: &VolumeRow) -> (u8, u8) {
     mirror.map_or((1, 1), |mirror| (1 + u8::from(mirror.standby.is_some()), 2))
 }
 
-/// The paths of the mirrors that the caller may see, each with the number of its current copies.
-pub fn mirrors(target: &Target) -> Result<Vec<(String, u8)>, Failed> {
+/// How many copies of a volume there are on nodes that answer, and how many there should be.
+#[derive(Debug, Clone, serde::Serialize)]
+pub struct Copies {
+    pub path: String,
+    pub current: u8,
+    pub wanted: u8,
+}
+
+/// Those of the volumes that the caller may see. No other node is asked.
+pub fn copies_of_all(target: &Target, absent: &[dunlin_proto::control::AbsentRow]) -> Result<Vec<Copies>, Failed> {
+    let count = |row: &VolumeRow| {
+        let standby = row.mirror.as_ref().and_then(|mirror| mirror.standby.as_ref());
+        let holders = standby.into_iter().chain([&row.node]);
+        Copies {
+            path: row.path.clone(),
+            current: holders
+                .filter(|node| absent.iter().all(|row| row.name != **node))
+                .count() as u8,
+            wanted: copies(row).1,
+        }
+    };
     match target.ask(&Request::Volumes(VolumeRequest::Copies))? {
-        Reply::Volumes { rows, .. } => Ok(Vec::from_iter(rows.iter().map(|row| (row.path.clone(), copies(row).0)))),
+        Reply::Volumes { rows, .. } => Ok(rows.iter().map(count).collect()),
         other => Err(exit::unexpected(other)),
     }
 }

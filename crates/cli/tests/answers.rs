@@ -29,6 +29,7 @@ fn row(pid: i32) -> ProcessRow {
         rss_bytes: 4096,
         pages_elsewhere: [("n1".to_owned(), 12)].into(),
         lent: None,
+        has_replaced_code: false,
         lost_ports: [].into(),
         segments: vec![dunlin_proto::control::SegmentRow {
             id: "01-7".into(),
@@ -229,6 +230,7 @@ fn nodes_are_shown_with_their_load() {
         available_bytes: 1 << 30,
         processes: 7,
         is_drained: true,
+        drain: Some(dunlin_proto::control::DrainState::Safe),
         counts: Default::default(),
     };
     let nodes = Reply::Nodes {
@@ -239,6 +241,7 @@ fn nodes_are_shown_with_their_load() {
     let voting = Reply::Voting {
         witnesses: vec!["w".into()],
         deaths_are_noticed: false,
+        voters: Vec::new(),
     };
     let fake = Fake::new(move |request, client| match request {
         Request::Voting => client.say(voting.clone()),

@@ -16,6 +16,7 @@ pub mod names;
 pub mod networks;
 pub mod page_map;
 pub mod ports;
+pub mod reboots;
 pub mod register;
 pub mod relay;
 pub mod relocation;

@@ -4,6 +4,7 @@ use crate::mirrors::{MirrorVote, end_term, seize};
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
 use dunlin_proto::networks::PublishedPort;
+use dunlin_proto::reboots::Reboots;
 use dunlin_proto::register::{Bearer, Instance, Pull, Register, Service};
 use dunlin_proto::volumes::{Volume, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,8 @@ pub enum Amendment {
     Pulled(String, Pull),
     /// A vote on a mirror in this term.
     Mirror(VolumeId, u64, MirrorVote),
+    /// The record of the reboots with this stamp gets this successor.
+    Reboots(crate::reboots::Stamp, Option<Box<Reboots>>),
 }
 
 /// Why a name, a service or a volume is not added.
@@ -149,6 +152,7 @@ impl Amendment {
                 let same = register.volumes.values_mut().filter(|volume| volume.id == *id);
                 same.for_each(|volume| vote.apply((from, table), *term, volume));
             }
+            Amendment::Reboots(seen, next) => crate::reboots::replace(&mut register.reboots, *seen, next.as_deref()),
             Amendment::ReleaseVolume(id, epoch) => register.volumes.retain(|_, it| (it.id, it.epoch) != (*id, *epoch)),
             Amendment::PassObjects(maker, epoch, to) => {
                 if register.custodian(*maker).epoch == *epoch {
@@ -202,6 +206,9 @@ fn check_room(register: &Register, new: &Service) -> Result<(), Objection> {
 pub(crate) fn tidy(register: &mut Register, nodes: &[ClusterNode]) {
     let find = |slot: &Slot| nodes.iter().find(|node| node.slot == *slot);
     register.drained.retain(|slot| find(slot).is_some());
+    if let Some(reboots) = &mut register.reboots {
+        crate::reboots::tidy(reboots, |slot| find(slot).is_some());
+    }
     for volume in register
         .volumes
         .values_mut()

@@ -66,6 +66,15 @@ pub fn off(layout: &Layout, node: &str) -> Result<(), LabError> {
     disk.map_or(Ok(()), |disk| disk.recover())
 }
 
+/// Reboots a node that is drained. Its disk gets all that was written first, as in a shutdown.
+pub fn reboot(layout: &Layout, program: &Path, node: &str) -> Result<(), LabError> {
+    if let Some(mounted) = Disk::of(layout, node).and_then(|disk| disk.mounted()) {
+        rustix::fs::syncfs(mounted).map_err(|error| LabError::io("sync", layout.image(node))(error.into()))?;
+    }
+    off(layout, node)?;
+    on(layout, program, node)
+}
+
 /// Switches a node on again. Returns when its daemon answers.
 pub fn on(layout: &Layout, program: &Path, node: &str) -> Result<(), LabError> {
     let _held = lock::take(layout)?;

@@ -282,7 +282,7 @@ fn start(layout: &Layout, program: &Path, node: &str, group: &Path, fuse: Option
 pub fn config(layout: &Layout, options: &Options, node: &NodeRecord) -> String {
     let mut text = format!(
         "cluster = \"{}\"\nname = \"{}\"\nslot = {}\nmodulus = {}\nlisten = \"{}\"\nstate_dir = \"{}\"\nlog_dir = \"{}\"\ndisk_dir = \"{}\"\n\
-         {}clock_offset_seconds = {}\n",
+         {}clock_offset_seconds = {}\nmanual_reboot = true\n",
         layout.name,
         node.name,
         node.slot,

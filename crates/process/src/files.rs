@@ -15,6 +15,7 @@ mod identity;
 mod mounts;
 mod names;
 mod open;
+mod replaced;
 mod root;
 pub mod sandbox;
 
@@ -32,6 +33,8 @@ pub(crate) use names::{MEMORY, SHM, TMPFS_MAGIC, is_in_shm, is_memory, is_silly}
 pub use names::{Name, name_of};
 pub use open::reopen;
 pub use open::{FileError, Use};
+pub(crate) use replaced::is_installed;
+pub use replaced::{Replaced, is_of_package, soname_of};
 pub use root::{FileRoot, OffsetPlace, Record, RootView};
 
 use dunlin_proto::ids::Slot;
@@ -88,7 +91,7 @@ pub struct FileRef {
     /// That volume. Without a number, it moves along, and the file is [found in its copy](ArrivingCopies).
     #[serde(default)]
     pub volume: Option<VolumeId>,
-    /// It is a deleted file that a process executes or has mapped privately, and it travels as a copy. Or it is a
+    /// It is a deleted or [`Replaced`] file that a process executes or has mapped, and it travels as a copy. Or it is a
     /// deleted directory.
     #[serde(default)]
     pub carried: Option<FileId>,

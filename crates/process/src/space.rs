@@ -31,7 +31,9 @@ impl Space {
     pub fn carried(&self) -> impl Iterator<Item = (FileId, Option<&Mapping>)> {
         let mapped = self.mappings.iter().filter_map(|mapping| match mapping.kind {
             MappingKind::CarriedFile { file, .. } => Some((file, Some(mapping))),
-            MappingKind::PrivateFile { file, .. } => Some((self.files.get(file as usize)?.carried?, Some(mapping))),
+            MappingKind::PrivateFile { file, .. } | MappingKind::SharedFile { file, .. } => {
+                Some((self.files.get(file as usize)?.carried?, Some(mapping)))
+            }
             _ => None,
         });
         self.exe.carried.map(|file| (file, None)).into_iter().chain(mapped)

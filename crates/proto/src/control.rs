@@ -18,11 +18,12 @@ use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
 use crate::load::{Balancing, CpuLoad, NodeRow, Verdict};
 use crate::problem::Problem;
+use crate::reboots::{RebootReport, RebootRequest};
 use crate::volumes::{VolumeRequest, VolumeRow};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use drains::{DrainRequest, PlannedGroup};
+pub use drains::{DrainRequest, DrainState, PlannedGroup};
 pub use failures::{Failure, FailureKind, Obstacle};
 pub use limits::{Lent, Limits, Quota};
 pub use moves::{
@@ -88,6 +89,8 @@ pub enum Request {
         /// The name of the node.
         node: String,
     },
+    /// Reboots nodes one after the other, or asks how far that is.
+    Reboots(RebootRequest),
     /// Moves a process, whichever node it is on. The answers are `Progress`… and then `Moved` or `Refused`.
     Move(MoveRequest),
     /// Checks whether a process can move. The answer is `Verdict`.
@@ -264,6 +267,8 @@ pub enum Reply {
         #[serde(default)]
         mode: MoveMode,
     },
+    /// The last reboots, if the cluster has had any.
+    Reboots(Option<RebootReport>),
     /// What a drain would do with some processes.
     Planned(PlannedGroup),
     /// The nodes, ordered by name.
@@ -310,6 +315,8 @@ pub enum Reply {
         witnesses: Vec<String>,
         /// Whether the others notice when a node dies. Two nodes without a witness do not.
         deaths_are_noticed: bool,
+        /// The names of the members that vote now.
+        voters: Vec<String>,
     },
     /// The names of the nodes whose death would not be noticed, because no voter has got their beats yet.
     Unwatched(Vec<String>),
@@ -393,6 +400,7 @@ impl Reply {
             | Reply::Restarted(_)
             | Reply::Programs(_)
             | Reply::Health(_)
+            | Reply::Reboots(_)
             | Reply::Volumes { .. }
             | Reply::Directories(_)
             | Reply::Voting { .. }
@@ -478,6 +486,9 @@ pub struct ProcessRow {
     /// `streams`, `queues`, `system-v`, `connections`.
     #[serde(default)]
     pub depends_on: BTreeMap<String, BTreeSet<String>>,
+    /// Whether its executable or one of its libraries has been replaced since its start. That is told only with the load.
+    #[serde(default)]
+    pub has_replaced_code: bool,
     /// The limits of its run. They are told only with the load.
     #[serde(default)]
     pub limits: Limits,

@@ -42,6 +42,9 @@ pub struct NodeRow {
     /// It takes no programs in, because it is drained.
     #[serde(default)]
     pub is_drained: bool,
+    /// How far that drain is. Only the answer to a command has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain: Option<crate::control::DrainState>,
     /// What its daemon has seen since it started.
     #[serde(default)]
     pub counts: Counts,

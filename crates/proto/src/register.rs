@@ -34,6 +34,9 @@ pub struct Register {
     /// The last pull from a registry, by the full name of the image.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<String, Pull>,
+    /// The last `dunlin reboot`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reboots: Option<Box<crate::reboots::Reboots>>,
 }
 
 /// What a registry has given for a name.

@@ -1,11 +1,11 @@
 //! `dunlin drain --dry-run`.
 
 use crate::Target;
-use crate::exit::{self, Outcome, REFUSED};
+use crate::exit::{self, Failed, Outcome, REFUSED};
 use crate::moving::{JsonObstacle, json_obstacle, refused};
 use crate::table::{Column, aligned};
 use crate::text::{bytes, plain, plain_problem};
-use dunlin_proto::control::{DrainRequest, PauseForecast, PlannedGroup, Reply, Request};
+use dunlin_proto::control::{DrainRequest, Obstacle, PauseForecast, PlannedGroup, Reply, Request};
 use serde::Serialize;
 
 const COLUMNS: [Column; 7] = [
@@ -19,7 +19,7 @@ const COLUMNS: [Column; 7] = [
 ];
 
 #[derive(Serialize)]
-struct JsonPlan<'a> {
+pub struct JsonPlan<'a> {
     groups: Vec<JsonGroup<'a>>,
     obstacles: Vec<JsonObstacle<'a>>,
 }
@@ -35,30 +35,55 @@ struct JsonGroup<'a> {
     pause_ms: Option<f64>,
 }
 
-/// Prints who would go where, and what would be in the way.
-pub fn show(request: DrainRequest, json: bool, target: &Target) -> Outcome {
-    let (node, mut groups) = (request.node.clone(), Vec::new());
-    let last = target.follow(&Request::Drain(request), |reply| {
-        match reply {
-            Reply::Planned(group) => groups.push(group),
-            Reply::Warning(warning) => exit::say(&format!("warning: {}", plain_problem(&warning))),
+/// What a drain would do.
+#[derive(Default)]
+pub struct Plan {
+    groups: Vec<PlannedGroup>,
+    /// Those of the groups, and all others.
+    obstacles: Vec<Obstacle>,
+    pub warnings: Vec<String>,
+}
+
+impl Plan {
+    pub fn ask(request: DrainRequest, target: &Target) -> Result<Plan, Failed> {
+        let mut plan = Plan::default();
+        let last = target.follow(&Request::Drain(request), |reply| {
+            match reply {
+                Reply::Planned(group) => {
+                    plan.obstacles.extend(group.obstacles.clone());
+                    plan.groups.push(group);
+                }
+                Reply::Warning(warning) => plan.warnings.push(format!("warning: {}", plain_problem(&warning))),
+                other => return Err(exit::unexpected(other)),
+            }
+            Ok(())
+        })?;
+        match last {
+            Reply::Done => {}
+            Reply::Refused(more) => plan.obstacles.extend(more),
             other => return Err(exit::unexpected(other)),
         }
-        Ok(())
-    })?;
-    let mut obstacles = Vec::from_iter(groups.iter().flat_map(|it| it.obstacles.clone()));
-    match last {
-        Reply::Done => {}
-        Reply::Refused(more) => obstacles.extend(more),
-        other => return Err(exit::unexpected(other)),
+        Ok(plan)
     }
+
+    pub fn json(&self) -> JsonPlan<'_> {
+        JsonPlan {
+            groups: self.groups.iter().map(json_group).collect(),
+            obstacles: self.obstacles.iter().map(json_obstacle).collect(),
+        }
+    }
+}
+
+/// Prints who would go where, and what would be in the way.
+pub fn show(request: DrainRequest, json: bool, target: &Target) -> Outcome {
+    let node = request.node.clone();
+    let plan = Plan::ask(request, target)?;
+    plan.warnings.iter().for_each(|warning| exit::say(warning));
     if json {
-        exit::print_json(&JsonPlan {
-            groups: groups.iter().map(json_group).collect(),
-            obstacles: obstacles.iter().map(json_obstacle).collect(),
-        })?;
-        return Ok(if obstacles.is_empty() { 0 } else { REFUSED });
+        exit::print_json(&plan.json())?;
+        return Ok(if plan.obstacles.is_empty() { 0 } else { REFUSED });
     }
+    let Plan { groups, obstacles, .. } = plan;
     if !groups.is_empty() {
         exit::print(&aligned(&COLUMNS, groups.iter().map(cells), None))?;
     }

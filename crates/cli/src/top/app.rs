@@ -130,7 +130,7 @@ impl App {
                 silent,
                 absent,
                 balancing,
-                mirrors: _,
+                volumes: _,
             }) => {
                 for node in &nodes {
                     let history = self.history.entry(node.name.clone()).or_default();

@@ -159,7 +159,7 @@ fn node_line(app: &App, node: &NodeRow, width: u16) -> Line<'static> {
         format!("{}/{}", cpus(node.cpu.wanted), whole_cpus(node.cpus))
     );
     let memory = format!(" {:>11}  ", format!("{}/{}", bytes(used), bytes(node.memory_bytes)));
-    let state = if node.is_drained { "drained " } else { "" };
+    let state = crate::nodes::drain_word(node).map_or(String::new(), |word| format!("{word} "));
     let left = usize::from(width).saturating_sub(8 + 2 * BAR + cpu.len() + memory.len() + state.len());
     let history = app.history.get(&node.name).into_iter().flatten().copied();
     let history: Vec<u64> = history.collect();

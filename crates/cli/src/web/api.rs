@@ -18,7 +18,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use dunlin_proto::control::{MoveMode, MoveRequest, Reply, Request, WaitFor};
+use dunlin_proto::control::{DrainRequest, MoveMode, MoveRequest, Reply, Request, WaitFor};
 use dunlin_proto::events::ClusterEvent;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::Balancing;
@@ -98,6 +98,8 @@ pub fn routes(target: Target, token: Token, of_metrics: Option<Token>) -> Router
         .route("/api/cluster", get(cluster))
         .route("/api/events", get(last_events))
         .route("/api/logs", get(log))
+        .route("/api/status", get(status))
+        .route("/api/plans", get(plan))
         .route("/api/verdicts", get(verdicts))
         .route("/api/moves", post(start_move))
         .route("/api/drains", post(drain))
@@ -175,14 +177,21 @@ impl Shared {
     }
 }
 
+/// A program, with the PID under which its log is kept.
+fn with_first(program: &Program) -> Value {
+    let mut value = program.json();
+    value["first"] = json!(program.about.first);
+    value
+}
+
 async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refusal> {
     let cluster = shared.look().await?;
     Ok(shown(json!({
         "nodes": cluster.nodes.iter().map(nodes::json_row).collect::<Vec<_>>(),
         "processes": processes::json_rows(&cluster.processes),
-        "programs": cluster.programs.iter().map(Program::json).collect::<Vec<_>>(),
+        "programs": cluster.programs.iter().map(with_first).collect::<Vec<_>>(),
         "silent": cluster.silent,
-        "mirrors": cluster.mirrors.iter().map(|(path, copies)| json!({"path": path, "copies": copies})).collect::<Vec<_>>(),
+        "volumes": cluster.volumes,
         "absent": cluster.absent.iter().map(nodes::absent_json_row).collect::<Vec<_>>(),
         "balancing": match cluster.balancing {
             Balancing::Off => "off",
@@ -193,8 +202,9 @@ async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refus
 }
 
 async fn scrape(State(shared): State<Arc<Shared>>) -> Result<impl IntoResponse, Refusal> {
+    let checks = shared.clone().ask(metrics::Checks::ask).await?;
     let cluster = shared.look().await?;
-    Ok(([(CONTENT_TYPE, metrics::CONTENT)], metrics::text(&cluster)))
+    Ok(([(CONTENT_TYPE, metrics::CONTENT)], metrics::text(&cluster, &checks)))
 }
 
 /// The last events, oldest first.
@@ -208,15 +218,30 @@ async fn last_events(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, R
     Ok(shown(last.await?))
 }
 
-#[derive(Debug, Deserialize)]
-struct OfProcess {
-    pid: i32,
+/// The output of `dunlin status --json`.
+async fn status(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refusal> {
+    let checked = shared.ask(|target| Ok(json!(crate::status::json_status(&crate::status::ask(target)?))));
+    Ok(shown(checked.await?))
 }
 
-/// The end of a log: `{text}`.
-async fn log(State(shared): State<Arc<Shared>>, Query(of): Query<OfProcess>) -> Result<Json<Value>, Refusal> {
-    let text = shared.ask(move |target| run::end_of_log(Pid(of.pid), Some(MOST_LINES), MOST_LOG_BYTES, target));
-    Ok(shown(json!({ "text": text.await? })))
+#[derive(Debug, Deserialize)]
+struct OfProgram {
+    /// The PID of a run's first process, or a name.
+    program: String,
+}
+
+/// The end of a log: `{text}`. That of a terminal loses its escape sequences.
+async fn log(State(shared): State<Arc<Shared>>, Query(of): Query<OfProgram>) -> Result<Json<Value>, Refusal> {
+    let read = move |target: &Target| {
+        run::end_of_log(
+            run::logged(&of.program, target)?,
+            Some(MOST_LINES),
+            MOST_LOG_BYTES,
+            target,
+        )
+    };
+    let text = anstream::adapter::strip_str(&shared.ask(read).await?).to_string();
+    Ok(shown(json!({ "text": text.replace("\r\n", "\n") })))
 }
 
 /// A process to move. `tree` is whether its descendants go with it.
@@ -302,6 +327,22 @@ struct Drained {
     node: String,
     #[serde(default)]
     undo: bool,
+}
+
+/// The output of `dunlin drain --dry-run --json`, with `warnings`.
+async fn plan(State(shared): State<Arc<Shared>>, Query(drained): Query<Drained>) -> Result<Json<Value>, Refusal> {
+    let planned = shared.ask(move |target| {
+        let request = DrainRequest {
+            node: drained.node,
+            is_dry_run: true,
+            ..DrainRequest::default()
+        };
+        let plan = drain::Plan::ask(request, target)?;
+        let mut value = json!(plan.json());
+        value["warnings"] = json!(plan.warnings);
+        Ok(value)
+    });
+    Ok(shown(planned.await?))
 }
 
 /// Sends the programs of a node away, or lets it take programs in again. Answers `{node, warnings}` when that is done.

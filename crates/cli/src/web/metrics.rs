@@ -1,5 +1,9 @@
 //! The figures of the cluster in the OpenMetrics text format, which Prometheus reads.
 
+mod health;
+
+pub use health::Checks;
+
 use crate::cluster::Cluster;
 use dunlin_proto::control::Absence;
 use dunlin_proto::load::{Balancing, NodeRow};
@@ -25,11 +29,6 @@ struct OfNode {
 struct OfLoan {
     node: String,
     lender: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfMirror {
-    path: String,
 }
 
 type Gauges = Family<OfNode, Gauge<f64, AtomicU64>>;
@@ -96,7 +95,7 @@ const COUNTS: [Figure; 3] = [
 ];
 
 /// Formats the state of the cluster. Figures of nodes that do not answer are left out, and their `node_up` is 0.
-pub fn text(cluster: &Cluster) -> String {
+pub fn text(cluster: &Cluster, checks: &Checks) -> String {
     let mut registry = Registry::with_prefix("dunlin");
     for (name, help, unit, value) in FIGURES {
         let gauges = Gauges::default();
@@ -142,7 +141,7 @@ pub fn text(cluster: &Cluster) -> String {
         following,
     );
     register_loans(&mut registry, cluster);
-    register_mirrors(&mut registry, cluster);
+    health::register(&mut registry, cluster, checks);
     let balancing: Gauge = Gauge::default();
     balancing.set(i64::from(cluster.balancing == Balancing::On));
     registry.register("balancing", "1 if nodes send programs away by themselves", balancing);
@@ -175,25 +174,6 @@ fn register_loans(registry: &mut Registry, cluster: &Cluster) {
         register(registry, "node_memory_borrowed", help, Some(Unit::Bytes), lent);
         let help = "Pages for which the node's present borrowers have waited";
         register(registry, "node_borrower_faults", help, None, faults);
-    }
-}
-
-/// A cluster without mirrors has no such lines.
-fn register_mirrors(registry: &mut Registry, cluster: &Cluster) {
-    let gauges = Family::<OfMirror, Gauge<f64, AtomicU64>>::default();
-    for (path, copies) in &cluster.mirrors {
-        // The library writes the value of a label as it is.
-        let path = path.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        gauges.get_or_create(&OfMirror { path }).set(f64::from(*copies));
-    }
-    if !cluster.mirrors.is_empty() {
-        register(
-            registry,
-            "mirror_copies",
-            "Current copies of the mirror, of 2",
-            None,
-            gauges,
-        );
     }
 }
 
@@ -230,12 +210,18 @@ mod tests {
             memory_bytes: 1 << 30,
             available_bytes: 1 << 20,
             processes: 3,
-            is_drained: false,
+            is_drained: true,
+            drain: Some(dunlin_proto::control::DrainState::Refused(Vec::new())),
             counts: Counts {
                 moves: 2,
                 freeze_us: 1500,
                 losses: 1,
             },
+        };
+        let copies = |path: &str, current| crate::volumes::Copies {
+            path: path.into(),
+            current,
+            wanted: 2,
         };
         let cluster = Cluster {
             nodes: vec![node],
@@ -248,9 +234,13 @@ mod tests {
                 is_drained: false,
             }],
             balancing: Balancing::On,
-            mirrors: vec![("/srv/db".into(), 1), ("/a\"\\\n".into(), 2)],
+            volumes: vec![copies("/srv/db", 1), copies("/a\"\\\n", 2)],
         };
-        let text = text(&cluster);
+        let checks = Checks {
+            rows: Vec::new(),
+            voters: ["n1", "n2", "n3"].map(String::from).into(),
+        };
+        let text = text(&cluster, &checks);
         for line in [
             "dunlin_node_cpus_used{node=\"n1\"} 0.5",
             "dunlin_node_memory_bytes{node=\"n1\"} 1073741824.0",
@@ -260,8 +250,11 @@ mod tests {
             "dunlin_node_freeze_seconds_total{node=\"n1\"} 0.0015",
             "dunlin_node_losses_total{node=\"n1\"} 1.0",
             "dunlin_balancing 1",
-            "dunlin_mirror_copies{path=\"/srv/db\"} 1.0",
-            r#"dunlin_mirror_copies{path="/a\"\\\n"} 2.0"#,
+            "dunlin_node_drain{node=\"n1\",state=\"refused\"} 1",
+            "dunlin_node_drain{node=\"n1\",state=\"safe\"} 0",
+            "dunlin_quorum 0",
+            "dunlin_volume_copies{path=\"/srv/db\"} 1",
+            r#"dunlin_volume_copies{path="/a\"\\\n"} 2"#,
             "# EOF",
         ] {
             assert!(text.lines().any(|found| found == line), "{line} is not in:\n{text}");

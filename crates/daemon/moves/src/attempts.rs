@@ -19,6 +19,8 @@ const LONGEST: Duration = Duration::from_secs(2);
 const LONGEST_PASSING: Duration = Duration::from_secs(15);
 /// The number of attempts that examine a tree while it runs.
 const RUNNING: u32 = 2;
+/// So many attempts may find further files that the destination has in another version. Usually the first finds all.
+const CARRYING: u32 = 3;
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
@@ -32,6 +34,7 @@ pub(crate) struct Attempts {
     same: u32,
     found: Found,
     made: u32,
+    carrying: u32,
     /// The tree is held still in any mode.
     is_held: bool,
     /// The least number of attempts, however long they take.
@@ -51,6 +54,7 @@ impl Attempts {
             found: Found::default(),
             longest_passing: LONGEST_PASSING,
             made: 0,
+            carrying: 0,
             is_held: false,
             least: if tree { RUNNING + 2 } else { 2 },
         }
@@ -77,6 +81,12 @@ impl Attempts {
     /// Whether the next attempt must stop the processes before it examines them.
     pub(crate) fn hold_still(&self, request: &MoveRequest) -> bool {
         self.is_held || request.tree && request.mode == MoveMode::Demand && self.made >= RUNNING
+    }
+
+    /// Whether another attempt follows at once, because the last one has found `more` files that can travel.
+    pub(crate) fn carries(&mut self, more: bool) -> bool {
+        self.carrying += u32::from(more);
+        more && self.carrying <= CARRYING
     }
 
     /// Whether the time has run out while obstacles came and went.

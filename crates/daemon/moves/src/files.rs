@@ -1,5 +1,5 @@
-//! What two nodes settle about files before a move: whether their shared directories are one, and whether files with
-//! different times have the same content.
+//! What two nodes settle about files before a move: whether their shared directories are one, whether files with
+//! different times have the same content, and which code travels because the destination has another version.
 
 use crate::asker::Asker;
 use crate::shared_paths::SharedPaths;
@@ -7,8 +7,11 @@ use dunlin_peers::failure::unreachable;
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::files::content::{self, Hash};
-use dunlin_process::files::{FileRef, FileRoot, NestFiles, SharedDirectory, Use, nfs_mounts};
+use dunlin_process::files::{
+    FileError, FileRef, FileRoot, NestFiles, Replaced, SharedDirectory, Use, is_of_package, nfs_mounts,
+};
 use dunlin_process::image::Plan;
+use dunlin_process::space::MappingKind;
 use dunlin_proto::control::{Failure, Obstacle};
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_storage::roots::{FileRoots, Root};
@@ -16,8 +19,9 @@ use dunlin_storage::volumes::Volumes;
 use dunlin_sys::rights::Rights;
 use dunlin_tasks::Tasks;
 use rustix::fs::OFlags;
+use rustix::mm::ProtFlags;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -47,6 +51,12 @@ pub struct CompareContent {
 }
 
 request!(CompareContent, "compare-content", Comparison);
+
+/// Asks a node which of these files it has in another version.
+#[derive(Debug, Serialize, Deserialize)]
+struct FindOtherVersions(Vec<(FileRef, Rights)>);
+
+request!(FindOtherVersions, "other-versions", Vec<FileRef>);
 
 /// How far a comparison of two files is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,7 +98,7 @@ impl SharedFiles {
     }
 
     /// The file root with which these processes move. Those with another one than the first are refused later.
-    pub(super) fn root_of(&self, process_set: &[(Pid, i32)], asker: Asker) -> Option<Root> {
+    pub(super) fn root_of(&self, process_set: &[(Pid, i32)], asker: Asker, replaced: &Replaced) -> Option<Root> {
         let lasts = |node| node != self.tasks.peers.own() && !self.tasks.peers.is_dead(node);
         let (hosts, is_kept) = (Vec::from_iter(process_set.iter().map(|it| it.1)), |node| {
             asker.keeps_files(lasts(node))
@@ -96,6 +106,7 @@ impl SharedFiles {
         let sandbox = self.roots.sandbox_of(&hosts, is_kept);
         let mut root = sandbox.or_else(|| Some(self.roots.of_process(*hosts.first()?, is_kept)))?;
         root.take_along(self.volumes.leaving_with(process_set));
+        root.carry(replaced);
         Some(root)
     }
 
@@ -119,6 +130,16 @@ impl SharedFiles {
     /// Registers these requests.
     pub(super) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |files, _, asked: CompareShared| Ok(files.compare_shared(&asked)));
+        handlers.add(self, |files, _, FindOtherVersions(mut asked)| {
+            let nest = files.in_nest();
+            asked.retain(|(file, rights)| {
+                matches!(
+                    nest.open(file, OFlags::RDONLY, Use::Content, rights),
+                    Err(FileError::Differs(_))
+                )
+            });
+            Ok(asked.into_iter().map(|(file, _)| file).collect())
+        });
         handlers.add(self, |files, _, asked: CompareContent| {
             Ok(files.compare_content(&asked).unwrap_or(Comparison::Pointless))
         });
@@ -143,6 +164,33 @@ impl SharedFiles {
             obstacles = examine()?;
         }
         Ok(obstacles)
+    }
+
+    /// The code and the files of packages that these obstacles name, and that the destination has in another version. The
+    /// next plans can carry them.
+    pub(super) fn find_replaced(
+        &self,
+        plans: &[&Plan],
+        obstacles: &[Obstacle],
+        to: Slot,
+    ) -> Result<Vec<FileRef>, Failure> {
+        let named = BTreeSet::from_iter(obstacles.iter().map(|found| (found.pid, found.object.as_bytes())));
+        let mut asked = BTreeMap::new();
+        for plan in plans.iter().filter(|_| !named.is_empty()) {
+            let of_packages = files_of(plan).filter(|file| is_of_package(file.as_path()));
+            let all = of_packages.chain(code_of(plan));
+            for file in all.filter(|file| named.contains(&(plan.image.lineage.pid, &file.path[..]))) {
+                asked.entry(file.clone()).or_insert_with(|| plan.image.traits.rights());
+            }
+        }
+        if asked.is_empty() {
+            return Ok(Vec::new());
+        }
+        let answer = self
+            .tasks
+            .peers
+            .ask(to, &FindOtherVersions(asked.into_iter().collect()));
+        answer.map_err(|error| unreachable(&error))
     }
 
     /// A note for each directory of `shared` that this node does not share with another. It is an obstacle only for a
@@ -232,4 +280,18 @@ fn files_of(plan: &Plan) -> impl Iterator<Item = &FileRef> {
         _ => None,
     });
     std::iter::once(&space.exe).chain(&space.files).chain(open)
+}
+
+/// The executable of a process, and its libraries.
+fn code_of(plan: &Plan) -> impl Iterator<Item = &FileRef> {
+    let space = &plan.image.space;
+    let executable = space
+        .mappings
+        .iter()
+        .filter(|mapping| mapping.protection & ProtFlags::EXEC.bits() != 0);
+    let libraries = executable.filter_map(|mapping| match mapping.kind {
+        MappingKind::PrivateFile { file, .. } => space.files.get(file as usize),
+        _ => None,
+    });
+    libraries.chain([&space.exe])
 }

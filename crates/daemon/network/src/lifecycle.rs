@@ -215,7 +215,8 @@ impl Subsystem for NetworkSubsystem {
 
     fn warning(&self) -> Option<Problem> {
         let name = &self.tasks.config.name;
-        (self.is_gateway() && !self.datapath.outside_addresses().is_empty()).then(|| {
+        let is_only_one = self.is_gateway() && !self.datapath.has_spare_gateway();
+        (is_only_one && !self.datapath.outside_addresses().is_empty()).then(|| {
             Problem::new(
                 format!("{name} is the only gateway, so no client comes in while it is off"),
                 "`dunlin gateway set ADDRESS` lets any node take the outside address",

@@ -14,6 +14,7 @@ mod membership;
 mod mirrors;
 pub(crate) mod moving;
 mod programs;
+pub(crate) mod reboots;
 pub(crate) mod remote_run;
 mod renewal;
 mod run;

@@ -113,6 +113,7 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
         .begin()
         .map_err(io_error("watching services"))?;
     daemon.node.runs.names.begin().map_err(io_error("watching names"))?;
+    crate::control::reboots::begin(&daemon.node).map_err(io_error("watching reboots"))?;
     let mut polled = [
         PollFd::new(&terminated, PollFlags::IN),
         PollFd::new(&*daemon.nest_gone, PollFlags::IN),

@@ -3,7 +3,7 @@
 //! It moves the [`programs`], with a [`recall`] of those that share objects with them. All else leaves by the
 //! [`evacuation`] of the subsystems, which it knows only as [`Subsystem`]s. Then it reports what is [`remaining`], and
 //! the [`dependencies`] of other nodes' processes. The [`mark`] keeps the node closed. A dry run only tells the [`plan`].
-//! A [`shutdown`] drains too.
+//! Any node can ask for its [`state`]. A [`shutdown`] drains too, and a reboot has the programs [return](returning).
 
 mod borrowers;
 mod dependencies;
@@ -14,16 +14,18 @@ mod plan;
 mod programs;
 mod recall;
 mod remaining;
+mod returning;
 mod services;
 mod shutdown;
+mod state;
 
 use crate::balance::{Balance, MoveTerms};
 use dunlin_moves::MovesSubsystem;
 use dunlin_peers::events::What;
-use dunlin_peers::failure::nest_failure;
+use dunlin_peers::failure::{failure, nest_failure};
 use dunlin_peers::timers;
 use dunlin_process::obstacle::obstacle;
-use dunlin_proto::control::{DrainRequest, Failure, MoveMode, Obstacle, PlannedGroup};
+use dunlin_proto::control::{DrainRequest, Failure, FailureKind, MoveMode, Obstacle, PlannedGroup};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::problem::Problem;
 use dunlin_tasks::Tasks;
@@ -33,7 +35,7 @@ use recall::Recalled;
 use remaining::SEGMENT_LINGERS;
 use std::io;
 use std::ops::ControlFlow;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 /// The phases for a node without programs.
@@ -71,6 +73,7 @@ pub struct Drain {
     /// Knows the loads of the nodes, and which processes move as one.
     balance: Arc<Balance>,
     subsystems: Vec<Arc<dyn Subsystem>>,
+    history: Mutex<state::History>,
 }
 
 impl Drain {
@@ -87,6 +90,7 @@ impl Drain {
             moves,
             balance,
             subsystems,
+            history: Mutex::default(),
         }))
     }
 
@@ -108,12 +112,27 @@ impl Drain {
         if request.is_dry_run {
             return self.plan(scope, tell);
         }
-        self.set_mark(true)?;
-        let stuck = Arc::<Stuck>::default();
-        let ended = self.run_until_deadline(scope, &stuck, &mut |progress| {
-            tell(progress);
-        });
-        ended.unwrap_or_else(|| self.out_of_time(&stuck))
+        self.recording(|| {
+            self.set_mark(true)?;
+            let stuck = Arc::<Stuck>::default();
+            let ended = self.run_until_deadline(scope, &stuck, &mut |progress| {
+                tell(progress);
+            });
+            ended.unwrap_or_else(|| self.out_of_time(&stuck))
+        })
+    }
+
+    /// Whether no further move may begin, because the time is over or the drain has been undone.
+    fn is_over(&self, scope: Scope) -> bool {
+        scope.is_late() || !self.tasks.intake.is_drained()
+    }
+
+    /// Fails if the node takes programs in again.
+    fn check_not_undone(&self) -> Result<(), Failure> {
+        let why = format!("the drain of {} has been undone", self.tasks.config.name);
+        let hint = "`dunlin ps` shows which programs have left before that";
+        let undone = || failure(FailureKind::Other, why, Some(hint));
+        self.tasks.intake.is_drained().then_some(()).ok_or_else(undone)
     }
 
     /// `None` if the deadline comes first. The drain then ends after its present step.
@@ -176,12 +195,13 @@ impl Drain {
             staying = self.move_programs(scope, stuck, tell)?;
         }
         // A program that has just left may have called a server that was still here.
-        if !scope.is_shutdown && !scope.is_late() && !was_relayed && !staying.is_empty() {
+        if !scope.is_shutdown && !self.is_over(scope) && !was_relayed && !staying.is_empty() {
             let recalled = Recalled::for_relays(self, scope.terms, left().map(|left| left / 8), tell);
             let again = (!recalled.is_empty()).then(|| self.move_programs(scope, stuck, tell));
             recalled.send_back(self, tell);
             staying = again.unwrap_or(Ok(staying))?;
         }
+        self.check_not_undone()?;
         // The caller may have opened the node again since.
         if scope.is_late() && !scope.is_shutdown {
             return self.out_of_time(stuck);
@@ -190,6 +210,7 @@ impl Drain {
             staying.extend(self.hand_over_services(scope, tell)?);
         }
         staying.extend(self.evacuate(&[Phase::AfterPrograms], scope.deadline, tell)?);
+        self.check_not_undone()?;
         if !staying.is_empty() {
             return Ok(staying);
         }

@@ -28,7 +28,9 @@ use std::time::{Duration, Instant};
 const END_WITHIN: Duration = Duration::from_secs(20);
 
 /// The files that a node keeps in its state directory.
-const FILES: [&str; 10] = [
+const FILES: [&str; 12] = [
+    "before-reboot",
+    "reboot-command",
     "control.sock",
     dunlin_files::shm::wire::SOCKET_NAME,
     dunlin_files::control::SOCKET_NAME,

@@ -80,6 +80,9 @@ pub struct NodeConfig {
         deserialize_with = "values::drain_seconds"
     )]
     pub drain_seconds: Option<u32>,
+    /// Whether `dunlin reboot` leaves the reboot itself to somebody else, as to the command line of a lab.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub manual_reboot: bool,
     /// What the programs of this node see of its CPU.
     #[serde(default, skip_serializing_if = "CpuConfig::is_default")]
     pub cpu: CpuConfig,
@@ -193,6 +196,7 @@ impl NodeConfig {
             clock_offset_seconds: 0,
             limits: Limits::default(),
             drain_seconds: None,
+            manual_reboot: false,
             lend_bytes: None,
             native_shm: false,
             cpu: CpuConfig::default(),

@@ -12,6 +12,7 @@ pub mod lasting;
 pub mod load;
 pub mod newcomers;
 pub mod quotas;
+mod replaced_code;
 
 use crate::surrogates::registry::{HiddenTasks, Residents};
 use dunlin_nest::Nest;
@@ -361,6 +362,7 @@ pub fn rows(
             lost_ports: lock(lost_ports).get(&pid).cloned().unwrap_or_default(),
             segments: Vec::new(),
             lent: None,
+            has_replaced_code: false,
             depends_on: BTreeMap::new(),
             limits: Default::default(),
             moves: resident.map_or(0, |r| r.moves),
@@ -374,6 +376,9 @@ pub fn rows(
         });
     }
     rows.sort_by_key(|row| row.pid);
+    if meter.is_some() {
+        replaced_code::fill_in(proc, &mut rows)?;
+    }
     let proc = NestProc(proc.0.try_clone()?);
     let read = move |(pid, may_be_init)| (pid, may_be_init, proc.command(pid));
     for (pid, may_be_init, command) in READ_COMMAND.each(unread, read).into_iter().flatten() {

@@ -232,6 +232,7 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
                 .refuse(why, "close it before the move")?
                 .map_err(|it| Box::new(passing(*it))))
         }
+        S_IFREG if flags & O_ACCMODE == 0 && look.around.files.is_replaced(&file) => Ok(Ok(Captured::Nameless)),
         // The nest has a copy of /proc/cpuinfo.
         S_IFREG if is_of_kernel(&link)? || file.path == b"/proc/cpuinfo" => Ok(Ok(named(file, NamedKind::Kernel))),
         S_IFREG => {

@@ -1,5 +1,5 @@
 //! Captures files that the other node does not have: deleted files, memfds (memfd_create(2)), and files in the nest's
-//! /dev/shm, which keep their name.
+//! /dev/shm, which keep their name. A file that it has in [another version](crate::files::Replaced) counts as deleted.
 //!
 //! The content travels with the plan, and its changes during the freeze. A file that a process that stays also has open or mapped
 //! cannot move. In the processes of a move, a file may have several descriptions and mappings; it is restored only once.
@@ -12,7 +12,7 @@ mod shm;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
-use crate::files::{DELETED, FileId, MEMORY, Name, TMPFS_MAGIC, is_in_shm, is_memory, name_of};
+use crate::files::{DELETED, FileId, MEMORY, Name, TMPFS_MAGIC, is_in_shm, is_installed, is_memory, name_of};
 use crate::hint::Hint;
 use crate::memory::contents::{self, Changes, Extent, MAX_BYTES};
 use crate::memory::shared::Memory;
@@ -62,6 +62,8 @@ pub struct NamelessFile {
     pub id: FileId,
     /// Why it has no name.
     pub origin: Origin,
+    /// Whether it is or was the file of a package, which nobody writes.
+    pub is_installed: bool,
     /// The user id, the group id and the permissions.
     pub owner: (u32, u32, u32),
     /// The times of the last access and the last modification, in seconds since 1970 and nanoseconds.
@@ -83,6 +85,7 @@ impl NamelessFile {
         NamelessFile {
             id: self.id,
             origin: self.origin.clone(),
+            is_installed: self.is_installed,
             owner: self.owner,
             times: self.times,
             attributes: self.attributes.clone(),
@@ -154,11 +157,14 @@ pub fn identify(look: &Look<'_>) -> Found<Nameless> {
             "close the descriptor after mmap(2)",
         );
     }
-    let is_shared = look.around.shared_outside(look.host, &look.link()?)?
-        || match look.around.maps_outside(stat.st_dev, stat.st_ino) {
-            Ok(mapper) => mapper.is_some(),
-            Err(unread) => return look.not_now(&unread.to_string()),
-        };
+    // The processes that stay keep the original.
+    let is_constant = is_installed(file, look.target())? || look.around.files.has_replaced(look.target());
+    let is_shared = !is_constant
+        && (look.around.shared_outside(look.host, &look.link()?)?
+            || match look.around.maps_outside(stat.st_dev, stat.st_ino) {
+                Ok(mapper) => mapper.is_some(),
+                Err(unread) => return look.not_now(&unread.to_string()),
+            });
     if is_shared {
         return look.refuse_shared(
             "a process that stays here has it open or mapped, too, and the other node does not have it",
@@ -267,8 +273,13 @@ fn read(look: &Look<'_>, id: FileId, planned: Option<&NamelessFile>) -> io::Resu
     let planned = planned.filter(|planned| planned.origin.is_alike(&origin));
     let is_large = stat.st_blocks as u64 * 512 > MAX_BYTES && look.around.may_split();
     let read_all = if is_large { contents::read_large } else { contents::read };
+    let is_installed = is_installed(&file, named)?;
+    let modified = (stat.st_mtime, stat.st_mtime_nsec as u32);
+    let is_as_planned = planned.is_some_and(|planned| (planned.length, planned.times[1]) == (length, modified));
     let (mut all, mut changes) = (None, None);
     match planned.and_then(|planned| Some((planned.contents.as_ref()?, planned.length))) {
+        // The freeze would otherwise read all libraries of the program.
+        Some(_) if is_installed && is_as_planned => {}
         Some((before, old_length)) => match contents::compare(&file, length, before)? {
             Some(changed) => changes = (!changed.is_empty() || length != old_length).then_some(changed),
             None => return look.refuse(TOO_BUSY, "close it before the move"),
@@ -281,11 +292,9 @@ fn read(look: &Look<'_>, id: FileId, planned: Option<&NamelessFile>) -> io::Resu
     Ok(Ok(NamelessFile {
         id,
         origin,
+        is_installed,
         owner: (stat.st_uid, stat.st_gid, stat.st_mode & 0o7777),
-        times: [
-            (stat.st_atime, stat.st_atime_nsec as u32),
-            (stat.st_mtime, stat.st_mtime_nsec as u32),
-        ],
+        times: [(stat.st_atime, stat.st_atime_nsec as u32), modified],
         attributes: attributes(&file)?,
         length,
         contents: all,

@@ -174,6 +174,9 @@ impl NestFiles<'_> {
         let found = self.find(file, OFlags::NOFOLLOW, rights).map_err(|error| match error {
             // A copy at that path would not help.
             FileError::Open(why) if needs_sharing && why.kind() == io::ErrorKind::NotFound => FileError::NotShared,
+            FileError::Open(why) if why.kind() == io::ErrorKind::NotFound && self.has_other_version(file) => {
+                FileError::Differs("its version")
+            }
             other => other,
         })?;
         let stat = found.check_kind(file)?;

@@ -3,8 +3,8 @@
 //! On that node, the process has the nest's mount namespace. On any other it has that of a *view*. Files of the root are
 //! not found by their paths: the node that has them gives each a number.
 
-use crate::files::ArrivingCopies;
 use crate::files::sandbox::Sandbox;
+use crate::files::{ArrivingCopies, Replaced};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::holders::FuseHandle;
@@ -102,6 +102,9 @@ pub trait FileRoot: std::fmt::Debug {
 
     /// The volumes that move with the processes.
     fn copied(&self) -> &[VolumeId];
+
+    /// The files that move with them, because the destination has other versions.
+    fn replaced(&self) -> &Replaced;
 
     /// At the destination: their copies, if there are any.
     fn arriving(&self) -> Option<&ArrivingCopies>;

@@ -188,12 +188,12 @@ pub fn add_description(script: &mut Script<'_>, borders: [u64; 11], auxv: &[u8],
 
 fn exe(dir: &ProcDir, nest: &NestFiles<'_>) -> io::Result<FileRef> {
     let (link, exe) = (dir.path("exe"), nest.describe(&dir.path("exe"))?);
-    carried_if_deleted(exe, &link)
+    carried_if_replaced(nest, exe, &link)
 }
 
-/// A package's upgrade replaces the files that a program executes and has mapped.
-fn carried_if_deleted(file: FileRef, link: &Path) -> io::Result<FileRef> {
-    if !file.path.ends_with(DELETED) || file.served.is_some() {
+/// A package's upgrade replaces the files that a program executes and has mapped, here or on the destination.
+fn carried_if_replaced(nest: &NestFiles<'_>, file: FileRef, link: &Path) -> io::Result<FileRef> {
+    if !(file.path.ends_with(DELETED) || nest.is_replaced(&file)) || file.served.is_some() {
         return Ok(file);
     }
     let meta = std::fs::metadata(link)?;
@@ -415,6 +415,10 @@ impl<'a> FileTable<'a> {
         let (file, offset) = (self.index(mapping, &link_of(dir, mapping))?, mapping.offset);
         Ok(
             match (FileType::from_raw_mode(self.files[file as usize].mode), mapping.shared) {
+                (FileType::RegularFile, true) if writable && self.nest.has_replaced(&mapping.name) => Err((
+                    "it is shared and writable, and the destination has another version of its file",
+                    "keep the file in a volume (`dunlin volumes add`)",
+                )),
                 (FileType::RegularFile, true) => Ok(MappingKind::SharedFile { file, offset, writable }),
                 (FileType::RegularFile, false) => Ok(MappingKind::PrivateFile { file, offset }),
                 _ => Err((
@@ -459,7 +463,7 @@ impl<'a> FileTable<'a> {
         {
             return Err(io::ErrorKind::NotFound.into());
         }
-        carried_if_deleted(file, path)
+        carried_if_replaced(self.nest, file, path)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The terms and the plan of a drain.
+//! The terms, the plan and the state of a drain.
 
 use super::{MoveMode, Obstacle, PauseForecast};
 use crate::ids::Pid;
@@ -41,4 +41,26 @@ pub struct PlannedGroup {
     pub pause: Option<PauseForecast>,
     /// Why they would stay, or go on depending on the node.
     pub obstacles: Vec<Obstacle>,
+}
+
+/// How far the drain of a node is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DrainState {
+    /// It is under way, and so many processes are left.
+    Draining(u32),
+    /// It has ended, and these stay or depend on the node. Only root is told of them.
+    Refused(Vec<Obstacle>),
+    /// Nothing depends on the node, so it can be switched off.
+    Safe,
+}
+
+impl DrainState {
+    /// The word that scripts rely on.
+    pub fn word(&self) -> &'static str {
+        match self {
+            DrainState::Draining(_) => "draining",
+            DrainState::Refused(_) => "refused",
+            DrainState::Safe => "safe",
+        }
+    }
 }

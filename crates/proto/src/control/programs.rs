@@ -67,6 +67,10 @@ pub struct ProgramRow {
     pub health: Option<HealthState>,
     /// How often a service has started again.
     pub restarts: Option<u64>,
+    /// The first process of its run, which has the log. It may have ended.
+    pub first: Option<Pid>,
+    /// Why a service does not run.
+    pub waits: Option<crate::problem::Problem>,
 }
 
 /// What `dunlin inspect` shows.

@@ -24,6 +24,7 @@ fn node(name: &str, used: u32) -> NodeRow {
         available_bytes: 4 << 30,
         processes: 1,
         is_drained: name == "n3",
+        drain: (name == "n3").then_some(dunlin_proto::control::DrainState::Safe),
         counts: Default::default(),
     }
 }
@@ -49,6 +50,7 @@ fn process(pid: i32, node: &str, wanted: u32) -> ProcessRow {
         lost_ports: Default::default(),
         segments: Default::default(),
         lent: None,
+        has_replaced_code: false,
         moves: 0,
         user: "root".into(),
         uid: Some(0),
@@ -59,7 +61,7 @@ fn process(pid: i32, node: &str, wanted: u32) -> ProcessRow {
 
 fn news(runs: Vec<ProgramRow>, processes: Vec<ProcessRow>) -> News {
     News::Cluster(Cluster {
-        mirrors: Vec::new(),
+        volumes: Vec::new(),
         nodes: vec![node("n1", 1500), node("n2", 0), node("n3", 0)],
         programs: group(runs, &processes),
         processes,
@@ -279,6 +281,8 @@ fn a_program_has_one_row_that_opens_to_its_processes() {
         image: Some("nginx:1".into()),
         health: Some(HealthState::Healthy),
         restarts: Some(2),
+        first: None,
+        waits: None,
     };
     let waiting = ProgramRow {
         name: Some("queue".into()),

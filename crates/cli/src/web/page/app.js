@@ -10,7 +10,7 @@ const EVERY_MS = 1000;
 const DRAG_FROM = 6;
 const MOST_LOG = 100;
 
-let cluster = { nodes: [], processes: [], programs: [], silent: [], absent: [], mirrors: [], balancing: 'off' };
+let cluster = { nodes: [], processes: [], programs: [], silent: [], absent: [], volumes: [], balancing: 'off' };
 /** The program that is lifted: {pid, from, tree, verdicts by node}. */
 let lifted = null;
 const moving = new Map();

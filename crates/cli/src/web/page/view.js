@@ -209,7 +209,7 @@ export function draw(cluster, filter, moving, opened) {
   });
   const hue = (process) => (Math.max(0, names.indexOf(process.home)) * 137) % 360;
   const drawProcess = (item, process) => drawCard(item, process, hue(process), moving.get(process.pid));
-  const lone = cluster.mirrors.filter((mirror) => mirror.copies < 2).map((mirror) => mirror.path);
+  const lone = cluster.volumes.filter((volume) => volume.wanted > 1 && volume.current < volume.wanted).map((mirror) => mirror.path);
   const warning = lone.length ? `Only one copy is current of ${lone.join(', ')}` : '';
   // A reader announces an alert each time that it is written.
   if (byId('lone').textContent !== warning) byId('lone').textContent = warning;

@@ -155,11 +155,6 @@ fn is_standard(directory: &Path) -> bool {
     }
 }
 
-/// Whether the package manager has installed a file. Nodes have different versions of those during an upgrade.
-pub(super) fn is_of_package(path: &Path) -> bool {
-    path.starts_with("/usr") && !path.starts_with("/usr/local")
-}
-
 /// Whether each machine has a version of its own of a file that many programs read, or none.
 pub(super) fn is_per_machine(path: &Path) -> bool {
     const IN_ETC: &str = "hostname hosts resolv.conf machine-id mailname fstab localtime timezone ld.so.cache passwd group shadow \

@@ -3,13 +3,13 @@
 use super::disk::Node;
 use super::messages::{FileState, MOST_NAMED, PathRefusal, path_of};
 use super::parcel::Parcel;
-use super::places::{Places, is_of_package, is_per_machine, volume_for};
+use super::places::{Places, is_per_machine, volume_for};
 use super::{ANSWER_WITHIN, OwnFiles, TOUCH, not_compared, not_examined};
 use dunlin_nest::wire::record::{Author, Question};
 use dunlin_peers::failure::{nest_failure, unreachable};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::content::{self, Hash};
-use dunlin_process::files::reopen;
+use dunlin_process::files::{is_of_package, reopen, soname_of};
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{Failure, Obstacle};
 use dunlin_proto::ids::{Pid, Slot};
@@ -194,7 +194,8 @@ impl OwnFiles {
             .ok()?
             .filter(|node| node.is_local() && !node.is_transient(path_of(&path)))?;
         let state = match node.kind() {
-            FileType::RegularFile if !is_of_package(path_of(&path)) => Some(node.state()),
+            // The next start takes any version of a package, a program or a library.
+            FileType::RegularFile if !is_of_package(path_of(&path)) && !is_elf(&node) => Some(node.state()),
             FileType::RegularFile | FileType::Directory => None,
             _ => return None,
         };
@@ -206,8 +207,10 @@ impl OwnFiles {
     }
 
     fn lacks(&self, file: &StartFile) -> Option<&'static str> {
-        let Ok(Some(node)) = Node::find(self.tasks.nest.root(), path_of(&file.path)) else {
-            return Some("does not have it");
+        let find = |path: &Path| Node::find(self.tasks.nest.root(), path).ok().flatten();
+        let Some(node) = find(path_of(&file.path)) else {
+            let other_version = soname_of(path_of(&file.path)).and_then(|name| find(&name));
+            return other_version.is_none().then_some("does not have it");
         };
         let is_equal = node.state().size == file.state?.size
             && node.kind() == FileType::RegularFile
@@ -231,4 +234,10 @@ impl OwnFiles {
 fn hash_of(node: &Node) -> Option<Hash> {
     (node.state().size <= MOST_HASHED).then_some(())?;
     content::hash(&reopen(&node.fd, OFlags::RDONLY).ok()?, Duration::MAX).ok()?
+}
+
+fn is_elf(node: &Node) -> bool {
+    let mut magic = [0; 4];
+    let read = reopen(&node.fd, OFlags::RDONLY).and_then(|file| rustix::io::read(file, &mut magic));
+    read.is_ok() && magic == *b"\x7fELF"
 }

@@ -12,6 +12,7 @@ use dunlin_peers::failure::{failure, unreachable};
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
+use dunlin_process::files::Replaced;
 use dunlin_process::hint;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
@@ -27,6 +28,16 @@ use std::time::Duration;
 
 /// What a user should know of a move that is possible.
 type Notes = BTreeSet<&'static str>;
+
+const KEEPS_CODE: &str = "the destination has other versions of its code; it keeps the old ones until its next start";
+
+/// What an examination finds beside obstacles.
+#[derive(Default)]
+struct Findings {
+    notes: Notes,
+    /// The files that the plans carry, and those that the next ones can.
+    replaced: Replaced,
+}
 
 impl Preflight {
     /// The obstacles for a move of a process here, or of its tree. With `to`, those of that destination are included.
@@ -44,18 +55,26 @@ impl Preflight {
     ) -> std::io::Result<Result<Vec<Obstacle>, Failure>> {
         let tree = tree || self.needs_tree(pid);
         let mut attempts = Attempts::to_examine(tree);
+        let mut replaced = Replaced::new();
         loop {
             let preflight = self.clone();
+            let known = replaced.len();
+            let mut found = Findings {
+                replaced,
+                ..Findings::default()
+            };
             // Use a new thread, because ptrace(2) binds a process to a thread.
             let thread = std::thread::Builder::new()
                 .name(format!("examine-{pid}"))
-                .spawn(move || {
-                    let mut notes = Notes::new();
-                    (preflight.examine_once(pid, to, tree, asker, &mut notes), notes)
-                })?;
+                .spawn(move || (preflight.examine_once(pid, to, tree, asker, &mut found), found))?;
             let examined = thread.join();
             let (examined, found) = examined.map_err(|_| std::io::Error::other("the examination did not end well"))?;
-            *notes = found;
+            *notes = found.notes;
+            notes.extend((known > 0).then_some(KEEPS_CODE));
+            replaced = found.replaced;
+            if attempts.carries(replaced.len() > known) {
+                continue;
+            }
             let outcome = examined.err().unwrap_or(MoveOutcome::Moved(Vec::new()));
             match (attempts.next(&outcome), outcome) {
                 (Some(pause), _) => std::thread::sleep(pause),
@@ -73,7 +92,7 @@ impl Preflight {
         to: Option<Slot>,
         tree: bool,
         asker: Asker,
-        notes: &mut Notes,
+        found: &mut Findings,
     ) -> Result<(), MoveOutcome> {
         let mut process_set = self.process_set(pid, tree, asker)?;
         self.has_room_for(&process_set)?;
@@ -87,7 +106,7 @@ impl Preflight {
         };
         self.reserve_party(&process_set, id)?;
         let reserved = process_set.clone();
-        let examined = self.examine_party(&mut process_set, to, (asker, tree), notes);
+        let examined = self.examine_party(&mut process_set, to, (asker, tree), found);
         lock(&self.tasks.busy).retain(|pid, by| *by != id || !reserved.iter().any(|(member, _)| member == pid));
         examined
     }
@@ -97,9 +116,9 @@ impl Preflight {
         process_set: &mut Vec<(Pid, i32)>,
         to: Option<Slot>,
         terms @ (asker, _): (Asker, bool),
-        notes: &mut Notes,
+        Findings { notes, replaced }: &mut Findings,
     ) -> Result<(), MoveOutcome> {
-        let root = self.files.root_of(process_set, asker);
+        let root = self.files.root_of(process_set, asker, replaced);
         let known = (&mut Met::default(), root.as_ref());
         let mut sources = self.prepare_sources(process_set, 0, known, Purpose::Examine(asker))?;
         let plans = sources.iter().map(|source| &source.plan);
@@ -115,7 +134,7 @@ impl Preflight {
             }
         }
         let obstacles = match to {
-            Some(to) => self.examine_there(&mut sources.iter_mut().collect::<Vec<_>>(), terms, to, notes),
+            Some(to) => self.examine_there(&mut sources.iter_mut().collect::<Vec<_>>(), terms, to, notes, replaced),
             None => self
                 .own_files
                 .examine(&Vec::from_iter(&sources), terms, None)
@@ -126,14 +145,15 @@ impl Preflight {
     }
 
     /// Fails with the obstacles that the destination of a move shows. Otherwise the processes are ready for its machine.
-    /// `terms` tell who asks, and whether the move is of a tree.
+    /// `terms` tell who asks, and whether the move is of a tree. `replaced` gets the files that the next attempt can carry.
     pub(crate) fn examine_move(
         &self,
         mut sources: Vec<&mut Source>,
         terms: (Asker, bool),
         to: Slot,
+        replaced: &mut Replaced,
     ) -> Result<(), MoveOutcome> {
-        MoveOutcome::refuse(self.examine_there(&mut sources, terms, to, &mut Notes::new())?)?;
+        MoveOutcome::refuse(self.examine_there(&mut sources, terms, to, &mut Notes::new(), replaced)?)?;
         // Their keepers may be below the surrogates that the destination has to end.
         for source in sources.iter().filter(|source| source.plan.image.lineage.needs_new_task) {
             self.await_images(
@@ -213,6 +233,7 @@ impl Preflight {
         terms: (Asker, bool),
         to: Slot,
         notes: &mut Notes,
+        replaced: &mut Replaced,
     ) -> Result<Vec<Obstacle>, Failure> {
         let machine = self
             .tasks
@@ -262,7 +283,9 @@ impl Preflight {
             found.retain(|it| !own.covers(it));
             Ok(found)
         };
-        all.extend(self.files.examine_with_files(&plans, to, examine)?);
+        let of_files = self.files.examine_with_files(&plans, to, examine)?;
+        replaced.extend(self.files.find_replaced(&plans, &of_files, to)?);
+        all.extend(of_files);
         all.extend(own.obstacles);
         Ok(all)
     }

@@ -96,7 +96,7 @@ impl<'a> Outgoing<'a> {
             home,
             destination: to,
         };
-        let mut process_set = ProcessSet::new(mover.clone(), id, members, request.tree, asker);
+        let mut process_set = ProcessSet::new(mover.clone(), id, members, request.tree, asker, &history.replaced);
         process_set.is_keeperless = history.is_keeperless && request.mode == MoveMode::Precopy;
         process_set.avoids_children = history.was_hindered && !request.tree;
         process_set.empties_queues = history.was_hindered && request.tree;
@@ -165,9 +165,12 @@ impl<'a> Outgoing<'a> {
         let kept = stopped.and_then(|()| expect_keepers(process_set, self.progress.history));
         let terms = (process_set.asker, process_set.is_tree);
         if let Err(outcome) = kept.and_then(|()| {
-            mover
-                .preflight
-                .examine_move(process_set.examined_mut().collect(), terms, plan.destination)
+            mover.preflight.examine_move(
+                process_set.examined_mut().collect(),
+                terms,
+                plan.destination,
+                &mut self.progress.history.replaced,
+            )
         }) {
             prepared.abandon(&self.context);
             return Err(outcome);

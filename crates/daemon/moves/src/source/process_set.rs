@@ -21,6 +21,7 @@ use dunlin_peers::timers;
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
+use dunlin_process::files::Replaced;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
@@ -74,9 +75,10 @@ impl ProcessSet {
         members: Vec<(Pid, i32)>,
         is_tree: bool,
         asker: Asker,
+        replaced: &Replaced,
     ) -> ProcessSet {
         ProcessSet {
-            file_root: mover.files.root_of(&members, asker).map(Arc::new),
+            file_root: mover.files.root_of(&members, asker, replaced).map(Arc::new),
             mover,
             by,
             root: members.first().map_or(Pid(0), |(pid, _)| *pid),

@@ -11,6 +11,7 @@ use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::events::{Program, What};
 use dunlin_peers::failure::failure;
 use dunlin_process::error::CaptureError;
+use dunlin_process::files::Replaced;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{
     Failure, FailureKind, MoveMode, MovePhase, MoveProgress, MoveReport, Quantiles, Step, Waits,
@@ -43,6 +44,8 @@ pub(crate) struct MoveHistory {
     pub(super) is_trial: bool,
     /// The processes for which the mode was chosen, and when they were found.
     pub(super) found: Option<(Instant, Vec<(Pid, i32)>)>,
+    /// The files that earlier attempts have found in another version on the destination.
+    pub(super) replaced: Replaced,
     /// The process, as events name it.
     program: Program,
 }
@@ -56,6 +59,7 @@ impl MoveHistory {
             mode_reason: None,
             tie: None,
             found: None,
+            replaced: Replaced::new(),
             pre_copies: 0,
             is_keeperless: false,
             is_for_forks: false,

@@ -97,6 +97,7 @@ impl Mover {
         let mut attempts = Attempts::new(request.tree);
         loop {
             let (sent_before, was_keeperless) = (history.pre_copies, history.is_keeperless);
+            let carried = history.replaced.len();
             let is_ahead = request.tree && request.mode != MoveMode::Demand && !attempts.hold_still(&request);
             if is_ahead && let Ok((_, host)) = self.preflight.find(request.pid) {
                 newcomers::await_workers(host);
@@ -119,6 +120,9 @@ impl Mover {
                     MoveOutcome::Failed(failure(FailureKind::Other, message, None))
                 }
             };
+            if attempts.carries(history.replaced.len() > carried) {
+                continue;
+            }
             if history.is_keeperless && !was_keeperless {
                 tracing::info!(pid = %request.pid, why = ?history.mode_reason, "all memory goes before the commit");
                 (request.mode, request.is_auto) = (MoveMode::Precopy, false);

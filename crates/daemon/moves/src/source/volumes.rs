@@ -82,6 +82,8 @@ impl Mover {
             return Err(MoveOutcome::Refused(obstacles));
         }
 
+        // A drain that is undone ends its copy.
+        let is_of_drain = matches!(asker, Asker::Drain { .. }) && self.tasks.intake.is_drained();
         let refused =
             |error: dunlin_storage::volumes::VolumeError| MoveOutcome::Refused(vec![error.obstacle(request.pid)]);
         let departures: Vec<_> = leaving
@@ -102,7 +104,7 @@ impl Mover {
                     pages_total: most.get() / PAGE,
                     bytes_per_second: (before.saturating_sub(left) as f64 / then.elapsed().as_secs_f64()) as u64,
                 }));
-                !self.tasks.intake.ends_programs()
+                !self.tasks.intake.ends_programs() && (!is_of_drain || self.tasks.intake.is_drained())
             };
             departure.approach(&members, &goes_on).map_err(refused)?;
         }

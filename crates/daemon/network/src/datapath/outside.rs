@@ -148,6 +148,16 @@ impl Datapath {
         lock(&inner.outside).gateways(&members).present(&members)
     }
 
+    /// Whether a drain of this node would pass the outside address on.
+    pub fn has_spare_gateway(&self) -> bool {
+        self.0.as_ref().is_some_and(|inner| {
+            let members = inner.members.table();
+            let gateways = lock(&inner.outside).gateways(&members);
+            let mut others = members.nodes.iter().filter(|node| node.name != inner.config.name);
+            others.any(|node| gateways.contain(&node.name) && dunlin_cluster::services::is_open(&members, node.slot))
+        })
+    }
+
     /// The addresses by which the world reaches the gateway.
     pub fn outside_addresses(&self) -> Vec<IpAddr> {
         let of = |inner: &Arc<Inner>| lock(&inner.outside).wanted.addresses.clone();

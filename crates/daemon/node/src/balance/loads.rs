@@ -33,6 +33,7 @@ impl Balance {
             available_bytes: memory.available,
             processes,
             is_drained: self.tasks.intake.is_closed(),
+            drain: None,
             counts: self.tasks.events.counts(),
         })
     }

@@ -6,7 +6,7 @@
 use crate::control::balancing;
 use crate::control::membership;
 use crate::control::moving;
-use crate::control::{gateway, health, typing};
+use crate::control::{gateway, health, reboots, typing};
 use crate::forwarding::{Tell, move_out, pass_on};
 use crate::node::Node;
 use dunlin_cluster::views::voters;
@@ -60,16 +60,8 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
                 silent,
             })
             .map_err(nest_failure),
-        Request::Nodes => node
-            .policy
-            .balance
-            .rows()
-            .map(|(rows, silent)| Reply::Nodes {
-                absent: health::absent(node, &silent),
-                rows,
-                silent,
-            })
-            .map_err(nest_failure),
+        Request::Nodes => nodes(node, caller),
+        Request::Reboots(request) => reboots::serve(node, caller, request),
         Request::Voting => Ok(voting(node)),
         Request::Unwatched => Ok(Reply::Unwatched(node.tasks.consensus.unwatched())),
         Request::Shared => Ok(Reply::Shared {
@@ -128,6 +120,7 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         | Request::Programs(_)
         | Request::Ps { .. }
         | Request::Nodes
+        | Request::Reboots(_)
         | Request::Voting
         | Request::Unwatched
         | Request::Shared
@@ -150,11 +143,25 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
     done.unwrap_or_else(Reply::Error)
 }
 
+fn nodes(node: &Node, caller: Caller) -> Result<Reply, Failure> {
+    let (mut rows, silent) = node.policy.balance.rows().map_err(nest_failure)?;
+    node.drain.fill_in_states(&mut rows, caller.privileged);
+    Ok(Reply::Nodes {
+        absent: health::absent(node, &silent),
+        rows,
+        silent,
+    })
+}
+
 fn voting(node: &Node) -> Reply {
     let members = node.tasks.peers.members.table();
     Reply::Voting {
         witnesses: members.witnesses.iter().map(|witness| witness.name.clone()).collect(),
         deaths_are_noticed: voters(&members).len() > 1,
+        voters: voters(&members)
+            .into_iter()
+            .map(|slot| node.tasks.peers.name(slot))
+            .collect(),
     }
 }
 

@@ -1,15 +1,16 @@
 //! `dunlin status`: whether all is well, and what to do if not.
 
-use crate::launcher::Launch;
+mod programs;
+
+pub(super) use programs::why_waiting;
+
 use crate::node::Node;
-use crate::supervisor::decode;
-use dunlin_cluster::services::{Fate, place};
 use dunlin_cluster::views::voters;
 use dunlin_network::datapath::paths;
-use dunlin_proto::containers::ContainerId;
-use dunlin_proto::control::{Absence, AbsentRow, HealthRow, HealthState};
+use dunlin_proto::control::{Absence, AbsentRow, DrainState, HealthRow};
+use dunlin_proto::load::NodeRow;
 use dunlin_proto::peer::Caller;
-use dunlin_proto::register::Service;
+use dunlin_proto::reboots::{RebootReport, RebootStep};
 
 fn row(topic: &str, text: impl Into<String>, hint: Option<&str>) -> HealthRow {
     HealthRow {
@@ -58,8 +59,9 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
                 .map(|it| row("paths", it.message, Some(&it.hint.unwrap_or_default()))),
         );
     }
-    rows.extend(services(node, caller));
-    rows.extend(shared_networks(node, caller));
+    rows.extend(drains(node, caller));
+    rows.extend(reboot_row(node, caller));
+    rows.extend(programs::check(node, caller));
     rows.extend(volumes(node, caller));
     let waiting = statuses.iter().filter(|status| !status.awaits_reboot.is_empty());
     let mut settings = Vec::from_iter(waiting.map(|status| {
@@ -80,12 +82,8 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
 fn members(node: &Node, absent: &[AbsentRow]) -> Vec<HealthRow> {
     let table = node.tasks.peers.members.table();
     let missing = Vec::from_iter(absent.iter().filter(|it| it.state != Absence::Witness));
-    let drained = Vec::from_iter(table.register.drained.iter().map(|slot| node.tasks.peers.name(*slot)));
     let all = table.all().count();
-    let mut text = format!("{} of {all} answer", all - missing.len());
-    if !drained.is_empty() {
-        text += &format!("; drained: {}", drained.join(", "));
-    }
+    let text = format!("{} of {all} answer", all - missing.len());
     let each = missing.iter().map(|it| {
         let hint = match it.state {
             Absence::Silent => "start its daemon, or mend the network".into(),
@@ -202,83 +200,68 @@ fn volumes(node: &Node, caller: Caller) -> impl Iterator<Item = HealthRow> {
     })
 }
 
-/// Names the services whose containers have the cluster's network. That is no fault, because `--network host` asks for it.
-fn shared_networks(node: &Node, caller: Caller) -> Option<HealthRow> {
-    let table = node.tasks.peers.members.table();
-    let is_open = |service: &Service| {
-        let Ok(Launch { spec, .. }) = decode(&service.launch) else {
-            return false;
+/// A row for each drained node that answers.
+fn drains(node: &Node, caller: Caller) -> Vec<HealthRow> {
+    let mut nodes =
+        match node.tasks.peers.members.table().register.drained.is_empty() && !node.tasks.intake.is_drained() {
+            true => Vec::new(),
+            false => node.policy.balance.rows().map(|(rows, _)| rows).unwrap_or_default(),
         };
-        // The launch of a container that `dunlin restart` has brought back does not repeat its options.
-        let mut networks = table.register.networks.values();
-        let has_network = networks.any(|network| spec.volumes.contains(&network.container));
-        spec.container.is_some() && spec.options.published.is_none() && !has_network
-    };
-    let services = table.register.services.iter();
-    let open = services.filter(|(_, service)| caller.privileged && is_open(service));
-    let names = Vec::from_iter(open.map(|(name, _)| name.as_str())).join(", ");
-    let text = format!("these containers share the cluster's network, so all their ports are open: {names}");
-    (!names.is_empty()).then(|| row("services", text, None))
-}
-
-fn services(node: &Node, caller: Caller) -> Vec<HealthRow> {
-    let table = node.tasks.peers.members.table();
-    let own = table
-        .register
-        .services
-        .iter()
-        .filter(|(_, it)| caller.privileged || it.uid == caller.uid);
-    let instances = Vec::from_iter(own.clone().map(|(_, it)| it.instance));
-    let fates = node.policy.supervisor.inquire(&instances, &table);
-    let mut health = node.policy.containers.health();
-    let each = own.enumerate().map(|(at, (name, service))| {
-        let fate = fates.as_ref().map(|all| all[at].as_ref());
-        let (text, hint) = match (fate, crate::supervisor::Supervisor::awaited_volume(service, &table)) {
-            (Ok(Some(Fate::Runs(run))), _) => {
-                let mut text = format!("{name} runs as process {}", run.pid);
-                // This is no fault: scripts rely on the exit code 0 while all services run.
-                if let Some(health) = health.remove(&run.pid).filter(|it| it.state == HealthState::Unhealthy) {
-                    text += &format!(", and fails its health check: {}", health.fault.unwrap_or_default());
-                }
-                return row("services", text, None);
-            }
-            (Err(why), _) => (
-                format!("of {name}, nothing is known: {}", why.message),
-                "ask again".into(),
+    node.drain.fill_in_states(&mut nodes, caller.privileged);
+    let describe = |NodeRow { name, drain, .. }| {
+        Some(match drain? {
+            DrainState::Draining(left) => row(
+                "drains",
+                format!("{name} is being drained; processes left: {left}"),
+                None,
             ),
-            (Ok(_), _) if place(service, &table).is_none() => {
-                let files = node.tasks.peers.name(service.files);
-                let hint = format!("start {files}, or give `dunlin drain {files} --undo`");
-                (format!("{name} waits for {files}, which has its files"), hint)
-            }
-            (Ok(_), Some((path, owner))) => {
-                let owner = node.tasks.peers.name(owner);
-                let (what, way) = match ContainerId::at(path) {
-                    Some(_) => (
-                        "its container's files",
-                        format!("`dunlin restart --fresh {name}` starts it elsewhere without those"),
-                    ),
-                    None => (
-                        "its volume",
-                        format!(
-                            "to start it without {path}, give `dunlin stop {name}` and run it with another --volume"
-                        ),
-                    ),
-                };
-                (
-                    format!("{name} waits for {owner}, which has {what}"),
-                    format!("start {owner}; {way}"),
+            DrainState::Safe => row("drains", format!("{name} is drained, and can be switched off"), None),
+            DrainState::Refused(obstacles) => {
+                let first = obstacles.first().map(|first| format!(": {first}")).unwrap_or_default();
+                let hint = format!("`dunlin drain {name}` tries again, and `dunlin drain {name} --undo` gives up");
+                row(
+                    "drains",
+                    format!("the drain of {name} is refused, so it must stay on{first}"),
+                    Some(&hint),
                 )
             }
-            (Ok(_), None) => (
-                format!(
-                    "{name} is about to start again; early ends in a row: {}",
-                    service.failures
-                ),
-                format!("see `dunlin logs {name}` and `dunlin events`; `dunlin stop {name}` ends it"),
-            ),
-        };
-        row("services", text, Some(&hint))
-    });
-    each.collect()
+        })
+    };
+    nodes.into_iter().filter_map(describe).collect()
+}
+
+/// What the register has of the last `dunlin reboot`.
+pub fn reboots(node: &Node) -> Option<RebootReport> {
+    let record = node.tasks.peers.members.table().register.reboots.clone()?;
+    Some(RebootReport {
+        id: record.id,
+        waiting: record.waiting.iter().map(|slot| node.tasks.peers.name(*slot)).collect(),
+        step: record.step,
+        story: record.story,
+    })
+}
+
+fn reboot_row(node: &Node, caller: Caller) -> Option<HealthRow> {
+    let mut report = reboots(node)?;
+    let mut hint = None;
+    if let RebootStep::Stopped(why) = &mut report.step {
+        hint = Some(
+            "mend that, and give `dunlin reboot` again for the nodes that are left; `dunlin reboot --cancel` forgets it",
+        );
+        if !caller.privileged {
+            *why = "root can see why".into();
+        }
+    }
+    Some(row("reboots", report.present()?, hint))
+}
+
+/// The faults beside which no node may be rebooted. A reboot cures waiting settings, and nothing but a further member gives a
+/// small cluster a majority.
+pub fn faults_for_reboot(node: &Node) -> Vec<HealthRow> {
+    let has_one_voter = voters(&node.tasks.peers.members.table()).len() == 1;
+    let is_harmless = |topic: &str| matches!(topic, "settings" | "reboots") || topic == "deaths" && has_one_voter;
+    let mut rows = check(node, Caller::user(0));
+    // The operator may try the same node again after mending what has kept it from being emptied.
+    rows.retain(|row| row.hint.is_some() && !is_harmless(&row.topic) && row.topic != "drains");
+    rows
 }

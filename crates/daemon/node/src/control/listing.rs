@@ -51,7 +51,7 @@ fn parts(node: &Node) -> Vec<(Pid, RunPart)> {
     all.into_iter().collect()
 }
 
-/// A user other than root gets their services, and their runs whose first process lives.
+/// A user other than root gets their services and their runs.
 pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
     let mut runs = BTreeMap::<Pid, RunPart>::new();
     let (others, _) = node.tasks.peers.survey(&ListRunParts);
@@ -60,6 +60,14 @@ pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
         whole.run = whole.run.take().or(part.run);
         whole.processes.extend(part.processes);
         whole.ports.extend(part.ports);
+    }
+    // A start script may have ended, and have left a daemon behind.
+    if runs.values().any(|part| part.run.is_none()) {
+        for ended in node.runs.catalog.gather_ended(caller).0.into_iter().rev() {
+            if let Some(part) = runs.get_mut(&ended.pid) {
+                part.run.get_or_insert(ended);
+            }
+        }
     }
     runs.retain(|_, it| caller.privileged || it.run.as_ref().is_some_and(|run| run.uid == caller.uid));
     let (table, health) = (node.tasks.peers.members.table(), node.policy.containers.health());
@@ -86,6 +94,7 @@ pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
             ports.extend(networks.flat_map(|it| &it.ports).map(|it| (it.port, it.proto)));
             row = with_volumes(node, volumes);
             (row.name, row.user, row.command) = (run.labels.name, run.user, run.command);
+            row.first = Some(first);
             row.restarts = run.instance.map(|it| it.number);
         }
         (row.processes, row.ports, row.health) = (processes, ports, health.get(&first).map(|it| it.state));
@@ -100,6 +109,7 @@ pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
                 user: user_name(service.uid),
                 command: String::from_utf8_lossy(&command).chars().take(MAX_COMMAND).collect(),
                 restarts: Some(service.instance.number),
+                waits: Some(super::health::why_waiting(node, &table, name, service)),
                 ..with_volumes(node, spec.volumes)
             });
         }

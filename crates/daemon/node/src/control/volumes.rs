@@ -30,7 +30,7 @@ pub fn serve(node: &Node, user: &Starter, request: &VolumeRequest) -> Result<Rep
             (Vec::from_iter(volumes.await_standby(&path)), Vec::new())
         }
         VolumeRequest::Force(path, heir) => only(volumes.force(path, named_node(&node.tasks.peers, heir)?, user)?),
-        VolumeRequest::Copies => (volumes.list_mirrors(user.uid), Vec::new()),
+        VolumeRequest::Copies => (volumes.list_registered(user.uid), Vec::new()),
         VolumeRequest::Grow(path, bytes) => only(volumes.grow(path, *bytes, user)?),
         VolumeRequest::Scrub(path) => only(volumes.scrub(path, user)?),
         VolumeRequest::Add(pid, path) => {

@@ -8,6 +8,7 @@ use dunlin_proto::ids::{Pid, Slot};
 use dunlin_tasks::lifecycle::{Dependency, Inquiry, OpenObject, RemoteObjects};
 use dunlin_tasks::processes::programs;
 use serde::{Deserialize, Serialize};
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ const SCAN_WITHIN: Duration = Duration::from_millis(500);
 const MAX_LISTED: usize = 4096;
 
 /// How long a node may take to read all descriptors for a drain.
-const SEARCH_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const SEARCH_WITHIN: Duration = Duration::from_secs(30);
 
 /// Asks a node which of its processes use something of the caller.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +34,8 @@ struct Dependent {
     pid: Pid,
     /// A [`Dependency::word`].
     what: String,
+    /// Whether its run has no caller. Only a user of streams tells that.
+    is_detached: bool,
 }
 
 /// A process elsewhere that uses something of this node.
@@ -41,6 +44,7 @@ pub(super) struct RemoteUser {
     pub node: Slot,
     /// `None` if only a later version knows it.
     pub what: Option<Dependency>,
+    pub is_detached: bool,
 }
 
 impl Drain {
@@ -49,6 +53,8 @@ impl Drain {
         handlers.add(self, |this, from, GetDependents| {
             this.dependents_of(from).map_err(nest_failure)
         });
+        self.serve_state(handlers);
+        self.serve_returns(handlers);
     }
 
     /// Fills in [`ProcessRow::depends_on`] for processes of this node.
@@ -67,12 +73,17 @@ impl Drain {
     }
 
     /// Fails unless all other nodes answer.
-    pub(super) fn remote_users(&self) -> Result<Vec<RemoteUser>, Failure> {
+    pub(super) fn remote_users(&self, within: Duration) -> Result<Vec<RemoteUser>, Failure> {
         let mut all = Vec::new();
-        for (node, answer) in self.tasks.peers.ask_others(&GetDependents, SEARCH_WITHIN) {
-            for Dependent { pid, what } in answer.map_err(|error| unreachable(&error))? {
+        for (node, answer) in self.tasks.peers.ask_others(&GetDependents, within) {
+            for Dependent { pid, what, is_detached } in answer.map_err(|error| unreachable(&error))? {
                 let what = Dependency::from_word(&what);
-                all.push(RemoteUser { pid, node, what });
+                all.push(RemoteUser {
+                    pid,
+                    node,
+                    what,
+                    is_detached,
+                });
             }
         }
         Ok(all)
@@ -95,10 +106,17 @@ impl Drain {
 
     fn dependents_of(&self, node: Slot) -> io::Result<Vec<Dependent>> {
         let (objects, mut found) = (self.remote_objects(Inquiry::Drain), Vec::new());
+        let detached = OnceCell::new();
         for pid in programs(&self.tasks.proc, &self.tasks.hidden)? {
             for (origin, what) in self.used_by(pid, Inquiry::Drain, &objects)? {
-                let what = what.word().into();
-                found.extend((origin == node).then_some(Dependent { pid, what }));
+                if origin == node {
+                    let find_detached = || self.moves.preflight.partners.detached();
+                    found.push(Dependent {
+                        pid,
+                        what: what.word().into(),
+                        is_detached: what == Dependency::Streams && detached.get_or_init(find_detached).contains(&pid),
+                    });
+                }
             }
         }
         Ok(found)

@@ -42,10 +42,10 @@ impl Survey {
 }
 
 impl Drain {
-    /// The name of the node that has the second copy of a program's mirror.
-    pub(super) fn standby_for(&self, pid: Pid) -> Option<String> {
-        let standby = self.moves.preflight.volumes.standby_for(pid)?;
-        Some(self.tasks.peers.name(standby))
+    /// The node that a program tries first: that at which all must meet, or else the standby of its mirror.
+    pub(super) fn preferred(&self, pid: Pid, meeting: Option<&str>) -> Option<String> {
+        let standby = || Some(self.tasks.peers.name(self.moves.preflight.volumes.standby_for(pid)?));
+        meeting.map(String::from).or_else(standby)
     }
 
     pub(super) fn survey(&self) -> Survey {

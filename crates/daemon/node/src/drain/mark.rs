@@ -6,7 +6,7 @@ use super::Drain;
 use dunlin_cluster::register::Amendment;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::What;
-use dunlin_peers::failure::failure;
+use dunlin_peers::failure::{failure, log};
 use dunlin_peers::members::{self, UNSTORED, twins};
 use dunlin_peers::timers::{self, Next, Timer};
 use dunlin_proto::control::{Failure, FailureKind};
@@ -29,9 +29,12 @@ const AGAIN_AFTER: Duration = Duration::from_secs(3);
 /// Keeps [`settle`] from storing an older mark over a newer one.
 static CHANGING: Mutex<()> = Mutex::new(());
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Drained {
     is_drained: bool,
+    /// Whether the last drain has left nothing that needs the node.
+    #[serde(default)]
+    is_emptied: bool,
 }
 
 impl Drain {
@@ -59,10 +62,23 @@ impl Drain {
     }
 
     pub(super) fn set_mark(&self, is_drained: bool) -> Result<(), Failure> {
-        let stored = write(&self.tasks.config, is_drained);
+        let mark = Drained {
+            is_drained,
+            is_emptied: false,
+        };
+        let stored = write(&self.tasks.config, |_| mark);
         stored.map_err(|error| failure(FailureKind::Other, format!("the node's disk: {error}"), None))?;
         self.tasks.intake.set_drained(is_drained);
         Ok(())
+    }
+
+    /// A drain has ended without an obstacle. The mark stays as it is if that drain has just been undone.
+    pub(super) fn note_emptied(&self) {
+        let emptied = |mark: Drained| Drained {
+            is_emptied: mark.is_drained,
+            ..mark
+        };
+        log("storing the end of a drain", write(&self.tasks.config, emptied));
     }
 
     /// Has the register say whether this node is closed. The roles of gateway and arbiter follow that.
@@ -86,17 +102,27 @@ impl Drain {
 
 /// Whether this node is drained.
 pub(super) fn read(config: &NodeConfig) -> io::Result<bool> {
+    Ok(load(config)?.is_drained)
+}
+
+pub(super) fn is_emptied(config: &NodeConfig) -> bool {
+    let _changing = lock(&CHANGING);
+    load(config).is_ok_and(|mark| mark.is_emptied)
+}
+
+fn load(config: &NodeConfig) -> io::Result<Drained> {
     let stored = match members::read_optional::<Drained>(&unstored(config))? {
         None => members::read_optional(&config.disk_dir.join(FILE))?,
         newer => newer,
     };
-    Ok(stored.is_some_and(|mark| mark.is_drained))
+    Ok(stored.unwrap_or_default())
 }
 
-fn write(config: &NodeConfig, is_drained: bool) -> io::Result<()> {
-    let (_changing, mark) = (lock(&CHANGING), Drained { is_drained });
+fn write(config: &NodeConfig, change: impl FnOnce(Drained) -> Drained) -> io::Result<()> {
+    let _changing = lock(&CHANGING);
+    let mark = change(load(config).unwrap_or_default());
     store(config, &mark).or_else(|error| {
-        tracing::warn!(%error, is_drained, "a reboot forgets whether this node is drained, until its disk takes the mark");
+        tracing::warn!(%error, ?mark, "a reboot forgets whether this node is drained, until its disk takes the mark");
         members::write_unstored(&unstored(config), &mark)
     })
 }

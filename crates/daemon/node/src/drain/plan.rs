@@ -1,6 +1,6 @@
 //! `dunlin drain --dry-run`: tells what a drain would do. It examines each group as `can-move` does, and changes nothing.
 
-use super::dependencies::RemoteUser;
+use super::dependencies::{RemoteUser, SEARCH_WITHIN};
 use super::destinations::{Survey, no_node};
 use super::programs::Scope;
 use super::{Drain, Progress};
@@ -72,16 +72,12 @@ impl Drain {
         group: &Group,
         scope: Scope,
         survey: &Survey,
-        preferred: Option<&str>,
+        meeting: Option<&str>,
     ) -> Result<(String, Slot), Vec<Obstacle>> {
         let (pid, asker) = (group.root(), scope.asker());
         let mut obstacles = vec![no_node(pid)];
-        let standby = self.standby_for(pid);
-        for (tried, to) in survey
-            .in_order(standby.as_deref().or(preferred))
-            .into_iter()
-            .enumerate()
-        {
+        let preferred = self.preferred(pid, meeting);
+        for (tried, to) in survey.in_order(preferred.as_deref()).into_iter().enumerate() {
             if tried == 1 && self.is_refused_here((pid, true), scope, &obstacles) {
                 break;
             }
@@ -119,6 +115,7 @@ impl Drain {
             pid,
             node,
             what: Some(what),
+            is_detached: false,
         };
         all.map(|it| self.obstacle_of(user(it))).collect()
     }
@@ -126,13 +123,15 @@ impl Drain {
     /// What programs on other nodes need of this one, and a drain does not hand over.
     fn lasting_users(&self) -> Result<Vec<Obstacle>, Failure> {
         use Dependency::{Connections, Files, Pipes, Sockets, Streams};
-        let mut users = self.remote_users()?;
+        let mut users = self.remote_users(SEARCH_WITHIN)?;
         // Those are recalled, and so get other files.
         let relayed = users.iter().filter(|it| matches!(it.what, Some(Pipes | Sockets)));
         let recalled = BTreeSet::from_iter(relayed.map(|it| it.pid));
         users.retain(|it| match it.what {
             Some(Files) => !recalled.contains(&it.pid),
-            what => matches!(what, Some(Streams | Connections) | None),
+            // A drain hands the log and the terminal of a detached run over.
+            Some(Streams) => !it.is_detached,
+            what => matches!(what, Some(Connections) | None),
         });
         Ok(users.into_iter().map(|it| self.obstacle_of(it)).collect())
     }

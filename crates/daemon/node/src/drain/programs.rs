@@ -90,7 +90,7 @@ impl Drain {
             told_at: Instant::now(),
         };
         for _ in 0..ROUNDS {
-            if !sender.round(tell)? || scope.is_late() {
+            if !sender.round(tell)? || self.is_over(scope) {
                 break;
             }
         }
@@ -219,7 +219,7 @@ impl Sender<'_> {
         let (drain, scope, mut pieces) = (self.drain, self.scope, Vec::new());
         let groups = drain.groups()?;
         self.remaining = drain.programs_here()?.len() as u32;
-        for group in groups.iter().take_while(|_| !scope.is_late()) {
+        for group in groups.iter().take_while(|_| !drain.is_over(scope)) {
             let members = Vec::from_iter(group.members.iter().map(|it| it.0));
             if !drain.balance.is_here(group.root()).map_err(nest_failure)? {
                 continue;
@@ -233,7 +233,7 @@ impl Sender<'_> {
         }
         // Children go first, because a parent that has left could not take them along any more.
         pieces.sort_by_cached_key(|pid| Reverse(drain.balance.depth(*pid)));
-        for pid in pieces.into_iter().take_while(|_| !scope.is_late()) {
+        for pid in pieces.into_iter().take_while(|_| !drain.is_over(scope)) {
             if drain.balance.is_here(pid).map_err(nest_failure)? && !self.is_settled(&[pid], |it| it == pid) {
                 let kept = drain.keeps(pid, scope);
                 self.attempt(&[pid], None, Vec::from_iter(kept), tell);
@@ -308,10 +308,12 @@ impl Sender<'_> {
     ) -> Result<Vec<MoveReport>, Vec<Obstacle>> {
         let (drain, scope) = (self.drain, self.scope);
         let survey = self.survey.get_or_insert_with(|| drain.survey());
-        let preferred = self.meeting.clone().or_else(|| drain.standby_for(pid));
+        let preferred = drain.preferred(pid, self.meeting.as_deref());
         let (mut obstacles, nodes) = (vec![no_node(pid)], survey.in_order(preferred.as_deref()));
         for (tried, to) in nodes.iter().enumerate() {
-            if tried > 0 && (scope.is_late() || tried == 1 && drain.is_refused_here((pid, tree), scope, &obstacles)) {
+            if tried > 0
+                && (drain.is_over(scope) || tried == 1 && drain.is_refused_here((pid, tree), scope, &obstacles))
+            {
                 break;
             }
             match drain.balance.move_process(pid, tree, to, scope.terms, scope.asker()) {

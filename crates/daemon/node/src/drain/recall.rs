@@ -127,7 +127,7 @@ impl Recalled {
 /// trees. Those of a run with `--stay` are left out.
 fn users(drain: &Drain, kinds: &[Dependency], tell: &mut dyn FnMut(Progress)) -> Vec<(Pid, Slot, u64)> {
     let (users, rows) = match (
-        drain.remote_users(),
+        drain.remote_users(super::dependencies::SEARCH_WITHIN),
         drain.balance.all_processes().map_err(nest_failure),
     ) {
         (Ok(users), Ok(rows)) => (users, rows),

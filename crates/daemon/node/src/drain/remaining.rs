@@ -1,7 +1,7 @@
 //! Names what would be lost with this node, after its programs and objects have left.
 
 use super::Drain;
-use super::dependencies::RemoteUser;
+use super::dependencies::{RemoteUser, SEARCH_WITHIN};
 use dunlin_cluster::views::voters;
 use dunlin_peers::failure::nest_failure;
 use dunlin_peers::timers;
@@ -27,7 +27,7 @@ impl Drain {
         let (began, mut pauses) = (Instant::now(), timers::backoff(LINGERS / 100, LINGERS / 4));
         let mut changing_at = began;
         loop {
-            let found = self.needs();
+            let found = self.needs(SEARCH_WITHIN);
             if found.as_ref().is_ok_and(|all| all.iter().all(|it| it.is_passing)) {
                 changing_at = Instant::now();
             }
@@ -70,8 +70,9 @@ impl Drain {
         all
     }
 
-    fn needs(&self) -> Result<Vec<Obstacle>, Failure> {
-        let mut users = self.remote_users()?;
+    /// Each other node has so long for its answer.
+    pub(super) fn needs(&self, within: Duration) -> Result<Vec<Obstacle>, Failure> {
+        let mut users = self.remote_users(within)?;
         // A node remembers a call for a minute, also if its object has been removed or handed over.
         if self
             .rules_out(Dependency::SystemV, Duration::ZERO)
@@ -113,7 +114,7 @@ impl Drain {
         Ok(all)
     }
 
-    pub(super) fn obstacle_of(&self, RemoteUser { pid, node, what }: RemoteUser) -> Obstacle {
+    pub(super) fn obstacle_of(&self, RemoteUser { pid, node, what, .. }: RemoteUser) -> Obstacle {
         let (here, there) = (&self.tasks.config.name, self.tasks.peers.name(node));
         let return_it =
             format!("let it end; or `dunlin drain {here} --undo`, `dunlin move {pid} {here} --tree`, and drain again");

@@ -47,9 +47,22 @@ impl Drain {
     /// These services have just left for that node. If they have left the files of this one, their next starts
     /// must not get those. Their new node finds that out too, but not if they end at once.
     pub(super) fn note_new_files(&self, services: &[Instance], to: &str) {
+        let can_vote = self
+            .tasks
+            .peers
+            .members
+            .table()
+            .register
+            .drained
+            .contains(&self.tasks.peers.own());
+        if can_vote {
+            self.amend_files(services, to);
+        }
+    }
+
+    pub(super) fn amend_files(&self, services: &[Instance], to: &str) {
         let (table, peers) = (self.tasks.peers.members.table(), &self.tasks.peers);
-        let can_vote = table.register.drained.contains(&peers.own());
-        let has_left = |it: &&Service| can_vote && it.files == peers.own() && services.contains(&it.instance);
+        let has_left = |it: &&Service| it.files == peers.own() && services.contains(&it.instance);
         for service in table.register.services.values().filter(has_left) {
             let amend = |to| self.tasks.consensus.amend(Amendment::Files(service.instance, to));
             if let Some(Err(why)) = peers.slot_of(to).map(amend) {

@@ -64,7 +64,9 @@ impl Drain {
             if table.register.volumes.values().all(|volume| volume.owner != own) {
                 return true;
             }
-            let users = self.remote_users().unwrap_or_default();
+            let users = self
+                .remote_users(super::dependencies::SEARCH_WITHIN)
+                .unwrap_or_default();
             users.iter().all(|user| user.what != Some(Dependency::Volumes))
         };
         if !timers::wait_until(VOLUMES_WITHIN, LOOK_EVERY, have_left) {

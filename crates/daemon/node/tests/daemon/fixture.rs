@@ -50,6 +50,7 @@ pub fn nodes<const N: usize>() -> [Node; N] {
             limits: Default::default(),
             network: None,
             drain_seconds: None,
+            manual_reboot: true,
             lend_bytes: None,
             native_shm: true,
         };

@@ -66,6 +66,7 @@ impl Rig {
             limits: Default::default(),
             network: None,
             drain_seconds: None,
+            manual_reboot: true,
             lend_bytes: None,
             native_shm: true,
         });

@@ -5,7 +5,7 @@ use dunlin_files::control::{FileSet, Fulfilled, Order, VolumeOrder};
 use dunlin_files::link::Link;
 use dunlin_files::mount::{Mounted, handle_of};
 use dunlin_process::files::sandbox::{Sandbox, open_same};
-use dunlin_process::files::{ArrivingCopies, FileRoot, OffsetPlace, Record, RootView, proc_fd, relative};
+use dunlin_process::files::{ArrivingCopies, FileRoot, OffsetPlace, Record, Replaced, RootView, proc_fd, relative};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::NodeKey;
 use dunlin_proto::volumes::VolumeId;
@@ -37,6 +37,7 @@ pub struct Root {
     /// Whether arriving descriptions of that volume are those of its plain directory.
     is_plain: bool,
     copied: Vec<VolumeId>,
+    replaced: Replaced,
     arriving: Option<Arc<ArrivingCopies>>,
     /// Whether the processes may go on using descriptions of this node.
     pub(super) may_lend: bool,
@@ -66,6 +67,7 @@ impl Root {
             volume: None,
             is_plain: false,
             copied: Vec::new(),
+            replaced: Replaced::new(),
             arriving: None,
             loans: Arc::default(),
             has_guard: AtomicBool::new(false),
@@ -93,6 +95,11 @@ impl Root {
             outer.copied.clone_from(&volumes);
         }
         self.copied = volumes;
+    }
+
+    /// So do these files, of which the destination has other versions.
+    pub fn carry(&mut self, replaced: &Replaced) {
+        self.replaced.clone_from(replaced);
     }
 
     /// These volumes arrive with the processes, which must have no sandbox yet.
@@ -464,6 +471,10 @@ impl FileRoot for Root {
 
     fn copied(&self) -> &[VolumeId] {
         &self.copied
+    }
+
+    fn replaced(&self) -> &Replaced {
+        &self.replaced
     }
 
     fn arriving(&self) -> Option<&ArrivingCopies> {

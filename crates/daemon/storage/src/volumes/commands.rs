@@ -306,17 +306,13 @@ impl Volumes {
         (all.into_iter().map(|it| it.0).collect(), silent)
     }
 
-    /// What the register has of the mirrors of a user.
-    pub fn list_mirrors(&self, uid: u32) -> Vec<VolumeRow> {
+    /// What the register has of the volumes that a user may see, but for the files of containers.
+    pub fn list_registered(&self, uid: u32) -> Vec<VolumeRow> {
         let table = self.tasks.peers.members.table();
-        let mirrors = table
-            .register
-            .volumes
-            .iter()
-            .filter(|(_, volume)| volume.mirror.is_some() && volume.uid == uid);
-        mirrors
-            .map(|(path, volume)| self.row(path, volume, &Vec::new()))
-            .collect()
+        let seen = table.register.volumes.iter().filter(|(path, volume)| {
+            (uid == 0 || volume.uid == uid) && dunlin_proto::containers::ContainerId::at(path).is_none()
+        });
+        seen.map(|(path, volume)| self.row(path, volume, &Vec::new())).collect()
     }
 
     /// Like [`Volumes::list`], and tells of each whether it works. Its faults then only keep it from nodes that do not need it.

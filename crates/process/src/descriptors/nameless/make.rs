@@ -203,6 +203,20 @@ fn deleted(
         Some(directory) => relative(directory),
         None => relative(path).parent().unwrap_or(Path::new(".")),
     };
+    // The file of a package belongs beside its successor, and not in the memory of a mount with `nosuid`.
+    if file.is_installed && !lends_rights(file) {
+        let path = Path::new("/").join(own);
+        let (start, directory) = nest.start_of(path.as_os_str().as_bytes());
+        if let Ok(made) = openat2(
+            start,
+            directory,
+            how | OFlags::EXCL,
+            Mode::from_raw_mode(0o600),
+            resolve,
+        ) {
+            return Ok(made.into());
+        }
+    }
     for directory in [own, Path::new("var/tmp"), Path::new("tmp"), Path::new("dev/shm")] {
         let path = Path::new("/").join(directory);
         let (start, directory) = nest.start_of(path.as_os_str().as_bytes());
@@ -240,13 +254,22 @@ fn make_in_shm(
     Ok((made.into(), hidden))
 }
 
+fn has_capabilities(file: &NamelessFile) -> bool {
+    file.attributes.iter().any(|(name, _)| name.starts_with(b"security."))
+}
+
+/// Whether a process gains rights by executing a file.
+fn lends_rights(file: &NamelessFile) -> bool {
+    Mode::from_raw_mode(file.owner.2).intersects(Mode::SUID | Mode::SGID) || has_capabilities(file)
+}
+
 /// Whether a process with these rights could have made this file itself.
 fn could_have_made(rights: &Rights, file: &NamelessFile) -> bool {
     /// CAP_CHOWN, CAP_FOWNER, CAP_FSETID and CAP_SETFCAP.
     const ANY_FILE: u64 = 1 | 1 << 3 | 1 << 4 | 1 << 31;
-    let has_capabilities = file.attributes.iter().any(|(name, _)| name.starts_with(b"security."));
     let (user, group, _) = file.owner;
-    rights.capabilities & ANY_FILE == ANY_FILE || (user == rights.user && rights.has_group(group) && !has_capabilities)
+    rights.capabilities & ANY_FILE == ANY_FILE
+        || (user == rights.user && rights.has_group(group) && !has_capabilities(file))
 }
 
 /// Sets owner, mode, attributes and times. The order matters, because some of these steps reset others.
@@ -320,6 +343,7 @@ mod tests {
         let file = |user, group, attribute: Option<&str>| NamelessFile {
             id: FileId(1, 2),
             origin: Origin::Deleted(b"/tmp/x".to_vec()),
+            is_installed: false,
             owner: (user, group, 0o6755),
             times: [(0, 0); 2],
             attributes: attribute.map(|name| (name.into(), Vec::new())).into_iter().collect(),

@@ -70,6 +70,14 @@ impl Partners {
         facts.runs().iter().map(|(member, run)| (member.0, *run)).collect()
     }
 
+    /// The programs on this node whose runs are known to have no caller.
+    pub fn detached(&self) -> BTreeSet<Pid> {
+        let rows = self.catalog.rows().into_iter().filter(|row| row.is_detached);
+        let first_ones = BTreeSet::from_iter(rows.map(|row| row.pid));
+        let all = self.runs().into_iter().filter(|(_, first)| first_ones.contains(first));
+        all.map(|(pid, _)| pid).collect()
+    }
+
     fn describe(&self, members: Vec<Member>) -> Group {
         let runs = Vec::from_iter(members.iter().filter_map(|it| self.catalog.bound(it.0)));
         let in_foreground = runs.iter().filter(|it| !it.is_detached && it.run.origin == self.here);
