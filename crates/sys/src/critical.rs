@@ -21,7 +21,7 @@ impl Gate {
     /// Returns `false`, and changes nothing, if the gate is closed.
     fn change(&self, change: impl Fn(usize) -> usize) -> bool {
         self.0
-            .fetch_update(SeqCst, SeqCst, |state| (state != CLOSING).then(|| change(state)))
+            .try_update(SeqCst, SeqCst, |state| (state != CLOSING).then(|| change(state)))
             .is_ok()
     }
 

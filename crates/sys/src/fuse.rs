@@ -34,7 +34,7 @@ pub fn step() {
 
 #[cold]
 fn burn() {
-    let before = LEFT.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+    let before = LEFT.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
         Some(left.saturating_sub(1))
     });
     while before == Ok(0) {

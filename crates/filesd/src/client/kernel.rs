@@ -6,14 +6,16 @@ mod opens;
 
 use super::callers::Caller;
 use super::locks::{Asked, range};
+use super::replies::{full_mode, permissions};
 use super::transfers::Transfer;
 use super::{View, replies};
 use dunlin_files::control::{Expectation, IDENTIFY};
 use dunlin_files::wire::{AttributeChange, EntryName, FileAnswer, FileCall, MAX_DATA, NewEntry};
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, OpenFlags,
-    Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl,
-    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileHandle, Filesystem, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, LockType,
+    Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
+    SecurityContext, SetAttr, Whence, WriteFlags, XattrFlags,
 };
 use std::ffi::OsStr;
 use std::io;
@@ -21,7 +23,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
 
 /// What a view needs of the kernel. Linux 6.6 has all of it.
 const NEEDED: InitFlags = InitFlags::FUSE_POSIX_LOCKS
@@ -96,6 +97,8 @@ impl Filesystem for Kernel {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let lacks = |missing| io::Error::other(format!("the kernel's FUSE lacks {missing:?}"));
         config.add_capabilities(NEEDED).map_err(lacks)?;
+        // With it, the parts of a direct write come in any order, and a short one fails.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         // Reads that wait for an oplock must leave room for the writes that end one.
         let _ = config.set_max_background(64).and(config.set_congestion_threshold(12));
         config
@@ -130,26 +133,17 @@ impl Filesystem for Kernel {
         &self,
         request: &Request,
         INodeNo(node): INodeNo,
-        mode: Option<u32>,
-        user: Option<u32>,
-        group: Option<u32>,
-        size: Option<u64>,
-        accessed: Option<TimeOrNow>,
-        modified: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        wanted: SetAttr,
         handle: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
+        let size = wanted.size;
         let change = AttributeChange {
-            owner: (user, group),
-            mode,
+            owner: (wanted.uid, wanted.gid),
+            mode: wanted.mode.map(permissions),
             size,
-            times: [accessed, modified].map(|time| time.map(replies::new_time)),
+            times: [wanted.atime, wanted.mtime].map(|time| time.map(replies::new_time)),
         };
         let opening = handle.filter(|_| size.is_some()).map(|handle| self.0.opening(handle.0));
         self.checked(
@@ -168,13 +162,21 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: fuser::FileType,
+        mode: Mode,
+        umask: Mode,
         device: u32,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.make(request, at(parent, name), NewEntry::Special(mode, device), umask, reply);
+        self.make(
+            request,
+            at(parent, name),
+            NewEntry::Special(full_mode(kind, mode), device),
+            permissions(umask),
+            reply,
+        );
     }
 
     fn mkdir(
@@ -182,15 +184,31 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.make(request, at(parent, name), NewEntry::Directory(mode), umask, reply);
+        self.make(
+            request,
+            at(parent, name),
+            NewEntry::Directory(permissions(mode)),
+            permissions(umask),
+            reply,
+        );
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let what = NewEntry::Symlink(target.as_os_str().as_bytes().to_vec());
         self.make(request, at(parent, name), what, 0, reply);
     }
@@ -234,28 +252,48 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.create_as(request, at(parent, name), (flags, mode, umask), reply);
+        self.create_as(
+            request,
+            at(parent, name),
+            (
+                flags.0,
+                full_mode(fuser::FileType::RegularFile, mode),
+                permissions(umask),
+            ),
+            reply,
+        );
     }
 
     fn tmpfile(
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.create_nameless(request, at(parent, OsStr::new("")), (flags, mode, umask), reply);
+        self.create_nameless(
+            request,
+            at(parent, OsStr::new("")),
+            (
+                flags.0,
+                full_mode(fuser::FileType::RegularFile, mode),
+                permissions(umask),
+            ),
+            reply,
+        );
     }
 
     fn read(
@@ -355,11 +393,12 @@ impl Filesystem for Kernel {
         INodeNo(node): INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _: u32,
+        _: bool,
         reply: ReplyEmpty,
     ) {
-        self.set_extended(request, node, name, (Some(value.to_vec()), flags as u32), reply);
+        self.set_extended(request, node, name, (Some(value.to_vec()), flags.bits() as u32), reply);
     }
 
     fn removexattr(&self, request: &Request, INodeNo(node): INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -374,8 +413,7 @@ impl Filesystem for Kernel {
         owner: LockOwner,
         start: u64,
         last: u64,
-        kind: i32,
-        _: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
         self.0.test_lock(
@@ -392,7 +430,7 @@ impl Filesystem for Kernel {
         owner: LockOwner,
         start: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         _: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -408,7 +446,7 @@ impl Filesystem for Kernel {
         node: INodeNo,
         handle: FileHandle,
         _: LockOwner,
-        kind: i32,
+        kind: LockType,
         _: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -443,10 +481,10 @@ impl Filesystem for Kernel {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let (opening, mode) = (self.0.opening(handle.0), mode as u32);
+        let (opening, mode) = (self.0.opening(handle.0), mode.bits() as u32);
         self.checked(
             request,
             FileCall::Allocate {
@@ -460,9 +498,8 @@ impl Filesystem for Kernel {
     }
 
     /// The kernel asks only for data and holes.
-    fn lseek(&self, request: &Request, _: INodeNo, handle: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        const SEEK_HOLE: i32 = 4;
-        let (opening, offset, is_to_hole) = (self.0.opening(handle.0), offset as u64, whence == SEEK_HOLE);
+    fn lseek(&self, request: &Request, _: INodeNo, handle: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
+        let (opening, is_to_hole) = (self.0.opening(handle.0), whence == Whence::Hole);
         self.unchecked(
             request,
             FileCall::Seek {
@@ -471,7 +508,7 @@ impl Filesystem for Kernel {
                 is_to_hole,
             },
             |_, result| match result {
-                Ok(FileAnswer::Number(offset)) => reply.offset(offset as i64),
+                Ok(FileAnswer::Number(offset)) => reply.offset(offset),
                 other => reply.error(replies::error(other)),
             },
         );

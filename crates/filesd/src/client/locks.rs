@@ -6,7 +6,7 @@ use super::callers::Caller;
 use super::{View, replies};
 use dunlin_files::wire::{FileAnswer, FileCall, HAS_RANGE_LOCK, HAS_WHOLE_LOCK, Locker, RangeLock};
 use dunlin_sys::mutex::{lock, lock_after};
-use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock, Request};
+use fuser::{FileHandle, INodeNo, LockOwner, LockType, ReplyEmpty, ReplyLock, Request};
 use rustix::io::{Errno, Result};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Condvar, Mutex};
@@ -16,8 +16,6 @@ const SHORTEST_PAUSE: Duration = Duration::from_micros(200);
 const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 /// How long a refused lock waits for files that are being closed.
 const CLOSES_WITHIN: Duration = Duration::from_secs(1);
-/// F_RDLCK, F_WRLCK and F_UNLCK.
-const TYPES: [Option<bool>; 3] = [Some(false), Some(true), None];
 
 #[derive(Default)]
 pub(super) struct Locks {
@@ -55,9 +53,9 @@ pub(super) struct Asked {
 }
 
 /// A lock with a type of fcntl(2), and its first and last byte.
-pub(super) fn range(kind: i32, start: u64, last: u64) -> RangeLock {
+pub(super) fn range(kind: LockType, start: u64, last: u64) -> RangeLock {
     RangeLock {
-        write: TYPES.get(kind as usize).copied().flatten(),
+        write: (kind != LockType::Unlock).then_some(kind == LockType::Write),
         start,
         length: if last >= i64::MAX as u64 {
             0
@@ -210,12 +208,16 @@ impl View {
                 other => return reply.error(replies::error(other)),
             };
             let found = found.unwrap_or(RangeLock { write: None, ..lock });
-            let kind = TYPES.iter().position(|kind| *kind == found.write).unwrap_or_default();
+            let kind = match found.write {
+                Some(true) => LockType::Write,
+                Some(false) => LockType::Read,
+                None => LockType::Unlock,
+            };
             let last = found.length.checked_sub(1).map(|more| found.start.saturating_add(more));
             reply.locked(
                 found.start,
                 last.unwrap_or(i64::MAX as u64),
-                kind as i32,
+                kind,
                 holder.unwrap_or(0) as u32,
             );
         };

@@ -234,6 +234,26 @@ pub(crate) fn kind(mode: u32) -> FileType {
     }
 }
 
+/// The bits of a mode that chmod(2) sets.
+pub(crate) fn permissions(mode: fuser::Mode) -> u32 {
+    mode.bits().into()
+}
+
+/// A mode as stat(2) has it.
+pub(crate) fn full_mode(kind: FileType, mode: fuser::Mode) -> u32 {
+    use rustix::fs::FileType as Of;
+    let kind = match kind {
+        FileType::Directory => Of::Directory,
+        FileType::Symlink => Of::Symlink,
+        FileType::NamedPipe => Of::Fifo,
+        FileType::Socket => Of::Socket,
+        FileType::CharDevice => Of::CharacterDevice,
+        FileType::BlockDevice => Of::BlockDevice,
+        FileType::RegularFile => Of::RegularFile,
+    };
+    kind.as_raw_mode() | permissions(mode)
+}
+
 pub(crate) fn attr(found: &NodeAttributes) -> FileAttr {
     let [atime, mtime, ctime] = found.times.map(system_time);
     FileAttr {

@@ -5,7 +5,7 @@
 mod locks;
 
 use super::server::{Call, CallContext, NewInode, Server};
-use crate::client::replies::{attr, kind, new_time, sized};
+use crate::client::replies::{attr, full_mode, kind, new_time, permissions, sized};
 use crate::client::{buffers, kernel::at};
 use dunlin_files::shm::service::NEEDED;
 use dunlin_files::shm::wire::{ContentChange, EntryEdit};
@@ -13,9 +13,10 @@ use dunlin_files::wire::{AttributeChange, EntryName, MAX_DATA, NodeAttributes, R
 use dunlin_sys::description_locks::served::IDENTIFY;
 use dunlin_sys::parted_offset::{self, OffsetTicket};
 use fuser::{
-    BsdFileFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, KernelConfig, LockOwner, OpenFlags, Owner,
-    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
-    ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
+    FallocateFlags, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, KernelConfig, LockOwner, LockType, Mode,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext,
+    SetAttr, Whence, WriteFlags, XattrFlags,
 };
 use locks::Asked;
 use rustix::fs::{self, FileType, OFlags};
@@ -25,7 +26,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// With passthrough, this flag brings read(2) and write(2) to the service, and leaves mmap(2) to the store.
 const OPENED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO;
@@ -102,6 +103,8 @@ impl Filesystem for Kernel {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let lacks = |missing| io::Error::other(format!("the kernel's FUSE lacks {missing:?}"));
         config.add_capabilities(NEEDED).map_err(lacks)?;
+        // With it, the parts of a direct write come in any order, and a short one fails.
+        config.remove_capabilities(fuser::InitFlags::FUSE_ASYNC_DIO);
         let set = config.set_max_write(MAX_DATA as u32).and(config.set_max_stack_depth(1));
         set.map(drop).map_err(|_| io::ErrorKind::Unsupported.into())
     }
@@ -123,27 +126,18 @@ impl Filesystem for Kernel {
         &self,
         request: &Request,
         INodeNo(node): INodeNo,
-        mode: Option<u32>,
-        user: Option<u32>,
-        group: Option<u32>,
-        size: Option<u64>,
-        accessed: Option<TimeOrNow>,
-        modified: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        wanted: SetAttr,
         handle: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
+        let size = wanted.size;
         // A truncation sets the time itself.
-        let times = [accessed, modified].map(|time| time.filter(|_| size.is_none()).map(new_time));
+        let times = [wanted.atime, wanted.mtime].map(|time| time.filter(|_| size.is_none()).map(new_time));
         let (change, server) = (
             AttributeChange {
-                owner: (user, group),
-                mode,
+                owner: (wanted.uid, wanted.gid),
+                mode: wanted.mode.map(permissions),
                 size: None,
                 times,
             },
@@ -174,18 +168,20 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: fuser::FileType,
+        mode: Mode,
+        umask: Mode,
         device: u32,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         self.make(
             request,
             at(parent, name),
             NewInode {
-                mode,
-                umask,
+                mode: full_mode(kind, mode),
+                umask: permissions(umask),
                 device,
                 target: Vec::new(),
             },
@@ -198,21 +194,30 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let mode = mode | FileType::Directory.as_raw_mode();
         let new = NewInode {
-            mode,
-            umask,
+            mode: full_mode(fuser::FileType::Directory, mode),
+            umask: permissions(umask),
             ..NewInode::default()
         };
         self.make(request, at(parent, name), new, reply);
     }
 
-    fn symlink(&self, request: &Request, parent: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let (mode, target) = (FileType::Symlink.as_raw_mode(), target.as_os_str().as_bytes().to_vec());
         let new = NewInode {
             mode,
@@ -268,28 +273,48 @@ impl Filesystem for Kernel {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.create_as(request, at(parent, name), (flags, mode, umask), reply);
+        self.create_as(
+            request,
+            at(parent, name),
+            (
+                flags.0,
+                full_mode(fuser::FileType::RegularFile, mode),
+                permissions(umask),
+            ),
+            reply,
+        );
     }
 
     fn tmpfile(
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.create_as(request, at(parent, OsStr::new("")), (flags, mode, umask), reply);
+        self.create_as(
+            request,
+            at(parent, OsStr::new("")),
+            (
+                flags.0,
+                full_mode(fuser::FileType::RegularFile, mode),
+                permissions(umask),
+            ),
+            reply,
+        );
     }
 
     fn read(
@@ -360,18 +385,17 @@ impl Filesystem for Kernel {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let change = ContentChange::Allocate(mode as u32, offset, length);
+        let change = ContentChange::Allocate(mode.bits() as u32, offset, length);
         self.empty(request, reply, move |it| it.change(node.0, &change));
     }
 
-    fn lseek(&self, request: &Request, node: INodeNo, _: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        const SEEK_HOLE: i32 = 4;
+    fn lseek(&self, request: &Request, node: INodeNo, _: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
         self.0.run(Call::of(request), move |it| {
-            match it.seek(node.0, offset as u64, whence == SEEK_HOLE) {
-                Ok(found) => reply.offset(found as i64),
+            match it.seek(node.0, offset, whence == Whence::Hole) {
+                Ok(found) => reply.offset(found),
                 Err(error) => reply.error(failed(error)),
             }
         });
@@ -385,8 +409,7 @@ impl Filesystem for Kernel {
         owner: LockOwner,
         start: u64,
         last: u64,
-        kind: i32,
-        _: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
         self.test_lock(
@@ -404,7 +427,7 @@ impl Filesystem for Kernel {
         owner: LockOwner,
         start: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -419,7 +442,7 @@ impl Filesystem for Kernel {
         node: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -541,11 +564,12 @@ impl Filesystem for Kernel {
         node: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _: u32,
+        _: bool,
         reply: ReplyEmpty,
     ) {
-        let edit = EntryEdit::Extended(name.as_bytes().to_vec(), Some(value.to_vec()), flags as u32);
+        let edit = EntryEdit::Extended(name.as_bytes().to_vec(), Some(value.to_vec()), flags.bits() as u32);
         self.empty(request, reply, move |it| it.edit(node.0, &edit));
     }
 

@@ -4,11 +4,8 @@ use super::{Kernel, failed};
 use crate::shm::lock_table::{Entry, Owner};
 use crate::shm::server::Call;
 use dunlin_files::shm::wire::ShmLock;
-use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, ReplyLock, Request};
+use fuser::{FileHandle, INodeNo, LockOwner, LockType, ReplyEmpty, ReplyLock, Request};
 use rustix::io::Result;
-
-const F_WRLCK: i32 = 1;
-const F_UNLCK: i32 = 2;
 
 /// A request. Its owner is not complete yet.
 pub(super) struct Asked {
@@ -18,7 +15,13 @@ pub(super) struct Asked {
 
 impl Asked {
     /// `range` is `None` for flock(2).
-    pub fn new(node: INodeNo, handle: FileHandle, owner: LockOwner, kind: i32, range: Option<(u64, u64)>) -> Asked {
+    pub fn new(
+        node: INodeNo,
+        handle: FileHandle,
+        owner: LockOwner,
+        kind: LockType,
+        range: Option<(u64, u64)>,
+    ) -> Asked {
         let (start, last) = range.unwrap_or((0, i64::MAX as u64));
         let entry = Entry {
             node: node.0,
@@ -29,14 +32,14 @@ impl Asked {
             },
             lock: ShmLock {
                 is_whole: range.is_none(),
-                write: kind == F_WRLCK,
+                write: kind == LockType::Write,
                 start,
                 last,
             },
         };
         Asked {
             entry,
-            unlocks: kind == F_UNLCK,
+            unlocks: kind == LockType::Unlock,
         }
     }
 }
@@ -65,8 +68,11 @@ impl Kernel {
     pub(super) fn test_lock(&self, request: &Request, asked: Asked, reply: ReplyLock) {
         self.0.run(Call::of(request), move |it| {
             match it.owned(asked.entry, 0).and_then(|wanted| it.test_lock(&wanted)) {
-                Ok(Some((found, pid))) => reply.locked(found.start, found.last, found.write.into(), pid.unwrap_or(0)),
-                Ok(None) => reply.locked(0, 0, F_UNLCK, 0),
+                Ok(Some((found, pid))) => {
+                    let kind = if found.write { LockType::Write } else { LockType::Read };
+                    reply.locked(found.start, found.last, kind, pid.unwrap_or(0));
+                }
+                Ok(None) => reply.locked(0, 0, LockType::Unlock, 0),
                 Err(error) => reply.error(failed(error)),
             }
         });
