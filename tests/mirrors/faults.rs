@@ -5,6 +5,7 @@ use crate::support::commands::must;
 use crate::support::until;
 use dunlin_lab::Lab;
 use rustix::process::{Pid, Signal, kill_process};
+use std::io::{Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 
 fn kill(pid: i32) {
@@ -94,6 +95,22 @@ fn a_standby_with_a_broken_disk_is_replaced() {
     until_paired(&ledger.lab, "n3", |owner, standby| (owner, standby) == ("n1", "n3"));
     assert_eq!(ledger.process("n3"), first);
     ledger.finish("n3");
+}
+
+#[test]
+fn a_standby_with_a_full_disk_takes_over() {
+    let ledger = Ledger::start("mirror-full-standby");
+    let filler = ledger.lab.layout().lasting_dir("n2").join("filler");
+    let mut filler = std::fs::File::create(filler).unwrap();
+    let space = rustix::fs::fstatvfs(&filler).unwrap();
+    let most = space.f_bavail * space.f_frsize - (8 << 20);
+    rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), 0, most).unwrap();
+    filler.seek(SeekFrom::End(0)).unwrap();
+    while filler.write_all(&[1; 4096]).is_ok() {}
+    must(&ledger.lab, &["lab", "off", "n1"]);
+    until_paired(&ledger.lab, "n3", |owner, _| owner != "n1");
+    ledger.until_it_writes();
+    ledger.assert_whole("n3");
 }
 
 #[test]

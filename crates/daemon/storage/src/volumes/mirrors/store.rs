@@ -1,13 +1,14 @@
 //! A node's image of a mirror, and what it stores about that, in `disk_dir/mirrors/ID`.
 
 use dunlin_mirror::image::{BLOCK, Image};
+use dunlin_peers::members::twins;
 use dunlin_peers::timers;
 use dunlin_proto::mirrors::ImageKind;
 use dunlin_proto::volumes::VolumeId;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -101,19 +102,14 @@ impl Store {
         self.set(kind, self.has_original()?)
     }
 
-    /// It is on the disk when this returns.
+    /// It is on the disk when this returns. A full disk takes it too, because a standby must be able to take over.
     pub fn set(&self, kind: ImageKind, has_original: bool) -> io::Result<()> {
         let state = State {
             version: VERSION,
             kind,
             has_original,
         };
-        let next = self.directory.join("next.json");
-        let mut file = File::create(&next)?;
-        file.write_all(&serde_json::to_vec(&state)?)?;
-        file.sync_all()?;
-        fs::rename(next, self.state_path())?;
-        File::open(&self.directory)?.sync_all()?;
+        twins::replace(&self.state_path(), serde_json::to_string(&state)?)?;
         *lock(&self.known) = Some(Some(state));
         Ok(())
     }
@@ -156,7 +152,8 @@ impl Store {
         }
         self.check_room(bytes)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let made = self.set(BLANK, false).and_then(|()| self.open(Some(bytes)));
+        let stored = twins::reserve(&self.state_path(), 0).and_then(|()| self.set(BLANK, false));
+        let made = stored.and_then(|()| self.open(Some(bytes)));
         let image = made.inspect_err(|_| drop(self.remove()))?;
         for directory in self.directory.ancestors().take(3) {
             File::open(directory)?.sync_all()?;
