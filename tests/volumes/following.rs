@@ -2,10 +2,10 @@
 
 use super::{DATA, agent, listed, move_with_volume, shell, sleeper, until_on};
 use crate::file_root::does;
-use crate::support::Workshop;
 use crate::support::agent::Agent;
-use crate::support::commands::{events, must};
+use crate::support::commands::{events, must, start};
 use crate::support::disks::Disks;
+use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
 
 #[test]
@@ -151,4 +151,35 @@ fn the_path_of_a_volume_begins_no_line() {
             "{words:?}: {text}"
         );
     }
+}
+
+#[test]
+fn a_service_starts_when_the_disk_of_its_volume_comes_late() {
+    let (lab, workshop) = (Lab::up("late-disk", &Options::default()), Workshop::new("late-disk"));
+    // A directory of the lab's machine is another file system than the node's own, and outlasts the power cut.
+    let attach = format!("mount --mkdir --bind {} /srv/disk", workshop.subdir("disk").display());
+    shell(&lab, "n1", &attach);
+    let flags = [
+        "--name",
+        "app",
+        "--restart",
+        "always",
+        "--cwd",
+        "/",
+        "--volume",
+        "/srv/disk/data",
+    ];
+    start(&lab, "n1", &flags, "echo start >>/srv/disk/data/log; exec sleep 1000");
+    let starts = || {
+        std::fs::read_to_string(workshop.path("disk/data/log"))
+            .unwrap_or_default()
+            .lines()
+            .count()
+    };
+    until("it has started", || starts() == 1);
+    must(&lab, &["lab", "off", "n1"]);
+    must(&lab, &["lab", "on", "n1"]);
+    until("the files are missed", || !events(&lab, "unstarted").is_empty());
+    shell(&lab, "n1", &attach);
+    until("it has started again", || starts() == 2);
 }

@@ -49,14 +49,12 @@ fn the_nest_follows_its_machine_and_ends_before_the_network() {
     // The nest keeps its own names when the machine's files are replaced, and gets the new ones.
     n1.must("sed -i '$a 10.99.0.254 third' /etc/hosts");
     n1.until("dunlin run -- getent hosts third n2.dunlin.internal");
-    n1.must("mkdir -p /run/systemd/resolve");
-    for server in ["10.99.0.253", "10.99.0.254"] {
-        n1.must(&format!(
-            "echo nameserver {server} >/run/systemd/resolve/resolv.conf
-             echo nameserver 127.0.0.53 >/etc/resolv.new && mv /etc/resolv.new /etc/resolv.conf"
-        ));
-        n1.until(&format!("dunlin run -- grep {server} /etc/resolv.conf"));
-    }
+    n1.must("echo nameserver 127.0.0.53 >/etc/resolv.new && mv /etc/resolv.new /etc/resolv.conf");
+    n1.until("dunlin run -- grep 169.254.67.53 /etc/resolv.conf");
+
+    // A disk with `nofail` comes before the programs, and goes after them.
+    n1.must("echo 'disk /media tmpfs nofail 0 0' >>/etc/fstab && systemctl daemon-reload && mount /media");
+    n1.must("systemctl show -p After dunlin-nest | grep -w media.mount");
 
     // Neither an upgrade nor a restart of a unit ends a program.
     let writer = start_writer(n2, "writer");

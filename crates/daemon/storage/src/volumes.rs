@@ -209,6 +209,14 @@ impl Volumes {
                 log("releasing a volume", self.roots.unmount_volume(id));
             }
         }
+        // The file systems of mirrors and containers are ours, and come and go.
+        let on_disks = all
+            .iter()
+            .filter(|(path, it)| it.mirror.is_none() && ContainerId::at(path).is_none());
+        log(
+            "following the disks of volumes",
+            self.roots.follow_disks(on_disks.map(|(_, it)| it.id)),
+        );
         unmounted.clear();
         // Before the first vote, its owner may still refuse the directory.
         for (path, volume) in all

@@ -16,7 +16,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, mounts};
 use rustix::fs::{self, AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -59,6 +59,15 @@ pub(crate) struct VolumeMount {
     /// The mounts of that directory that this daemon has made, by the names of their namespaces.
     pub(super) plain_mounts: Mutex<BTreeMap<PathBuf, OwnedFd>>,
     top: OnceLock<OwnedFd>,
+    /// The devices that were mounted along its path when it was opened.
+    disks: BTreeSet<u64>,
+}
+
+fn disks_along(path: &Path, all: &[mounts::MountInfo]) -> BTreeSet<u64> {
+    let disks = all
+        .iter()
+        .filter(|it| path.starts_with(&it.point) && it.kind != "fuse.dunlin");
+    disks.map(|it| it.device).collect()
 }
 
 impl VolumeMount {
@@ -83,6 +92,7 @@ impl VolumeMount {
             is_plain: AtomicBool::new(mounted.found_at(nest.root(), &path).is_none()),
             plain_mounts: Mutex::default(),
             top: OnceLock::new(),
+            disks: disks_along(&path, &all),
             mounted,
             path,
             service,
@@ -270,6 +280,31 @@ impl FileRoots {
                 Mounted::hide_in(&link, &view.mounted, &volume.path),
             );
             lock(&view.volumes).remove(&id);
+        }
+        Ok(())
+    }
+
+    /// Releases each of these volumes that has no files here, if a disk has been mounted along its path since it was opened. The
+    /// next [`FileRoots::mount_volume`] finds the directory on that disk.
+    pub fn follow_disks(self: &Arc<Self>, ids: impl Iterator<Item = VolumeId>) -> io::Result<()> {
+        let covered = ids.filter_map(|id| Some((id, self.volume(id).ok().filter(|it| !it.is_plain())?)));
+        let covered = Vec::from_iter(covered);
+        if covered.is_empty() {
+            return Ok(());
+        }
+        let all = mounts_of(self.mounts.as_fd())?;
+        for (id, volume) in covered {
+            if !disks_along(&volume.path, &all).is_subset(&volume.disks)
+                && let Fulfilled::Volume(status) = self.tend(id, VolumeOrder::Status)?
+                && (status.standing.copy, status.standing.offer) == (CopyKind::Old, None)
+            {
+                // No path may lead to the view any more.
+                log(
+                    "unmounting a hidden volume",
+                    unmount(&volume.mounted.root, self.mounts.as_fd()),
+                );
+                self.unmount_volume(id)?;
+            }
         }
         Ok(())
     }

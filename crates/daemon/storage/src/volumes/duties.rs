@@ -91,9 +91,7 @@ impl Volumes {
             Duty::Ask(offer) => return self.settle_offer(id, offer).map(|()| false),
             Duty::Fail => {
                 order(VolumeOrder::Fail)?;
-                return Err(io::Error::other(
-                    "the directory lacks its files; mount their disk, and reboot that node",
-                ));
+                return Err(io::Error::other("the directory lacks its files; mount their disk"));
             }
         }
         Ok(true)
