@@ -108,6 +108,21 @@ fn a_service_keeps_its_files_and_its_limit_until_it_is_pruned() {
 }
 
 #[test]
+fn a_restart_renews_the_name_servers_and_a_refused_drain_allows_exec() {
+    let it = Dock::new("box-resolver", "shell");
+    it.start(&["--restart", "always", "--stop-timeout", "1", "--", "sleep", "1000"]);
+    let file = it.workshop.file("resolv.conf", "nameserver 192.0.2.53\n");
+    let file = file.to_str().unwrap();
+    must(
+        &it.lab,
+        &["--node", "n1", "run", "--", "mount", "--bind", file, "/etc/resolv.conf"],
+    );
+    must(&it.lab, &["restart", "box"]);
+    assert!(!it.lab.dunlin(&["drain", "n1", "--max-pause", "1"]).status.success());
+    assert_eq!(it.exec("cat /etc/resolv.conf"), "nameserver 192.0.2.53\n");
+}
+
+#[test]
 fn a_start_on_a_full_disk_leaves_nothing() {
     let it = Dock::new("box-full", "shell");
     let sh = |line: &str| {

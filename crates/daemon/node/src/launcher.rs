@@ -6,6 +6,7 @@ use dunlin_moves::machine::hidden_features;
 use dunlin_nest::{Bounds, Grouping, SpawnError, SpawnSpec};
 use dunlin_peers::events::unix_ms;
 use dunlin_peers::failure::{failure, log};
+use dunlin_proto::containers::Container;
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec, STOP_SECONDS_WITH_DATA};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
@@ -123,7 +124,10 @@ impl Launcher {
             let hint = "a run may start as many programs as it likes: run a script that starts them";
             return Err(failure(FailureKind::Other, message, Some(hint)));
         }
-        self.check_open()?;
+        // An operator may look into a container that a drain has left here.
+        if !matches!(spec.container, Some(Container::Of(_))) {
+            self.check_open()?;
+        }
         let starting = self
             .volumes
             .for_start(&spec.volumes, volume_user, setting.mounts.as_ref().map(AsFd::as_fd))?;

@@ -9,8 +9,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// A larger `/etc/hosts` is left alone.
-const MAX_HOSTS_BYTES: u64 = 16 << 20;
+/// A larger file is not read.
+const MAX_BYTES: u64 = 16 << 20;
 
 /// Gives a container the nest's names of hosts and name servers.
 pub(super) fn copy(nest: &File, root: &File) -> io::Result<()> {
@@ -33,10 +33,37 @@ fn write(etc: &File, name: &str, text: &str) -> io::Result<File> {
     file.set_permissions(Permissions::from_mode(0o644)).map(|()| file)
 }
 
+/// The container may have put a device or a pipe there.
+fn read_plain(etc: &File, name: &str) -> io::Result<String> {
+    let found = inside::open(etc, name, OFlags::PATH | OFlags::NOFOLLOW)?;
+    if !found.metadata().is_ok_and(|it| it.is_file() && it.len() < MAX_BYTES) {
+        return Err(io::Error::other(format!("its /etc/{name} is no plain file")));
+    }
+    io::read_to_string(File::open(inside::path_of(&found))?.take(MAX_BYTES))
+}
+
 impl Bundle {
     /// The name of its private network: that of its run, or else its id.
     pub fn host_name(&self) -> String {
         self.name.clone().unwrap_or_else(|| format!("{:016x}", self.id.0))
+    }
+
+    /// Gives it the nest's present name servers, unless the user has mounted a file of his own.
+    pub fn renew_name_servers(&self, nest: &Path) -> io::Result<()> {
+        const NEXT: &str = ".resolv.conf.dunlin";
+        let Ok(original) = inside::open(&File::open(nest)?, "etc/resolv.conf", OFlags::RDONLY) else {
+            return Ok(());
+        };
+        if self.covers("/etc/resolv.conf") {
+            return Ok(());
+        }
+        let etc = inside::open(&self.root(nest)?, "etc", OFlags::DIRECTORY)?;
+        let new = io::read_to_string(original)?;
+        if read_plain(&etc, "resolv.conf").is_ok_and(|old| old == new) {
+            return Ok(());
+        }
+        write(&etc, NEXT, &new)?.sync_data()?;
+        Ok(fs::renameat(&etc, NEXT, &etc, "resolv.conf")?)
     }
 
     /// Gives its `/etc/hosts` these lines for the private networks, and keeps the others. A reader sees the old file or the new.
@@ -47,15 +74,7 @@ impl Bundle {
             return Ok(());
         }
         let etc = inside::open(&self.root(nest)?, "etc", OFlags::DIRECTORY)?;
-        // The container may have put a device or a pipe there.
-        let found = inside::open(&etc, "hosts", OFlags::PATH | OFlags::NOFOLLOW)?;
-        if !found
-            .metadata()
-            .is_ok_and(|it| it.is_file() && it.len() < MAX_HOSTS_BYTES)
-        {
-            return Err(io::Error::other("its /etc/hosts is no plain file"));
-        }
-        let old = io::read_to_string(File::open(inside::path_of(&found))?.take(MAX_HOSTS_BYTES))?;
+        let old = read_plain(&etc, "hosts")?;
         let new = with_private_hosts(&old, lines);
         if new != old {
             write(&etc, NEXT, &new)?.sync_data()?;

@@ -124,6 +124,9 @@ impl Containers {
                 if let Some(ports) = &bundle.published {
                     self.network.connect(host, (&bundle.host_name(), bundle.id), ports)?;
                 }
+                if let Err(error) = bundle.renew_name_servers(&self.nests_root()) {
+                    tracing::warn!(%error, container = bundle.id.directory(), "a container keeps its old name servers");
+                }
                 let lines = self.network.private_hosts();
                 if !lines.is_empty() {
                     self.name_hosts(bundle, &lines);
