@@ -2,6 +2,7 @@
 
 mod addresses;
 mod encryption;
+mod ordinary;
 mod rules;
 mod same_ports;
 mod world;

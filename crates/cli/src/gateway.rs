@@ -34,6 +34,11 @@ pub enum GatewayCommand {
         /// Their network device to the world [default: the one that leads to the address]
         #[arg(long, value_name = "DEVICE")]
         device: Option<String>,
+        /// A program of root that each new gateway runs with the addresses as arguments, where ARP does not move them
+        ///
+        /// In a cloud, it asks the provider to route the addresses to its machine. It has 60 s, and is repeated if it fails.
+        #[arg(long, value_name = "PATH")]
+        hook: Option<String>,
     },
     /// Take the outside address away; connections that use it break
     Unset,
@@ -46,10 +51,12 @@ pub fn change(command: GatewayCommand, target: &Target) -> Outcome {
             addresses,
             nodes,
             device,
+            hook,
         } => OutsideRequest {
             addresses,
             gateways: nodes,
             device,
+            hook,
         },
         GatewayCommand::Unset => OutsideRequest::default(),
     };

@@ -26,7 +26,8 @@ INLINE void outer_key(const struct packet *p, struct passage_key *k)
 /* Whether a passage has ended: it is closed or carries datagrams, and has been idle for long. */
 INLINE int is_over(const struct passage_key *k, const struct passage *outer)
 {
-  return (outer->closed || k->flow.proto != IPPROTO_TCP) && (__s64)(ktime_coarse() - outer->used_ns) > (__s64)LINGERS;
+  __s64 lingers = k->flow.peer_port == htons(DNS) ? QUESTION_LINGERS : LINGERS;
+  return (outer->closed || k->flow.proto != IPPROTO_TCP) && (__s64)(ktime_coarse() - outer->used_ns) > lingers;
 }
 
 /* The outer entry of a key in `called` or `dialled`, unless its passage has ended. */

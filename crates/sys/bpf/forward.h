@@ -28,9 +28,10 @@ INLINE int into_nest(struct __sk_buff *skb, const struct config *c, struct packe
 {
   if (from != NEST)
     permit_answers(c, p);
-  if (has_portals() && from != NEST && from != MACHINE) {
+  if (has_portals() && from != NEST) {
     __u16 portal = portal_named(p, p->dst);
-    note_portal(c, p, portal);
+    if (from != MACHINE)
+      note_portal(c, p, portal);
     if (portal != NOWHERE && rewrite(skb, p, 0, inside(c, p)))
       return drop(ODD);
   }

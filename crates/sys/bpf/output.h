@@ -40,10 +40,12 @@ struct course {
   __u8 way;
 };
 
+enum verdict { PASSED, REFUSED, DIVERTED };
+
 /* What stands in a frame of the lobby in place of its sender's hardware address. */
 struct stub {
   __u32 ticket;
-  __u8 is_refused;
+  __u8 verdict;
   __u8 code; /* of the ICMP error "destination unreachable" */
 } __attribute__((packed));
 
@@ -112,7 +114,7 @@ INLINE int has_rules(struct __sk_buff *skb, const struct packet *p)
 /* The device by which `through_portal` will send a first packet, or 0. */
 INLINE __u32 portal_device(struct __sk_buff *skb, const struct config *c, const struct packet *p)
 {
-  if (is_own(p, p->dst))
+  if (is_own(p, p->dst) || is_to_resolver(p))
     return 0;
   if (p->family == 6) {
     struct route *way = route6(p);
@@ -210,11 +212,13 @@ int lobby_in(struct __sk_buff *skb)
   if (!p.family || !q)
     return drop(ODD);
   skb_change_type(skb, 0); /* PACKET_HOST */
-  if (stub.is_refused)
+  if (stub.verdict == REFUSED)
     return is_first(&p) ? refuse_with(skb, c, &p, stub.code) : DROP;
   /* The nodes would learn from a SYN that its socket is here. That socket sends another one. */
   if (is_opening(&p) && has_left(c, q))
     return DROP;
+  if (has_portals() && q->way == BY_PORTAL && p.kind == PORTS)
+    divert(&p, &q->flow, stub.verdict == DIVERTED);
   struct permit *permit = map_lookup(&permits, &q->flow);
   if (permit && permit->socket == q->socket) {
     permit->used_ns = ktime_coarse();

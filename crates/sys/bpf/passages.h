@@ -13,6 +13,11 @@
 #define SECOND 1000000000ull
 /* How long a passage lasts without a packet, if it is closed or carries datagrams. */
 #define LINGERS (120 * SECOND)
+/* The same for a question to a name server. Each takes a port, and its sender does not wait longer. */
+#define QUESTION_LINGERS (10 * SECOND)
+#define DNS 53
+/* The address that leads to the name server of a program's present machine. src/steer/entries.rs has the same. */
+#define RESOLVER 0xa9fe4335 /* 169.254.67.53 */
 
 /* Whether programs use the nodes' addresses. The loader writes 0 or 1 in place of this number, so the kernel leaves out
  * what is not needed. */
@@ -31,13 +36,13 @@ struct passage_key {
 } __attribute__((aligned(8)));
 
 struct passage {
-  __u8 address[16]; /* inner: the node's address */
+  __u8 address[16]; /* inner: the node's address; outer: RESOLVER if the program knows the peer by that */
   __u64 used_ns;    /* outer */
   union {
     __u32 ifindex; /* outer: the device to the peer */
     __u32 syn;     /* inner: the sequence number of the client's SYN */
   };
-  __be16 port;    /* the port in the key of the other entry */
+  __be16 port;    /* the port in the key of the other entry; 0 if the machine's NAT translates instead */
   __u8 closed;    /* outer: the peer has sent FIN or RST, or a server RST */
   __u8 has_alias; /* the inner key has an alias of the peer's port (aliases.h) */
 };
@@ -84,7 +89,8 @@ struct {
   TYPE(value, struct piece);
 } pieces SEC(".maps");
 
-/* The addresses of the machine at which clients reach programs, each with its family. */
+/* The addresses of the machine at which clients reach programs, each with its family. RESOLVER is here too, with the
+ * address to which it leads. */
 struct address {
   __u8 bytes[16];
 };
@@ -126,6 +132,17 @@ INLINE int is_own(const struct packet *p, const __u8 *address)
 {
   __u32 *family = map_lookup(&addresses, address);
   return family && *family == p->family;
+}
+
+/* Whether the loopback device leads to an address. Only RESOLVER lets a program reach 127.0.0.0/8. */
+INLINE int is_local(const struct packet *p, const __u8 *address)
+{
+  return (p->family == 4 && address[0] == 127) || is_own(p, address);
+}
+
+INLINE int is_to_resolver(const struct packet *p)
+{
+  return p->family == 4 && *(const __be32 *)p->dst == htonl(RESOLVER);
 }
 
 INLINE struct piece *piece_of(const struct packet *p, int step)
@@ -224,7 +241,7 @@ INLINE __u16 portal_for(const struct config *c, const struct packet *p)
     hop = known->hop;
   } else {
     int has_gateway = c->gateway != NOWHERE && !is_zero(outside(c, p));
-    hop = has_gateway && !is_own(p, p->dst) && !is_peer(p, p->dst) ? NOWHERE : c->self;
+    hop = has_gateway && !is_to_resolver(p) && !is_own(p, p->dst) && !is_peer(p, p->dst) ? NOWHERE : c->self;
     struct portal first = {hop, hop};
     if (known || hop != NOWHERE)
       map_update(&portals, &k, &first, BPF_ANY);

@@ -10,16 +10,32 @@
 #define LOOPBACK_IF 1
 /* How many ports are tried for a new connection. */
 #define TRIES 8
+/* Stands for the device of a packet that goes up the machine's stack as it is, see `divert`. */
+#define UNTRANSLATED 0x7fffffff
 
 /* BPF_FIB_LOOKUP_SKIP_NEIGH and BPF_FIB_LOOKUP_SRC, which older headers lack. */
 enum { WITHOUT_NEIGHBOUR = 1 << 2, WITH_SOURCE = 1 << 4 };
+
+/* Whether a packet is the answer of a name server on the machine's loopback address to a program. */
+INLINE int is_from_local_resolver(struct __sk_buff *skb, const struct packet *p)
+{
+  if (skb->ifindex != LOOPBACK_IF || p->kind == LATER || is_opening(p))
+    return 0;
+  if ((p->kind == ERROR ? p->dport : p->sport) != htons(DNS))
+    return 0;
+  struct passage_key k;
+  outer_key(p, &k);
+  return living(&dialled, &k) && use_by_machine(skb, &k) != TAKEN;
+}
 
 /* Handles a packet that arrives at a device of the machine. It is the machine's, unless it belongs to a passage, or a
  * program listens on its port. A connection whose passage was pushed out of the table knocks again. */
 INLINE int at_node_address(struct __sk_buff *skb, const struct config *c, struct packet *p, int bare)
 {
-  if (p->kind == PING || p->kind == OTHER || skb->pkt_type != 0 || !is_own(p, p->dst))
+  if (p->kind == PING || p->kind == OTHER || skb->pkt_type != 0)
     return NEXT;
+  if (!is_own(p, p->dst))
+    return is_from_local_resolver(skb, p) ? to_second_look(skb, c, bare) : NEXT;
   if (p->kind == LATER) {
     struct piece *first = piece_of(p, ARRIVING);
     return first && same(first->address, p->dst) && !first->number ? to_second_look(skb, c, bare) : NEXT;
@@ -96,6 +112,11 @@ INLINE int from_portal(struct __sk_buff *skb, const struct config *c, struct pac
     return drop(ODD);
   if (!error)
     p->dport = k.flow.port;
+  if (!is_called && p->family == 4 && outer->address[0]) {
+    __builtin_memcpy(k.flow.peer, outer->address, 16);
+    if (rewrite(skb, p, 1, k.flow.peer) || (error && rewrite_inner(skb, p, 0, k.flow.peer)))
+      return drop(ODD);
+  }
   if (name_portal(skb, p, 0, c->self))
     return drop(ODD);
   find_receiver(c, p, &k.flow, &f);
@@ -123,7 +144,7 @@ INLINE struct passage *dial(struct __sk_buff *skb, const struct config *c, const
   if (!s || !s->spare_count)
     return 0;
   struct passage fresh = {.used_ns = ktime_coarse(), .port = k->flow.port};
-  if (is_own(p, p->dst)) {
+  if (is_local(p, p->dst)) {
     __builtin_memcpy(k->address, p->dst, 16);
   } else if (p->family == 6) {
     struct route *way = route6(p);
@@ -186,9 +207,11 @@ INLINE long passage_out(struct __sk_buff *skb, const struct config *c, const str
       __builtin_memset(k->address, 0, 16);
   }
   if (!outer && (inner = map_lookup(&dialled, k))) {
+    if (!inner->port)
+      return UNTRANSLATED;
     before = k->flow.port = inner->port;
     __builtin_memcpy(k->address, inner->address, 16);
-    outer = opening || !is_own(p, k->address) ? 0 : map_lookup(&dialled, k);
+    outer = opening || !is_local(p, k->address) ? 0 : map_lookup(&dialled, k);
     if (outer && outer->port != own_port)
       outer = 0;
   }
@@ -205,6 +228,37 @@ INLINE long passage_out(struct __sk_buff *skb, const struct config *c, const str
   return outer->ifindex;
 }
 
+/* Notes whether the machine's NAT rules take a flow to one of its own addresses elsewhere, as to a container of Docker. Such
+ * a flow gets no passage: netfilter would undo its translation only after the answers have passed the devices. It goes up
+ * the stack from the inside address, and `machine_out` sees the answers. */
+INLINE void divert(const struct packet *p, const struct flow_key *flow, int is_diverted)
+{
+  struct passage_key k = {.flow = *flow};
+  struct passage none = {}, *known = map_lookup(&dialled, &k);
+  if (is_diverted && is_own(p, p->dst))
+    map_update(&dialled, &k, &none, BPF_ANY);
+  else if (known && !known->port)
+    map_delete(&dialled, &k);
+}
+
+/* Hands a packet of such a flow to the machine, which expects it at the nest's device. */
+INLINE int untranslated(struct __sk_buff *skb, const struct config *c, struct packet *p, enum from from)
+{
+  if (from == NEST)
+    return NEXT;
+  return rewrite(skb, p, 1, inside(c, p)) ? drop(ODD) : as_from_nest(skb, c, OF_OTHER_NODE);
+}
+
+/* Replaces RESOLVER in a question by the address of the machine's name server. */
+INLINE long find_resolver(struct __sk_buff *skb, struct packet *p)
+{
+  __u32 *found = map_lookup(&addresses, p->dst);
+  if (!found || p->kind != PORTS || p->dport != htons(DNS))
+    return -1;
+  __u64 server[2] = {*found, 0};
+  return rewrite(skb, p, 0, (const __u8 *)server);
+}
+
 /* Sends a packet of a program to the world, from an address of this machine. */
 INLINE int through_portal(struct __sk_buff *skb, const struct config *c, struct packet *p, __u16 origin, enum from from)
 {
@@ -217,19 +271,28 @@ INLINE int through_portal(struct __sk_buff *skb, const struct config *c, struct 
     if (!first)
       return drop(FRAGMENT);
     __builtin_memcpy(k.address, first->address, 16);
-    device = first->number;
+    if ((device = first->number) == UNTRANSLATED)
+      return untranslated(skb, c, p, from);
   } else {
     learn_way_back(c, p, origin);
+    int is_question = is_to_resolver(p);
+    if (is_question && find_resolver(skb, p))
+      return drop(UNREACHABLE);
     if ((device = passage_out(skb, c, p, &k)) < 0)
       return from == NEST && is_first(p) ? refuse(skb, c, p) : drop(UNREACHABLE);
     note_piece(p, LEAVING, k.address, device);
+    if (device == UNTRANSLATED)
+      return untranslated(skb, c, p, from);
+    struct passage *outer = is_question ? map_lookup(&dialled, &k) : 0;
+    if (outer)
+      *(__be32 *)outer->address = htonl(RESOLVER);
     int error = p->kind == ERROR;
     if (rewrite_port(skb, p, !error, k.flow.port) || (error && rewrite_inner(skb, p, 0, k.address)))
       return drop(ODD);
   }
   if (rewrite(skb, p, 1, k.address))
     return drop(ODD);
-  if (is_own(p, p->dst))
+  if (is_local(p, p->dst))
     return redirect_neigh(LOOPBACK_IF, 0, 0, 0);
   if (p->family == 6) {
     /* A packet from another address than the route's leaves where the peer's last one came in. */

@@ -12,7 +12,6 @@
 /* How many ports are tried for a new mask, and how many of those must be unused. */
 #define MASK_TRIES 24
 #define FRESH_TRIES 4
-#define DNS 53
 
 /* The values of `inwards` for the first fragments that were translated. */
 enum { UNMASKED = 2, MASKED = 3 };

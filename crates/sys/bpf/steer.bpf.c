@@ -160,8 +160,13 @@ int machine_out(struct __sk_buff *skb)
   parse(skb, &p);
   if (!p.family || !same(p.dst, inside(c, &p)))
     return DROP;
-  if (machine_of(&p, p.src) != c->self)
-    return drop(SPOOFED);
+  if (machine_of(&p, p.src) != c->self) {
+    /* It answers a flow that `divert` has noted, and this node is the portal of that. */
+    if (!has_portals() || is_opening(&p) || !is_own(&p, p.src))
+      return drop(SPOOFED);
+    if (name_portal(skb, &p, 0, c->self))
+      return drop(ODD);
+  }
   return to_inside(skb, c, &p, NOWHERE, MACHINE);
 }
 

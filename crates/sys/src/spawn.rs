@@ -227,6 +227,16 @@ pub fn candidates(name: &CStr, path: &[u8]) -> Vec<CString> {
         .collect()
 }
 
+/// A command in the surroundings that cron gives to a job of root: nothing of this process but its output.
+pub fn as_roots_job(program: &str) -> std::process::Command {
+    let mut command = std::process::Command::new(program);
+    command.env_clear().env("HOME", "/root");
+    command.env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+    command.current_dir("/").stdin(std::process::Stdio::null());
+    with_stdio_alone(&mut command);
+    command
+}
+
 /// Has a command start with its three standard descriptors only, even if this process has others without O_CLOEXEC.
 pub fn with_stdio_alone(command: &mut Command) -> &mut Command {
     let close = || {

@@ -15,7 +15,7 @@ pub mod probe;
 mod tables;
 pub mod trial;
 
-pub use entries::{Config, Counters, Entry, Hop, NOWHERE, Name, Site, machine};
+pub use entries::{Config, Counters, Entry, Hop, NOWHERE, Name, RESOLVER, Site, machine};
 pub use load::{Program, Programs, fingerprint};
 pub use tables::Tables;
 

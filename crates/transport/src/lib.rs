@@ -18,3 +18,4 @@ pub use channel::Channel;
 pub use endpoint::Endpoint;
 pub use identity::Identity;
 pub use offload::can_encrypt;
+pub use session::is_key_refused;

@@ -240,3 +240,14 @@ impl Session {
         let _ = tls.write_tls(&mut NonBlocking(tcp));
     }
 }
+
+/// Whether the other end of a channel has answered that it does not trust this end's key. In TLS 1.3, a client learns that
+/// from its first read.
+pub fn is_key_refused(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    error.kind() == io::ErrorKind::InvalidData
+        && matches!(
+            cause,
+            Some(rustls::Error::AlertReceived(rustls::AlertDescription::AccessDenied))
+        )
+}

@@ -22,6 +22,7 @@ mod beliefs;
 mod devices;
 pub mod gateway;
 mod holds;
+pub mod hook;
 mod injector;
 mod machine;
 mod open;
@@ -99,6 +100,7 @@ pub(crate) struct Inner {
     path_changed: Trigger,
     /// Fires when the members, the devices, the outside address or the lease may have changed.
     role_changed: Trigger,
+    hook: hook::Hook,
     /// What the peers still have to be told.
     news: News,
     diag: Mutex<SockDiag>,

@@ -1,6 +1,6 @@
 //! [`NetworkSubsystem`] builds the parts of this crate, and ties them into the life of the daemon.
 
-use crate::datapath::{Datapath, EdgeError, announce, gateway};
+use crate::datapath::{Datapath, EdgeError, announce, gateway, hook};
 use crate::names;
 use crate::ports::{self, Ports};
 use dunlin_peers::RequestHandlers;
@@ -206,11 +206,19 @@ impl Subsystem for NetworkSubsystem {
 
     fn evacuate(&self, phase: Phase, _: &mut dyn Evacuation) -> Result<(), Failure> {
         let is_relieved = || self.is_gateway() || !self.datapath.has_outside_address();
-        if phase == Phase::Roles && !timers::wait_until(GATEWAY_WITHIN, LOOK_EVERY, is_relieved) {
-            let message = format!("{} still has the outside address", self.tasks.config.name);
-            return Err(failure(FailureKind::Other, message, Some("its daemon's log tells why")));
+        if phase != Phase::Roles {
+            return Ok(());
         }
-        Ok(())
+        let hook_fault = || self.datapath.hook_fault(&self.tasks.peers);
+        let for_hook = hook::RUNS_WITHIN * self.datapath.has_hook().into();
+        timers::wait_until(GATEWAY_WITHIN + for_hook, LOOK_EVERY, || {
+            is_relieved() || hook_fault().is_some()
+        });
+        if is_relieved() {
+            return Ok(());
+        }
+        let message = format!("{} still has the outside address", self.tasks.config.name);
+        Err(hook_fault().unwrap_or_else(|| failure(FailureKind::Other, message, Some("its daemon's log tells why"))))
     }
 
     fn warning(&self) -> Option<Problem> {

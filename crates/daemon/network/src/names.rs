@@ -1,7 +1,7 @@
 //! Maintains `/etc/hosts` and `/etc/resolv.conf` in the nest.
 //!
 //! The machine's own files do not have the nest's host name. They often name a resolver on the machine's loopback
-//! address, which the nest cannot reach. So the nest sees files of ours in their places: the machine's, with what is
+//! address, which the nest reaches at [`steer::RESOLVER`]. So the nest sees files of ours in their places: the machine's, with what is
 //! missing. The daemon updates them at its start, when nodes join or leave, and when the machine's files change. It
 //! writes to the same files, because programs may have them open.
 //!
@@ -20,7 +20,7 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
@@ -91,7 +91,11 @@ pub fn furnish(config: &NodeConfig, members: &Members, nest: &Nest) -> io::Resul
     };
     files.push((HOSTS, write(&directory.join("hosts"), &hosts)?));
     let own_resolver = directory.join("resolv.conf");
-    match config.network.as_ref().and_then(|_| resolver()) {
+    match config
+        .network
+        .as_ref()
+        .and_then(|network| resolver(network.node_addresses))
+    {
         Some(resolver) => files.push((RESOLVER, write(&own_resolver, &resolver)?)),
         // The machine's file is usable again. The nest may still see ours, so copy the machine's to it.
         None if own_resolver.exists() => drop(read(RESOLVER).map(|machine| write(&own_resolver, &machine))),
@@ -142,13 +146,40 @@ pub fn private_hosts(config: &NodeConfig, members: &Members) -> String {
         .collect()
 }
 
-/// The nest's `/etc/resolv.conf`. `None` if the machine's can be used, or no usable one is found.
-fn resolver() -> Option<Text> {
+/// The name server that the machine's processes ask first, of those that have IPv4.
+pub(crate) fn machines_server() -> Option<Ipv4Addr> {
+    first_server(&read(RESOLVER)?.text)
+}
+
+fn first_server(text: &str) -> Option<Ipv4Addr> {
+    let first: Ipv4Addr = servers(text).find_map(|server| server.parse().ok())?;
+    Some(if first.is_unspecified() {
+        Ipv4Addr::LOCALHOST
+    } else {
+        first
+    })
+}
+
+/// A resolv.conf(5) with the same options, and with the nests' address for the machine's name server.
+fn by_fixed_address(text: &str) -> String {
+    let others = text.lines().filter(|line| servers(line).next().is_none());
+    others.fold(format!("nameserver {}\n", steer::RESOLVER), |text, line| {
+        text + line + "\n"
+    })
+}
+
+/// The nest's `/etc/resolv.conf`. `None` if the machine's can be used, or no usable one is found. Without portals or IPv4,
+/// the nest can only bypass a local resolver.
+fn resolver(has_portals: bool) -> Option<Text> {
     static WAS_LACKING: AtomicBool = AtomicBool::new(false);
     let was_lacking = WAS_LACKING.swap(false, Ordering::Relaxed);
     let machine = read(RESOLVER)?;
     if servers(&machine.text).any(is_elsewhere) {
         return None;
+    }
+    if has_portals && first_server(&machine.text).is_some() {
+        let text = by_fixed_address(&machine.text);
+        return Some(Text { text, ..machine });
     }
     let found = UPSTREAMS
         .into_iter()

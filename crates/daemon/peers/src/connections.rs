@@ -37,15 +37,19 @@ impl Peers {
         let is_for_pages = matches!(purpose, Purpose::Pages(_));
         let hello = self.hello(purpose);
         let greet = |channel: Channel| {
-            DeadlineStream::new(&channel, deadline).write_frame(&hello)?;
+            // A peer that has closed the connection may have said why.
+            let written = DeadlineStream::new(&channel, deadline).write_frame(&hello);
             let welcome = DeadlineStream::new(&channel, deadline).read_frame::<Welcome>(MAX_HELLO_BYTES)?;
-            Ok((channel, welcome))
+            written.map(|()| (channel, welcome))
         };
         // The peer may just have given a spare connection up.
         let greeted = match is_for_pages.then(|| self.spares.take(to)).flatten().map(greet) {
             Some(Ok(greeted)) => Ok(greeted),
             Some(Err(_)) | None => self.connect(&node, is_for_pages, deadline).and_then(greet),
         };
+        if greeted.as_ref().err().is_none_or(dunlin_transport::is_key_refused) {
+            self.members.note_trust(to, greeted.is_ok());
+        }
         match greeted {
             Ok((channel, Welcome::Accepted { .. })) => Ok(channel),
             Ok((_, Welcome::Refused { reason })) => Err(PeerError::Refused {

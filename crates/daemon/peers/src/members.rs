@@ -14,6 +14,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_transport::Identity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
@@ -108,6 +109,8 @@ pub struct Membership {
     /// It has the number of the table in `file`.
     stored: Mutex<u64>,
     watchers: Mutex<Vec<Watcher>>,
+    /// Whether each other node has taken this node's key in the last connection to it.
+    trust: Mutex<BTreeMap<Slot, bool>>,
 }
 
 impl Membership {
@@ -150,7 +153,21 @@ impl Membership {
             table: Watched::new(Arc::new(members)),
             changed: Trigger::default(),
             watchers: Mutex::default(),
+            trust: Mutex::default(),
         }
+    }
+
+    /// Notes whether another node has taken this node's key.
+    pub(crate) fn note_trust(&self, by: Slot, is_trusted: bool) {
+        lock(&self.trust).insert(by, is_trusted);
+    }
+
+    /// Whether this node is no member any more. One that was off at its removal has an old table, and nobody tells it a newer
+    /// one. It only sees that all who answer refuse its key.
+    pub fn is_removed(&self) -> bool {
+        let is_listed = self.node(self.own).is_some();
+        let trust = lock(&self.trust);
+        !is_listed || (!trust.is_empty() && trust.values().all(|is_trusted| !is_trusted))
     }
 
     /// The slot of this node.

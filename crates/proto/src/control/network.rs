@@ -13,6 +13,9 @@ pub struct OutsideRequest {
     pub gateways: Vec<String>,
     /// The name of their device to the world. Without it, each takes the one that leads to the address.
     pub device: Option<String>,
+    /// The path of a program that each new gateway runs, to have the addresses routed to it.
+    #[serde(default)]
+    pub hook: Option<String>,
 }
 
 /// How packets travel from the nest of one node to that of another.

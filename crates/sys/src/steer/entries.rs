@@ -9,6 +9,9 @@ pub const NOWHERE: u16 = 0xffff;
 /// The first of the addresses by which the nests know the machines. bpf/machine.h has the same.
 const MACHINES: Ipv4Addr = Ipv4Addr::new(169, 254, 68, 0);
 
+/// The address that leads to the name server of a program's present machine. bpf/passages.h has the same.
+pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 67, 53);
+
 /// The address by which the nests know the machine of this hop.
 pub fn machine(hop: u16) -> Ipv4Addr {
     Ipv4Addr::from_bits(MACHINES.to_bits() + u32::from(hop))

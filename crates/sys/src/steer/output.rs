@@ -59,6 +59,8 @@ pub enum Verdict {
     Drop,
     /// Its sender gets an ICMP error.
     Refuse(Refusal),
+    /// It is for an address of this machine, whose NAT rules take it from there.
+    Divert,
 }
 
 /// Why a destination is unreachable, by the error that the sender's kernel makes of it.
@@ -96,6 +98,7 @@ impl Question {
         let stub = match verdict {
             Verdict::Drop => return false,
             Verdict::Pass => [0, 0],
+            Verdict::Divert => [2, 0],
             Verdict::Refuse(refusal) => [1, refusal.code(&self.flow)],
         };
         frame[VERDICT].copy_from_slice(&stub);

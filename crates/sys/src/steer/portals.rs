@@ -1,19 +1,20 @@
 //! The tables of connections at the machines' own addresses (bpf/passages.h).
 
-use super::entries::{NOWHERE, Name, address, family, flow_key, parse_flow};
+use super::entries::{NOWHERE, Name, RESOLVER, address, family, flow_key, parse_flow};
 use super::tables::Tables;
 use crate::links::{MAX_ROUTES, Route};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 impl Tables {
-    /// Sets the addresses of the machine at which clients reach the nests.
-    pub fn set_addresses(&self, all: &[IpAddr]) -> io::Result<()> {
+    /// Sets the addresses of the machine at which clients reach the nests, and the name server to which [`RESOLVER`] leads.
+    pub fn set_addresses(&self, all: &[IpAddr], name_server: Option<Ipv4Addr>) -> io::Result<()> {
         let entry = |own: &IpAddr| {
             let family = u32::from(family(own.is_ipv6()));
             (address(*own).to_vec(), family.to_ne_bytes().to_vec())
         };
-        self.addresses.fill(&all.iter().map(entry).collect())
+        let resolver = name_server.map(|server| (address(RESOLVER.into()).to_vec(), server.octets().to_vec()));
+        self.addresses.fill(&all.iter().map(entry).chain(resolver).collect())
     }
 
     /// Sets the IPv6 routes by which programs leave the machine, at most [`MAX_ROUTES`].

@@ -6,8 +6,9 @@
 //!
 //! A gateway that is cut off from the other nodes gives the address up when it loses its lease, which is before another one
 //! takes it. One that is relieved while it lives keeps the address until the next has it. Both steer packets meanwhile.
+//! With a [`hook`], the next one has it only when that has succeeded.
 
-use crate::datapath::{Datapath, Inner, devices, name, output, outside, paths};
+use crate::datapath::{Datapath, Inner, devices, hook, name, output, outside, paths};
 use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::{Events, What};
@@ -52,10 +53,12 @@ request!(HasAddress, "has outside address", bool);
 pub fn serve_peers(datapath: &Datapath, handlers: &mut RequestHandlers) {
     if let Some(inner) = &datapath.0 {
         outside::serve_peers(inner, handlers);
+        hook::serve_peers(inner, handlers);
         output::serve_peers(inner, handlers);
         paths::serve_peers(inner, handlers);
         handlers.add(inner, |inner, _, HasAddress| {
-            Ok(Datapath(Some(inner.clone()), None).has_outside_address())
+            let setting = lock(&inner.outside).clone();
+            Ok(inner.hook.is_done(&setting) && Datapath(Some(inner.clone()), None).has_outside_address())
         });
         handlers.add(inner, |inner, _, ListFlows| {
             flows(&Datapath(Some(inner.clone()), None)).map_err(nest_failure)
@@ -111,6 +114,7 @@ impl Inner {
         let members = peers.members.table();
         let gateways = outside.gateways(&members);
         if !outside.is_managed(&self.network) || !gateways.contain(name) {
+            self.hook.end();
             return Ok(Next::Idle);
         }
         let all = links::devices()?;
@@ -121,12 +125,17 @@ impl Inner {
         let can_have = |address: &&IpAddr| address.is_ipv4() || links::has_ipv6(&device.name);
         let addresses = outside.wanted.addresses.iter().filter(can_have);
         let (has, lacks): (Vec<IpAddr>, Vec<IpAddr>) = addresses.partition(|a| device.addresses.contains(a));
-        let is_relieved = gateways.are_several() && nest.is_fenced()?;
+        let is_relieved = peers.members.is_removed() || (gateways.are_several() && nest.is_fenced()?);
         if gateways.present(&members) != Some(peers.own()) || is_relieved {
+            self.hook.end();
             let is_in_order = !has.is_empty() && !is_relieved && members.is_living(peers.own());
             if let Some(next) = gateways.present(&members).filter(|_| is_in_order) {
-                let has_it = || !matches!(peers.ask_within(next, &HasAddress, ANSWER_WITHIN), Ok(false));
-                timers::wait_until(RELIEVED_WITHIN, ANNOUNCE_EVERY, has_it);
+                let has_it = || peers.ask_within(next, &HasAddress, ANSWER_WITHIN);
+                if outside.wanted.hook.is_none() {
+                    timers::wait_until(RELIEVED_WITHIN, ANNOUNCE_EVERY, || has_it().unwrap_or(true));
+                } else if !has_it().unwrap_or(false) {
+                    return Ok(Next::Within(LOOK_EVERY));
+                }
             }
             for address in has {
                 devices::give_up(&device.name, address)?;
@@ -144,7 +153,10 @@ impl Inner {
                 .try_for_each(|address| devices::take(&device.name, *address))?;
             drop(present);
             events.record(&What::Gateway);
+            self.hook.advance(&outside, name);
             announce(device, &lacks)?;
+        } else {
+            self.hook.advance(&outside, name);
         }
         Ok(Next::Within(LOOK_EVERY))
     }

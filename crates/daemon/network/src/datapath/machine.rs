@@ -18,8 +18,8 @@ use std::time::Duration;
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// The pause after each look. Changes come in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How many addresses of the machine fit into their table.
-const MAX_ADDRESSES: usize = 4096;
+/// How many addresses of the machine fit into their table, beside that of the resolver.
+const MAX_ADDRESSES: usize = 4095;
 
 /// Starts the thread that follows the changes, in the calling thread's network namespace.
 pub(super) fn watch(inner: &Arc<Inner>, changes: Changes) -> io::Result<()> {
@@ -72,7 +72,7 @@ impl Inner {
             covered.extend(all.iter().filter(has_own).take(MAX_DEVICES - 4));
             let own = covered.iter().flat_map(|device| &device.addresses);
             let own: Vec<IpAddr> = own.copied().filter(is_own).take(MAX_ADDRESSES).collect();
-            self.tables.set_addresses(&own)?;
+            self.tables.set_addresses(&own, crate::names::machines_server())?;
             let mut routes = links::routes6(&all)?;
             routes.retain(|route| own.contains(&route.source.into()));
             self.tables.set_routes(&routes)?;

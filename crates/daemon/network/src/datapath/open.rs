@@ -108,6 +108,7 @@ impl Datapath {
             hold_ended: Trigger::default(),
             path_changed: Trigger::default(),
             role_changed: Trigger::default(),
+            hook: super::hook::Hook::default(),
             news: News::default(),
             diag: Mutex::new(diag),
             undecided: Mutex::default(),

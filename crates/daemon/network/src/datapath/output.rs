@@ -13,7 +13,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::steer::ipsec::{self, Policy};
 use dunlin_sys::steer::output::{Question, Refusal, Verdict, Way};
 use dunlin_sys::steer::trial::{Attempt, MAX_PAYLOAD, Opening, Outcome, Outlet, Trials};
-use dunlin_sys::steer::{Name, Tables};
+use dunlin_sys::steer::{Name, RESOLVER, Tables};
 use dunlin_sys::tap::{HEADER_BYTES, MAX_PACKET_BYTES, Tap};
 use rustix::event::PollFlags;
 use rustix::io::Errno;
@@ -288,6 +288,11 @@ impl Inner {
         let is_here = question.hop == self.own.0;
         match question.way {
             Way::ByGateway if is_here => self.judge_as_gateway(attempt),
+            Way::ByPortal if attempt.to.ip() == RESOLVER => match crate::names::machines_server() {
+                Some(server) => self.judge_for_machine(attempt, server.into()),
+                None => Verdict::Refuse(Refusal::Host),
+            },
+            Way::ByPortal if is_here && question.device == 0 => self.judge_for_own_address(attempt),
             Way::ByPortal if is_here => {
                 let device = question.device;
                 self.judge_at(attempt, Outlet { device, source: None })
@@ -325,6 +330,21 @@ impl Inner {
             outcome = Ok(reason);
         }
         self.lobby.verdict(attempt, outcome)
+    }
+
+    /// Also judges a packet without a route, which no trial diverts.
+    fn judge_for_own_address(&self, attempt: &Attempt) -> Verdict {
+        let Ok(trials) = &self.lobby.trials else {
+            return Verdict::Refuse(Refusal::Prohibited);
+        };
+        let is_own = || {
+            let all = dunlin_sys::links::devices().unwrap_or_default();
+            all.iter().any(|device| device.addresses.contains(&attempt.to.ip()))
+        };
+        match trials.make(attempt, Outlet::default()) {
+            Ok(Outcome::Diverted) if attempt.opening != Opening::Ping && is_own() => Verdict::Divert,
+            outcome => self.lobby.verdict(attempt, outcome),
+        }
     }
 
     fn judge_as_gateway(&self, attempt: &Attempt) -> Verdict {

@@ -3,7 +3,7 @@
 //! The configuration names them at first. `dunlin gateway set` replaces that on all nodes: each stores the setting on its
 //! disk, and a node that was away gets it with its first probe. Of two settings, the one with the higher number holds.
 
-use crate::datapath::{Datapath, Inner, devices};
+use crate::datapath::{Datapath, Inner, devices, hook};
 use dunlin_peers::config::{Gateways, NetworkConfig, NodeConfig};
 use dunlin_peers::failure::{failure, invalid, nest_failure};
 use dunlin_peers::members;
@@ -44,6 +44,7 @@ impl Outside {
             addresses: network.outside_addresses(),
             gateways: network.gateway.names().to_vec(),
             device: network.outside_device.clone(),
+            hook: None,
         };
         let (number, by) = (0, Slot(0));
         Ok(members::read_optional(&config.disk_dir.join(FILE))?.unwrap_or(Outside { number, by, wanted }))
@@ -220,6 +221,15 @@ impl Inner {
             }
         }
         let may_be_gateway = wanted.gateways.is_empty() || wanted.gateways.contains(node);
+        if let Some(path) = wanted.hook.as_ref().filter(|_| may_be_gateway)
+            && let Err(error) = hook::check(path.as_ref())
+        {
+            let message = format!("node {node} cannot run the hook {path}: {error}");
+            return invalid(
+                message,
+                "each gateway needs it, as a program that belongs to root, in directories of root",
+            );
+        }
         match &wanted.device {
             Some(name) if may_be_gateway && !all.iter().any(|device| device.name == *name) => invalid(
                 format!("node {node} has no network device {name:?}"),

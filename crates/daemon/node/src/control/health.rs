@@ -48,6 +48,14 @@ pub fn absent(node: &Node, silent: &[String]) -> Vec<AbsentRow> {
 /// At least one row for each topic that applies.
 pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
     let (statuses, silent) = node.statuses();
+    if node.tasks.peers.members.is_removed() {
+        let text = format!(
+            "{} was removed from the cluster: the others refuse its key",
+            node.tasks.config.name
+        );
+        let hint = "to make it a member again, give `dunlin leave` here, and then `dunlin join`";
+        return vec![row("members", text, Some(hint))];
+    }
     let absent = absent(node, &silent);
     let mut rows = members(node, &absent);
     rows.extend(disks(node, &absent));
@@ -66,7 +74,7 @@ pub fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
     let waiting = statuses.iter().filter(|status| !status.awaits_reboot.is_empty());
     let mut settings = Vec::from_iter(waiting.map(|status| {
         let (name, keys) = (&status.name, status.awaits_reboot.join(", "));
-        let hint = format!("give `dunlin drain {name}`, then reboot that machine");
+        let hint = format!("`dunlin reboot {name}` moves its programs away, and reboots it");
         row(
             "settings",
             format!("on {name}, these wait for a reboot: {keys}"),
@@ -148,6 +156,9 @@ fn gateway(node: &Node, absent: &[AbsentRow]) -> Option<HealthRow> {
     let Some(name) = node.network.datapath.gateway().map(|slot| node.tasks.peers.name(slot)) else {
         return Some(row("gateway", "the cluster has no outside address", None));
     };
+    if let Some(fault) = node.network.datapath.hook_fault(&node.tasks.peers) {
+        return Some(row("gateway", fault.message, fault.hint.as_deref()));
+    }
     Some(match absent.iter().find(|it| it.name == name) {
         None => row("gateway", format!("{name} has {}", addresses.join(", ")), None),
         Some(it) => {

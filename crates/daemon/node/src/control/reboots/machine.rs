@@ -2,6 +2,7 @@
 
 use dunlin_sys::namespace::in_mounts;
 use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::spawn::as_roots_job;
 use dunlin_tasks::Tasks;
 use std::fs::{self, File};
 use std::io;
@@ -9,28 +10,15 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 
 /// Debian's packages make this file.
 const REQUIRED: &str = "/run/reboot-required";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// How much of the command's output a failure quotes, in bytes.
 const MOST_QUOTED: u64 = 300;
 
 pub(super) struct Machine<'a>(pub &'a Tasks);
-
-fn command(program: &str) -> Command {
-    let mut command = Command::new(program);
-    command
-        .env_clear()
-        .env("PATH", PATH)
-        .env("HOME", "/root")
-        .current_dir("/")
-        .stdin(Stdio::null());
-    dunlin_sys::spawn::with_stdio_alone(&mut command);
-    command
-}
 
 impl Machine<'_> {
     /// The node of a lab has its own files only in its nest. Those outside are the host's.
@@ -66,7 +54,7 @@ impl Machine<'_> {
         if self.0.config.manual_reboot {
             return Ok(());
         }
-        let output = command("systemctl").arg("reboot").output()?;
+        let output = as_roots_job("systemctl").arg("reboot").output()?;
         let failed = || {
             io::Error::other(format!(
                 "systemctl reboot: {}",
@@ -100,7 +88,7 @@ impl Machine<'_> {
             .truncate(true)
             .mode(0o600)
             .open(self.log_file())?;
-        let mut shell = command("/bin/sh");
+        let mut shell = as_roots_job("/bin/sh");
         shell
             .args(["-c", script])
             .process_group(0)
