@@ -62,6 +62,7 @@ mod partners;
 mod ports;
 mod protected_pages;
 mod real_programs;
+mod reboots;
 mod recovery;
 mod relays;
 mod removal;

@@ -112,7 +112,7 @@ fn next(seen: &RebootReport, target: &Target) -> Result<RebootReport, Failed> {
             Ok(_) => {
                 return Err(Failed::new(
                     FAILED,
-                    "the reboots are over, and their record is replaced\nhint: see `dunlin events`",
+                    "the reboots are over, and their record is replaced\nhint: `dunlin status` tells of the new one",
                 ));
             }
             Err(failed) if failed.code == UNREACHABLE && answered_at.elapsed() < SILENT_FOR => {}

@@ -25,9 +25,22 @@ pub fn begin(id: i64, mut nodes: Vec<Slot>, asked: Slot, terms: RebootTerms) -> 
         terms,
         waiting: nodes,
         step: RebootStep::Checking,
-        was_drained: false,
+        was_drained: true,
         programs: Vec::new(),
         story: Vec::new(),
+    }
+}
+
+/// Has a new record begin with the node at which the `last` one has stopped, if that is still drained for it. The node then
+/// takes its programs back at the end of its turn.
+pub fn resume(new: &mut Reboots, last: &Reboots, drained: &std::collections::BTreeSet<Slot>) {
+    let is_left_drained = |node: &&Slot| !last.was_drained && drained.contains(node);
+    if let Some(node) = last.waiting.first().filter(is_left_drained)
+        && new.waiting.contains(node)
+    {
+        new.waiting.sort_by_key(|other| other != node);
+        new.was_drained = false;
+        new.programs.clone_from(&last.programs);
     }
 }
 
@@ -46,7 +59,7 @@ pub fn after_turn(reboots: &Reboots, told: Vec<String>) -> Reboots {
     story.drain(..story.len().saturating_sub(MAX_STORY));
     Reboots {
         waiting: reboots.waiting.iter().skip(1).copied().collect(),
-        was_drained: false,
+        was_drained: true,
         programs: Vec::new(),
         story,
         ..at_step(reboots, RebootStep::Checking)

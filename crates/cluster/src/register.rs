@@ -33,6 +33,8 @@ pub enum Amendment {
     Remove(u64),
     /// An instance has got the files of another node.
     Files(Instance, Slot),
+    /// The same for one that runs on that node. So it starts there again, even if a power cut leaves no record of its end.
+    Settle(Instance, Slot),
     /// The service with this instance starts this way from now on.
     Relaunch(Instance, String),
     /// A new volume at this path.
@@ -121,6 +123,10 @@ impl Amendment {
             Amendment::Files(instance, node) => {
                 let same = services.values_mut().filter(|it| it.instance == *instance);
                 same.for_each(|it| it.files = *node);
+            }
+            Amendment::Settle(instance, node) => {
+                let same = services.values_mut().filter(|it| it.instance == *instance);
+                same.for_each(|it| (it.node, it.files) = (*node, *node));
             }
             // Under a later table, a node may have returned, and have started the instance.
             Amendment::ReplaceAll(seen, _) if *seen != table.number => {}

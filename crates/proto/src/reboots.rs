@@ -29,7 +29,7 @@ pub struct Reboots {
     pub waiting: Vec<Slot>,
     /// How far that node is.
     pub step: RebootStep,
-    /// Whether it was drained before its turn, and so stays drained.
+    /// Whether it was drained before its turn, and so stays drained. It counts as that until it has looked.
     pub was_drained: bool,
     /// The programs that have left it, and are to return.
     pub programs: Vec<Pid>,

@@ -126,7 +126,10 @@ fn start(
             .map(|row| obstacle(Pid(0), "status", row.topic, row.text, row.hint.unwrap_or_default()));
         return Ok(each.collect());
     }
-    let record = reboots::begin(dunlin_sys::random() as i64, nodes, node.slot(), terms.clone());
+    let mut record = reboots::begin(dunlin_sys::random() as i64, nodes, node.slot(), terms.clone());
+    if let Some(last) = present {
+        reboots::resume(&mut record, last, &node.tasks.peers.members.table().register.drained);
+    }
     Ok(if replace(node, present, Some(&record))? {
         Vec::new()
     } else {

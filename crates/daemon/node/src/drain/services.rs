@@ -64,7 +64,7 @@ impl Drain {
         let (table, peers) = (self.tasks.peers.members.table(), &self.tasks.peers);
         let has_left = |it: &&Service| it.files == peers.own() && services.contains(&it.instance);
         for service in table.register.services.values().filter(has_left) {
-            let amend = |to| self.tasks.consensus.amend(Amendment::Files(service.instance, to));
+            let amend = |to| self.tasks.consensus.amend(Amendment::Settle(service.instance, to));
             if let Some(Err(why)) = peers.slot_of(to).map(amend) {
                 tracing::info!(why = why.message, "the new node of a service will tell of its files");
             }

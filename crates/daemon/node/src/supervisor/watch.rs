@@ -103,6 +103,9 @@ impl Supervisor {
         let shows_root = || self.roots.has_own_files(run.pid) == (files == self.tasks.peers.own());
         let is_here = || (shows_root() || binds_files()) && self.runs_here(run.pid);
         match files != service.files && !self.roots.shares_all() && is_here() {
+            true if files == self.tasks.peers.own() => {
+                self.tasks.consensus.amend(Amendment::Settle(service.instance, files))
+            }
             true => self.tasks.consensus.amend(Amendment::Files(service.instance, files)),
             false => Ok(()),
         }

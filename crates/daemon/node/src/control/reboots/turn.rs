@@ -78,11 +78,11 @@ impl Turn<'_> {
         let name = self.name().to_owned();
         let terms = self.record.terms.clone();
         if self.record.step == RebootStep::Checking {
-            if terms.if_needed && terms.before.is_none() && !self.machine.needs_reboot() {
+            if terms.if_needed && terms.before.is_none() && self.record.was_drained && !self.machine.needs_reboot() {
                 return self.vote(after_turn(&self.record, vec![format!("{name} needs no reboot")]));
             }
             self.await_well()?;
-            self.record.was_drained = self.node.tasks.intake.is_drained();
+            self.record.was_drained &= self.node.tasks.intake.is_drained();
             self.record.step = RebootStep::Draining;
         }
         if matches!(self.record.step, RebootStep::Draining | RebootStep::Preparing) {
