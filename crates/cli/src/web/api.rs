@@ -22,8 +22,10 @@ use dunlin_proto::control::{DrainRequest, MoveMode, MoveRequest, Reply, Request,
 use dunlin_proto::events::ClusterEvent;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::load::Balancing;
+use dunlin_sys::mutex::lock;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
@@ -37,6 +39,19 @@ const MOST_LOG_BYTES: usize = 64 << 10;
 /// The page may load nothing from elsewhere, and no other page may show it in a frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+/// The path, the media type and the content of each file of the page.
+const FILES: [(&str, &str, &str); 9] = [
+    ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
+    ("/style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
+    ("/app.js", SCRIPT, include_str!("page/app.js")),
+    ("/cards.js", SCRIPT, include_str!("page/cards.js")),
+    ("/cluster.js", SCRIPT, include_str!("page/cluster.js")),
+    ("/drain.js", SCRIPT, include_str!("page/drain.js")),
+    ("/move.js", SCRIPT, include_str!("page/move.js")),
+    ("/parts.js", SCRIPT, include_str!("page/parts.js")),
+    ("/view.js", SCRIPT, include_str!("page/view.js")),
+];
 
 /// What the routes share.
 struct Shared {
@@ -45,6 +60,8 @@ struct Shared {
     latest: Mutex<Option<(Instant, Arc<Cluster>)>>,
     /// The last events, and what comes after them.
     events: std::sync::Mutex<(Vec<ClusterEvent>, Story)>,
+    /// The latest step of each drain that runs at the request of a page, by its node.
+    drain_steps: std::sync::Mutex<BTreeMap<String, String>>,
 }
 
 /// A failure of the daemon as an HTTP response.
@@ -89,6 +106,7 @@ pub fn routes(target: Target, token: Token, of_metrics: Option<Token>) -> Router
         target,
         latest: Mutex::default(),
         events: Default::default(),
+        drain_steps: Default::default(),
     });
     let readers = Arc::from_iter(of_metrics.into_iter().chain([token.clone()]));
     let metrics = Router::new()
@@ -106,25 +124,11 @@ pub fn routes(target: Target, token: Token, of_metrics: Option<Token>) -> Router
         .route_layer(from_fn_with_state(Arc::from([token]), authorize))
         .merge(metrics)
         .with_state(shared);
-    Router::new()
-        .route(
-            "/",
-            get(|| text("text/html; charset=utf-8", include_str!("page/index.html"))),
-        )
-        .route(
-            "/app.js",
-            get(|| text("text/javascript; charset=utf-8", include_str!("page/app.js"))),
-        )
-        .route(
-            "/view.js",
-            get(|| text("text/javascript; charset=utf-8", include_str!("page/view.js"))),
-        )
-        .route(
-            "/style.css",
-            get(|| text("text/css; charset=utf-8", include_str!("page/style.css"))),
-        )
-        .merge(data)
-        .layer(from_fn(protect))
+    let mut page = Router::new();
+    for (path, kind, content) in FILES {
+        page = page.route(path, get(move || text(kind, content)));
+    }
+    page.merge(data).layer(from_fn(protect))
 }
 
 async fn text(kind: &'static str, text: &'static str) -> impl IntoResponse {
@@ -164,6 +168,16 @@ impl Shared {
         Ok(asked.map_err(panicked)??)
     }
 
+    /// Like `ask`, for a request that changes the cluster. The next look shows what it has done.
+    async fn change<T: Send + 'static>(
+        self: Arc<Self>,
+        change: impl FnOnce(&Target) -> Result<T, Failed> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let result = self.clone().ask(change).await;
+        *self.latest.lock().await = None;
+        result
+    }
+
     async fn look(self: Arc<Self>) -> Result<Arc<Cluster>, Refusal> {
         let mut latest = self.latest.lock().await;
         if let Some((seen, cluster)) = &*latest
@@ -185,8 +199,10 @@ fn with_first(program: &Program) -> Value {
 }
 
 async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refusal> {
-    let cluster = shared.look().await?;
+    let cluster = shared.clone().look().await?;
+    let drain_steps = lock(&shared.drain_steps).clone();
     Ok(shown(json!({
+        "drain_steps": drain_steps,
         "nodes": cluster.nodes.iter().map(nodes::json_row).collect::<Vec<_>>(),
         "processes": processes::json_rows(&cluster.processes),
         "programs": cluster.programs.iter().map(with_first).collect::<Vec<_>>(),
@@ -202,15 +218,19 @@ async fn cluster(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refus
 }
 
 async fn scrape(State(shared): State<Arc<Shared>>) -> Result<impl IntoResponse, Refusal> {
-    let checks = shared.clone().ask(metrics::Checks::ask).await?;
+    // Each waits for the silent nodes, and Prometheus gives up after 10 s.
+    let checking = tokio::spawn(shared.clone().ask(metrics::Checks::ask));
     let cluster = shared.look().await?;
+    let checks = checking
+        .await
+        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
     Ok(([(CONTENT_TYPE, metrics::CONTENT)], metrics::text(&cluster, &checks)))
 }
 
 /// The last events, oldest first.
 async fn last_events(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refusal> {
     let last = shared.clone().ask(move |target| {
-        let (last, story) = &mut *dunlin_sys::mutex::lock(&shared.events);
+        let (last, story) = &mut *lock(&shared.events);
         last.extend(story.next(target)?);
         last.drain(..last.len().saturating_sub(MOST_EVENTS));
         Ok(json!(last.iter().map(events::json_event).collect::<Vec<_>>()))
@@ -309,7 +329,7 @@ async fn start_move(State(shared): State<Arc<Shared>>, Query(dropped): Query<Dro
         leaves_files: false,
         max_pause_ms: None,
     };
-    let moved = shared.ask(
+    let moved = shared.change(
         move |target| match target.follow(&Request::Move(request), |_| Ok(()))? {
             Reply::Moved(reports) => Ok(json!(reports.iter().map(moving::json_report).collect::<Vec<_>>())),
             Reply::Refused(obstacles) => {
@@ -348,18 +368,23 @@ async fn plan(State(shared): State<Arc<Shared>>, Query(drained): Query<Drained>)
 /// Sends the programs of a node away, or lets it take programs in again. Answers `{node, warnings}` when that is done.
 async fn drain(State(shared): State<Arc<Shared>>, Query(drained): Query<Drained>) -> Result<Json<Value>, Refusal> {
     let Drained { node, undo } = drained;
-    let done = shared.ask(move |target| {
+    let done = shared.clone().change(move |target| {
         let mut warnings = Vec::new();
         let last = drain::follow(&node, undo, target, |step| {
-            if let Step::Warning(text) = step {
-                warnings.push(text);
+            match step {
+                Step::Warning(text) => warnings.push(text),
+                Step::Left(text) | Step::Note(text) => {
+                    lock(&shared.drain_steps).insert(node.clone(), text);
+                }
             }
             Ok(())
         });
+        lock(&shared.drain_steps).remove(&node);
         match last? {
             Reply::Done => Ok(json!({ "node": node, "warnings": warnings })),
             Reply::Refused(obstacles) => {
-                let mut failed = moving::refused(&format!("{node} takes nobody in, but some stay"), &obstacles);
+                let what = format!("the drain of {node} is refused, so it must stay on");
+                let mut failed = moving::refused(&what, &obstacles);
                 failed.message.extend(warnings.iter().map(|text| format!("\n{text}")));
                 Err(failed)
             }

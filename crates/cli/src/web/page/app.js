@@ -1,191 +1,58 @@
-// Asks `dunlin web` for the cluster each second, and moves the program whose card is dropped on another node.
+// Keeps the page up to date, and turns the mouse, the keyboard and a finger into its actions.
 //
-// A card is lifted by dragging it, or by a click, a tap or the Enter key. Then each node says whether the program would
-// move there.
+// A card is lifted by dragging it, or by a click, a tap or the Enter key.
 
-import { byId, draw, drawEvents, drawOutput, element, title } from './view.js';
+import { ask, cluster, isStale, redraw, refresh, takeToken, watch } from './cluster.js';
+import { showPlan, toggleDrain } from './drain.js';
+import { drawLifted, drop, isLifted, lift, moving, putBack, showLog } from './move.js';
+import { byId, closeNotice } from './parts.js';
+import { draw, drawEvents, drawStatus } from './view.js';
 
 const EVERY_MS = 1000;
+/** The status asks every node about every service, so it is read less often. */
+const STATUS_EVERY_MS = 3000;
 /** How far the pointer moves before a click becomes a drag, in pixels. */
 const DRAG_FROM = 6;
-const MOST_LOG = 100;
 
-let cluster = { nodes: [], processes: [], programs: [], silent: [], absent: [], volumes: [], balancing: 'off' };
-/** The program that is lifted: {pid, from, tree, verdicts by node}. */
-let lifted = null;
-const moving = new Map();
 /** The PIDs of the programs that show their processes. */
 const opened = new Set();
+/** Questions for the status are numbered, so that a late answer does not replace a newer one. */
+let lastStatus = 0;
+/** The states of the nodes at the last of those questions. */
+let nodeStates = null;
 
-// The token comes after the # of the address. It is kept for this tab, and does not stay in the address bar.
-if (location.hash.length > 1) {
-  sessionStorage.setItem('token', location.hash.slice(1));
-  history.replaceState(null, '', location.pathname);
-}
-
-async function ask(method, path, parameters = {}) {
-  const query = new URLSearchParams(parameters);
-  const headers = { authorization: `Bearer ${sessionStorage.getItem('token')}` };
-  let response;
+/** Each question has its own loop, so that one that waits for a silent node does not hold up the others. */
+async function repeat(question, everyMs) {
   try {
-    response = await fetch(`${path}?${query}`, { method, headers });
-  } catch {
-    throw new Error('dunlin web does not answer: start it again, and open the address that it prints');
+    if (!document.hidden) await question();
+  } finally {
+    setTimeout(() => repeat(question, everyMs), everyMs);
   }
-  const answer = await response.json();
-  if (!response.ok) throw new Error(answer.error);
-  return answer;
 }
 
-const render = () => draw(cluster, byId('filter').value, moving, opened);
-
-function say(text, isBad = false) {
-  const time = new Date().toLocaleTimeString();
-  const entry = element('li', { className: isBad ? 'bad' : '' }, element('time', { textContent: time }), ` ${text}`);
-  byId('log').prepend(entry);
-  while (byId('log').children.length > MOST_LOG) byId('log').lastChild.remove();
+async function showStatus() {
+  lastStatus += 1;
+  const number = lastStatus;
+  const status = await ask('GET', 'api/status').catch((error) => ({ error: error.message }));
+  if (number === lastStatus) drawStatus(status);
 }
 
-async function refresh() {
-  try {
-    cluster = await ask('GET', 'api/cluster');
-    drawEvents(await ask('GET', 'api/events'));
-    byId('trouble').hidden = true;
-  } catch (error) {
-    byId('trouble').textContent = error.message;
-    byId('trouble').hidden = false;
-  }
-  render();
+/** Asks at once when a node changes its state, so that "All is well" does not stand above a refused drain or a dead node. */
+function keepStatus() {
+  const nodes = [...cluster.nodes, ...cluster.absent].map((row) => [row.name, row.state, row.drain?.state]);
+  const states = JSON.stringify([isStale, nodes]);
+  if (states === nodeStates) return;
+  nodeStates = states;
+  drawStatus({ isPending: true });
+  showStatus();
 }
 
-/** Only a program of `dunlin run -d` has a log. */
-async function showLog() {
-  const current = lifted;
-  if (!current || byId('lift').hidden) return;
-  const log = await ask('GET', 'api/logs', { pid: current.pid }).catch(() => null);
-  if (lifted === current) drawOutput(log?.text);
-}
-
-async function keepFresh() {
-  if (!document.hidden) await Promise.all([refresh(), showLog()]);
-  setTimeout(keepFresh, EVERY_MS);
-}
-
-const find = (pid) => cluster.processes.find((process) => process.pid === pid);
-
-function descendants(pid) {
-  const children = cluster.processes.filter((process) => process.ppid === pid);
-  return children.reduce((sum, child) => sum + 1 + descendants(child.pid), 0);
-}
-
-/** The words for a verdict. */
-function reason(verdict) {
-  if (!verdict) return 'asking …';
-  if (verdict.error) return verdict.error;
-  if (verdict.movable) return 'would move here';
-  const [first, ...others] = verdict.obstacles;
-  const more = others.length ? ` (and ${others.length} more)` : '';
-  return `stays: ${first.object}: ${first.why}${more}. ${first.hint}`;
-}
-
-function showVerdicts() {
-  const others = cluster.nodes.map((node) => node.name).filter((name) => lifted && name !== lifted.from);
-  for (const node of document.querySelectorAll('.node')) {
-    const verdict = lifted?.verdicts?.[node.dataset.node];
-    const isAsked = others.includes(node.dataset.node);
-    node.classList.toggle('yes', isAsked && verdict?.movable === true);
-    node.classList.toggle('no', isAsked && verdict !== undefined && !verdict.movable);
-    node.querySelector('.verdict').hidden = !isAsked;
-    node.querySelector('.verdict').textContent = isAsked ? reason(verdict) : '';
-  }
-  for (const card of document.querySelectorAll('.card')) {
-    card.setAttribute('aria-pressed', String(lifted !== null && card.dataset.pid === `${lifted.pid}`));
-  }
-  byId('choices').replaceChildren(...others.map((name) => {
-    const verdict = lifted.verdicts?.[name];
-    const button = element('button', { type: 'button', textContent: `Move to ${name}`, disabled: !verdict?.movable });
-    button.dataset.to = name;
-    button.addEventListener('click', () => drop(name));
-    return element('li', {}, button, verdict?.movable ? '' : ` ${reason(verdict)}`);
-  }));
-}
-
-async function lift(pid, { tree = false, isDragged = false } = {}) {
-  const process = find(pid);
-  if (!process) return;
-  const current = { pid, from: process.node, tree, verdicts: null };
-  lifted = current;
-  const family = descendants(pid);
-  byId('lifted').textContent = `Where should ${title(process)} (${pid}) run?`;
-  byId('family').hidden = family === 0;
-  byId('family').querySelector('span').textContent = `with its ${family === 1 ? 'descendant' : `${family} descendants`}`;
-  byId('tree').checked = tree;
-  byId('lift').hidden = isDragged;
-  drawOutput(null);
-  showLog();
-  showVerdicts();
-  try {
-    current.verdicts = await ask('GET', 'api/verdicts', { pid, tree });
-  } catch (error) {
-    if (lifted === current) putBack();
-    say(error.message, true);
-    return;
-  }
-  if (lifted !== current) return;
-  showVerdicts();
-  if (!isDragged) (byId('choices').querySelector('button:enabled') ?? byId('cancel')).focus();
-}
-
-/** The card of several processes takes them all along. */
-const liftCard = (card, isDragged) => lift(Number(card.dataset.pid), { tree: card.dataset.tree === 'true', isDragged });
+/** The events that are shown stay true if no more can be read, and `refresh` reports the trouble. */
+const showEvents = () => ask('GET', 'api/events').then(drawEvents, () => {});
 
 function toggle(pid) {
   if (!opened.delete(pid)) opened.add(pid);
-  render();
-}
-
-function putBack() {
-  const pid = lifted?.pid;
-  lifted = null;
-  byId('lift').hidden = true;
-  showVerdicts();
-  document.querySelector(`.card[data-pid="${pid}"]`)?.focus({ preventScroll: true });
-}
-
-async function drop(to) {
-  const { pid, from, tree, verdicts } = lifted;
-  const name = `${title(find(pid) ?? { command: 'process' })} (${pid})`;
-  putBack();
-  if (!to || to === from) return;
-  const verdict = verdicts?.[to];
-  if (verdict && !verdict.movable) {
-    say(`${name} on ${to}: ${reason(verdict)}`, true);
-    return;
-  }
-  moving.set(pid, to);
-  render();
-  try {
-    const reports = await ask('POST', 'api/moves', { pid, to, tree });
-    const stopped = Math.max(...reports.map((report) => report.freeze_ms));
-    say(`${name} runs on ${to}; it was stopped for ${stopped.toFixed(1)} ms (${reports[0].mode})`);
-  } catch (error) {
-    say(error.message, true);
-  }
-  moving.delete(pid);
-  await refresh();
-}
-
-async function drain(node) {
-  const undo = cluster.nodes.find((row) => row.name === node)?.drained === true;
-  if (!undo && !confirm(`Send all programs of ${node} to other nodes?`)) return;
-  try {
-    const { warnings } = await ask('POST', 'api/drains', { node, undo });
-    say(undo ? `${node} takes programs in again` : `${node} is empty and takes no programs in`);
-    warnings.forEach((warning) => say(warning, true));
-  } catch (error) {
-    say(error.message, true);
-  }
-  await refresh();
+  redraw();
 }
 
 /** A card follows the mouse. A finger scrolls instead; it lifts a card by a tap. */
@@ -207,7 +74,7 @@ function continueDrag(event) {
     drag.copy.classList.add('dragged');
     Object.assign(drag.copy.style, { left: `${left}px`, top: `${top}px`, width: `${width}px` });
     document.body.append(drag.copy);
-    liftCard(drag.card, true);
+    lift(drag.card, true);
   }
   drag.copy.style.translate = `${right}px ${down}px`;
   event.preventDefault();
@@ -222,7 +89,7 @@ function endDrag(event) {
   const ignore = (click) => click.stopPropagation();
   document.addEventListener('click', ignore, { capture: true, once: true });
   setTimeout(() => document.removeEventListener('click', ignore, { capture: true }));
-  if (!lifted) return;
+  if (!isLifted()) return;
   const under = event.type === 'pointerup' && document.elementFromPoint(event.clientX, event.clientY);
   drop(under ? under.closest('.node')?.dataset.node : null);
 }
@@ -232,21 +99,34 @@ document.addEventListener('pointermove', continueDrag);
 document.addEventListener('pointerup', endDrag);
 document.addEventListener('pointercancel', endDrag);
 document.addEventListener('keydown', (event) => {
-  if (event.key !== 'Escape' || !lifted) return;
+  if (event.key !== 'Escape' || !isLifted()) return;
   drag?.copy?.remove();
   drag = null;
   putBack();
 });
-byId('nodes').addEventListener('click', (event) => {
-  const card = event.target.closest('.card[data-pid]');
-  const node = event.target.closest('.drain')?.closest('.node');
-  const opener = event.target.closest('.open');
-  if (card) liftCard(card, false);
+document.addEventListener('click', ({ target }) => {
+  const card = target.closest('.card:enabled');
+  const node = target.closest('.node')?.dataset.node;
+  const opener = target.closest('.open');
+  if (card) lift(card, false);
   if (opener) toggle(Number(opener.dataset.program));
-  if (node) drain(node.dataset.node);
+  if (target.closest('.drain')) toggleDrain(node);
+  if (target.closest('.again')) showPlan(node);
+  if (target.closest('#notice button')) closeNotice();
 });
-byId('cancel').addEventListener('click', putBack);
-byId('tree').addEventListener('change', () => lift(lifted.pid, { tree: byId('tree').checked }));
-byId('filter').addEventListener('input', render);
+byId('filter').addEventListener('input', redraw);
 document.addEventListener('visibilitychange', () => document.hidden || refresh());
-keepFresh();
+// An address that differs only in its token does not load the page again.
+window.addEventListener('hashchange', () => {
+  takeToken();
+  refresh();
+});
+
+takeToken();
+watch(() => draw(byId('filter').value, moving, opened));
+watch(drawLifted);
+watch(keepStatus);
+repeat(refresh, EVERY_MS);
+repeat(showEvents, EVERY_MS);
+repeat(showLog, EVERY_MS);
+repeat(showStatus, STATUS_EVERY_MS);

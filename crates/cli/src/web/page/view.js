@@ -1,57 +1,18 @@
 // Draws the state of the cluster. Elements are kept from one second to the next, so that the focus, a selection and a
 // card under the mouse stay where they are.
 
-const PAGE_BYTES = 4096;
+import { about, drawCard, drawHealth, drawLeft, drawProgram, drawWaiting, makeCard, sum } from './cards.js';
+import { absenceOf, cluster, programOf, withoutChecks } from './cluster.js';
+import { drawDrain, makeDrain } from './drain.js';
+import { byId, count, drawProblems, element, reconcile, setText, size } from './parts.js';
+
 const HISTORY = 60;
 const MOST_CARDS = 200;
+/** The stripe of a card tells its home node. Red is kept for trouble. */
+const HUES = [220, 160, 280, 190, 100, 250];
 
 /** What share of its CPUs each node has used, the latest last. */
 const history = new Map();
-/** The most pages that were seen elsewhere at the same time, by the key of a card. */
-const most = new Map();
-
-export const byId = (id) => document.getElementById(id);
-
-export function element(tag, properties = {}, ...children) {
-  const made = Object.assign(document.createElement(tag), properties);
-  made.append(...children);
-  return made;
-}
-
-export function size(bytes) {
-  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
-  let unit = 0;
-  while (bytes >= 1024 && unit < units.length - 1) {
-    bytes /= 1024;
-    unit += 1;
-  }
-  return `${bytes < 10 && unit > 0 ? bytes.toFixed(1) : Math.round(bytes)} ${units[unit]}`;
-}
-
-/** The name that its user gave a program, else its command without folders. */
-export function title(process) {
-  const [program, ...words] = process.command.split(' ');
-  return process.name ?? [program.split('/').pop(), ...words].join(' ');
-}
-
-/** Makes the children of `parent` the ones for these keys, in this order. `make` is called for new keys only. */
-function reconcile(parent, keys, make) {
-  const known = new Map([...parent.children].map((child) => [child.dataset.key, child]));
-  let next = parent.firstElementChild;
-  const children = keys.map((key) => {
-    const child = known.get(key) ?? make(key);
-    child.dataset.key = key;
-    known.delete(key);
-    if (child === next) {
-      next = next.nextElementSibling;
-    } else {
-      parent.insertBefore(child, next);
-    }
-    return child;
-  });
-  known.forEach((child) => child.remove());
-  return children;
-}
 
 function makeNode(name) {
   const chart = document.createElementNS('http://www.w3.org/2000/svg', 'svg');
@@ -63,10 +24,11 @@ function makeNode(name) {
   const node = element('section', { className: 'node' },
     element('header', {}, heading, element('span', { className: 'state' }),
       element('button', { className: 'drain', type: 'button' })),
+    makeDrain(),
     chart,
     element('label', { className: 'cpu' }, element('span'), element('meter', { min: 0, optimum: 0 })),
     element('label', { className: 'memory' }, element('span'), element('meter', { min: 0, optimum: 0 })),
-    element('p', { className: 'verdict', hidden: true }),
+    element('div', { className: 'verdict', hidden: true }),
     element('ul', { className: 'cards' }),
     element('p', { className: 'more', hidden: true }));
   node.dataset.node = name;
@@ -82,12 +44,13 @@ function setMeter(label, text, value, max) {
 
 const ABSENCES = { silent: 'does not answer', dead: 'dead', off: 'switched off', witness: 'witness: it only votes' };
 
-function drawNode(node, row, absence = 'silent') {
+function drawNode(node, name) {
+  const row = cluster.nodes.find((other) => other.name === name);
   node.classList.toggle('silent', !row);
-  node.querySelectorAll('.drain, .cpu, .memory').forEach((part) => { part.hidden = !row; });
-  node.querySelector('.state').textContent = !row ? ABSENCES[absence] : row.drained ? 'drained' : '';
+  node.querySelectorAll('.cpu, .memory').forEach((part) => { part.hidden = !row; });
+  node.querySelector('.state').textContent = row ? '' : ABSENCES[absenceOf(name)];
+  drawDrain(node, row);
   if (!row) return;
-  node.querySelector('.drain').textContent = row.drained ? 'Take programs in again' : 'Drain';
   const { used, wanted } = row.cpu;
   const waits = wanted - used > 0.05 ? `, ${wanted.toFixed(1)} wanted` : '';
   setMeter(node.querySelector('.cpu'), `CPU ${used.toFixed(1)} of ${row.cpus}${waits}`, used, row.cpus);
@@ -99,83 +62,6 @@ function drawNode(node, row, absence = 'silent') {
   node.querySelector('polyline').setAttribute('points', points.join(' '));
 }
 
-/** The card of a program or of one of its processes, or the mark of a program whose memory is still here. */
-function makeCard(key) {
-  const [kind, pid] = key.split('-');
-  const card = element('button', { className: `card ${kind}`, type: 'button', disabled: kind === 'left' },
-    element('b'), element('span', { className: 'facts' }), element('span', { className: 'about', hidden: true }),
-    element('progress', { hidden: true }), element('span', { className: 'following', hidden: true }));
-  if (kind !== 'left') card.dataset.pid = pid;
-  return element('li', {}, card, element('button', { className: 'open', type: 'button', hidden: true }));
-}
-
-const count = (number, one, many = `${one}s`) => `${number} ${number === 1 ? one : many}`;
-
-/** Some processes of a program, in the form of one process. */
-function sum(program, processes) {
-  const [first] = processes;
-  const total = (part) => processes.reduce((all, process) => all + part(process), 0);
-  const nodes = new Set(processes.flatMap((process) => Object.keys(process.pages_elsewhere)));
-  const pages = [...nodes].map((node) => [node, total((process) => process.pages_elsewhere[node] ?? 0)]);
-  return {
-    ...first,
-    name: program.name,
-    command: first.pid === program.pid ? program.command : first.command,
-    rss_bytes: total((process) => process.rss_bytes),
-    cpu: { used: total((process) => process.cpu?.used ?? 0) },
-    pages_elsewhere: Object.fromEntries(pages),
-    lent: processes.some((process) => process.lent) ? { pages: total((process) => process.lent?.pages ?? 0) } : null,
-  };
-}
-
-function about(program) {
-  const restarts = program.restarts === null ? null : count(program.restarts, 'restart');
-  return [program.health, restarts, ...program.ports, program.image, ...program.volumes].filter(Boolean).join(' · ');
-}
-
-/** Adds what only the card of a program has. `here` are its processes on the card's node. */
-function drawProgram(item, program, here, isOpen) {
-  const card = item.firstElementChild;
-  const text = about(program);
-  Object.assign(card.querySelector('.about'), { textContent: text, hidden: !text });
-  card.classList.toggle('unhealthy', program.health === 'unhealthy');
-  card.dataset.tree = here.length > 1;
-  const all = count(program.processes.length, 'process', 'processes');
-  const button = item.querySelector('.open');
-  button.hidden = program.processes.length === 1;
-  button.textContent = here.length === program.processes.length ? all : `${here.length} of ${all}`;
-  button.dataset.program = program.pid;
-  button.setAttribute('aria-expanded', String(isOpen));
-}
-
-function drawCard(item, process, hue, moving) {
-  const card = item.firstElementChild;
-  card.querySelector('b').textContent = title(process);
-  card.title = process.command;
-  card.style.setProperty('--hue', hue);
-  const facts = [`${process.pid}`, process.user, size(process.rss_bytes)];
-  if (process.cpu?.used >= 0.01) facts.push(`${process.cpu.used.toFixed(2)} CPU`);
-  if (process.moves) facts.push(count(process.moves, 'move'));
-  card.querySelector('.facts').textContent = facts.join(' · ');
-  const elsewhere = Object.entries(process.pages_elsewhere);
-  const left = elsewhere.reduce((sum, [, pages]) => sum + pages, 0);
-  const { key } = item.dataset;
-  const full = left ? Math.max(left, most.get(key) ?? 0) : 0;
-  if (left) most.set(key, full); else most.delete(key);
-  Object.assign(card.querySelector('progress'), { hidden: !left || Boolean(process.lent), max: full || 1, value: full - left });
-  const following = card.querySelector('.following');
-  following.hidden = !left && !moving;
-  const amount = process.lent ? `borrows ${size(process.lent.pages * PAGE_BYTES)} from` : `${size(left * PAGE_BYTES)} still on`;
-  following.textContent = moving ? `moving to ${moving} …` : `${amount} ${elsewhere.map(([node]) => node).join(', ')}`;
-}
-
-function drawLeft(item, process, node) {
-  const pages = process.pages_elsewhere[node];
-  const card = item.firstElementChild;
-  card.querySelector('b').textContent = title(process);
-  card.querySelector('.facts').textContent = `${size(pages * PAGE_BYTES)} ${process.lent ? 'lent to' : 'still go to'} ${process.node}`;
-}
-
 /** Draws the events, the latest first. */
 export function drawEvents(events) {
   const byKey = new Map(events.map((event) => [`${event.at_ms} ${event.node} ${event.text}`, event]).reverse());
@@ -185,64 +71,89 @@ export function drawEvents(events) {
   });
 }
 
-/** Shows the end of a log, and follows it unless the reader has scrolled back. `null` empties it. */
-export function drawOutput(text) {
-  const output = byId('output');
-  const isAtEnd = output.scrollHeight - output.scrollTop - output.clientHeight < 2;
-  if (output.textContent !== (text ?? '')) output.textContent = text;
-  if (isAtEnd) output.scrollTop = output.scrollHeight;
+/** Draws the answer of api/status, `{error}` or `{isPending}`. The summary keeps to one line, so that the nodes stay in place. */
+export function drawStatus({ checks = [], error, isPending }) {
+  const faults = error ? [{ text: `the status is unknown: ${error}` }] : checks.filter((check) => !check.ok);
+  const texts = faults.map((fault) => fault.text).join(' · ');
+  const summary = faults.length ? `${count(faults.length, 'fault')}: ${texts}` : 'All is well';
+  setText(byId('status').querySelector('summary'), isPending ? 'asking …' : summary);
+  byId('status').classList.toggle('bad', faults.length > 0);
+  const passed = checks.filter((check) => check.ok).map(({ topic, text }) => ({ text: `${topic}: ${text}`, isMild: true }));
+  drawProblems(byId('checks'), [...faults, ...passed]);
+}
+
+/** The programs that have all words of the filter, each with its processes. */
+function matching(programs, filter) {
+  const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
+  const byPid = new Map(cluster.processes.map((process) => [process.pid, process]));
+  const all = programs.map((program) => [program, program.processes.map((pid) => byPid.get(pid))]);
+  return all.filter(([program, processes]) => {
+    const each = processes.map((process) => `${process.pid} ${process.user} ${process.command} ${process.node}`);
+    const text = [program.name, program.user, program.command, about(program), ...each].join(' ').toLowerCase();
+    return words.every((word) => text.includes(word));
+  });
+}
+
+/** Draws the cards of one node. `drawProcess` draws the figures of a process, or of a sum of processes. */
+function drawCards(node, shown, opened, drawProcess) {
+  const name = node.dataset.node;
+  // How each card is drawn, by its key.
+  const cards = new Map();
+  const marks = new Map();
+  for (const [program, processes] of shown) {
+    const here = processes.filter((process) => process.node === name);
+    const gone = processes.filter((process) => process.pages_elsewhere[name]);
+    const isOpen = opened.has(program.pid) && processes.length > 1;
+    if (here.length) {
+      cards.set(`${here[0].pid === program.pid ? 'program' : 'part'}-${here[0].pid}`, (item) => {
+        drawProcess(item, sum(program, here));
+        drawProgram(item, program, here, isOpen);
+        drawHealth(item, program, here);
+      });
+    }
+    if (isOpen) here.forEach((process) => cards.set(`member-${process.pid}`, (item) => drawProcess(item, { ...process, name: null })));
+    if (gone.length) marks.set(`left-${program.pid}`, (item) => drawLeft(item, sum(program, gone), name));
+  }
+  const drawn = new Map([cards, marks].flatMap((all) => [...all].slice(0, MOST_CARDS)));
+  reconcile(node.querySelector('.cards'), [...drawn.keys()], makeCard).forEach((item) => drawn.get(item.dataset.key)(item));
+  setText(node.querySelector('.more'), cards.size > MOST_CARDS ? `and ${cards.size - MOST_CARDS} more; use the filter` : '');
+}
+
+function drawServices(shown) {
+  const waiting = shown.map(([program]) => program).filter((program) => program.state === 'waiting');
+  const byKey = new Map(waiting.map((program) => [`waiting-${program.user}-${program.name ?? program.command}`, program]));
+  const items = reconcile(byId('waiting').querySelector('ul'), [...byKey.keys()], makeCard);
+  items.forEach((item) => drawWaiting(item, byKey.get(item.dataset.key)));
+  byId('waiting').hidden = items.length === 0;
+}
+
+/** An element loses the focus when it is moved within its list, and a card is made anew on the node to which it moves. */
+function restoreFocus(focused) {
+  if (focused === document.activeElement) return;
+  const pid = focused.dataset.pid && programOf(Number(focused.dataset.pid))?.pid;
+  const same = `[data-key="${CSS.escape(focused.parentElement?.dataset.key ?? '')}"] > .card`;
+  const heir = focused.isConnected ? focused : document.querySelector(same) ?? document.querySelector(`.card[data-pid="${pid}"]`);
+  heir?.focus({ preventScroll: true });
 }
 
 /**
- * Draws everything else. `moving` has the destinations of the moves that this page has begun, by PID. `opened` has the PIDs of
- * the programs that show their processes.
+ * Draws the nodes and the programs. `moving` has the destinations of the moves that this page has begun, by PID. `opened` has the
+ * PIDs of the programs that show their processes.
  */
-export function draw(cluster, filter, moving, opened) {
+export function draw(filter, moving, opened) {
   const names = [...new Set([...cluster.nodes, ...cluster.absent].map((row) => row.name).concat(cluster.silent))].sort();
-  const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
-  const byPid = new Map(cluster.processes.map((process) => [process.pid, process]));
-  const running = cluster.programs.filter((program) => program.state === 'running');
-  const shown = running.map((program) => [program, program.processes.map((pid) => byPid.get(pid))]).filter(([program, processes]) => {
-    const each = processes.map((process) => `${process.pid} ${process.user} ${process.command} ${process.node}`);
-    const text = [program.name, program.command, about(program), ...each].join(' ').toLowerCase();
-    return words.every((word) => text.includes(word));
-  });
-  const hue = (process) => (Math.max(0, names.indexOf(process.home)) * 137) % 360;
+  const hue = (process) => HUES[Math.max(0, names.indexOf(process.home)) % HUES.length];
   const drawProcess = (item, process) => drawCard(item, process, hue(process), moving.get(process.pid));
-  const lone = cluster.volumes.filter((volume) => volume.wanted > 1 && volume.current < volume.wanted).map((mirror) => mirror.path);
-  const warning = lone.length ? `Only one copy is current of ${lone.join(', ')}` : '';
-  // A reader announces an alert each time that it is written.
-  if (byId('lone').textContent !== warning) byId('lone').textContent = warning;
-  byId('lone').hidden = !warning;
+  const programs = withoutChecks();
+  const shown = matching(programs, filter);
   const focused = document.activeElement;
-  reconcile(byId('nodes'), names, makeNode).forEach((node) => {
-    const name = node.dataset.node;
-    drawNode(node, cluster.nodes.find((row) => row.name === name), cluster.absent.find((row) => row.name === name)?.state);
-    // How each card is drawn, by its key.
-    const cards = new Map();
-    const marks = new Map();
-    for (const [program, processes] of shown) {
-      const here = processes.filter((process) => process.node === name);
-      const gone = processes.filter((process) => process.pages_elsewhere[name]);
-      const isOpen = opened.has(program.pid) && processes.length > 1;
-      if (here.length) {
-        cards.set(`program-${here[0].pid}`, (item) => {
-          drawProcess(item, sum(program, here));
-          drawProgram(item, program, here, isOpen);
-        });
-      }
-      if (isOpen) here.forEach((process) => cards.set(`member-${process.pid}`, (item) => drawProcess(item, { ...process, name: null })));
-      if (gone.length) marks.set(`left-${program.pid}`, (item) => drawLeft(item, sum(program, gone), name));
-    }
-    const drawn = new Map([cards, marks].flatMap((all) => [...all].slice(0, MOST_CARDS)));
-    reconcile(node.querySelector('.cards'), [...drawn.keys()], makeCard).forEach((item) => drawn.get(item.dataset.key)(item));
-    const more = node.querySelector('.more');
-    more.hidden = cards.size <= MOST_CARDS;
-    more.textContent = `and ${cards.size - MOST_CARDS} more; use the filter`;
-  });
-  // An element that was moved within its list loses the focus.
-  if (focused?.isConnected && focused !== document.activeElement) focused.focus({ preventScroll: true });
-  const waiting = cluster.programs.filter((program) => program.state === 'waiting').map((program) => ` · ${program.name} waits`);
+  for (const node of reconcile(byId('nodes'), names, makeNode)) {
+    drawNode(node, node.dataset.node);
+    drawCards(node, shown, opened, drawProcess);
+  }
+  drawServices(shown);
+  if (focused) restoreFocus(focused);
+  const running = programs.filter((program) => program.state === 'running');
   const balancing = { on: ' · balancing', advise: ' · balancing gives advice', off: '' }[cluster.balancing];
-  byId('summary').textContent = `${count(names.length, 'node')} · ${count(running.length, 'program')}${balancing}${waiting.join('')}`;
+  byId('summary').textContent = `${count(names.length, 'node')} · ${count(running.length, 'program')}${balancing}`;
 }
