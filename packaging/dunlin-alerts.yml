@@ -2,7 +2,7 @@
 #
 # Give each cluster a scrape job whose name begins with "dunlin". The job may have several nodes as its targets. Each of them
 # reports the whole cluster, so the rules drop the label `instance`, and the worst report counts.
-# The delays let `dunlin reboot` pass without an alert, if each machine is back within 5 minutes.
+# The delays leave a drained machine 5 minutes for its reboot.
 groups:
   - name: dunlin
     rules:
@@ -46,7 +46,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The service {{ $labels.service }} does not run.
-          hint: "`dunlin status` says whether it keeps ending, or which node it waits for."
+          hint: "`dunlin status` says whether it keeps ending, is frozen, or waits for a node."
 
       - alert: DunlinServiceUnhealthy
         expr: min without (instance) (dunlin_service_healthy) == 0
