@@ -71,15 +71,22 @@ class Step:
             self.stack.until_spared_are_served(set())
         return set()
 
+    def drain_as_planned(self) -> bool:
+        plan = self.lab.call("--node", self.asked, "drain", self.node, "--dry-run")
+        is_done: bool = self.attempt("drain", self.node)
+        if plan.returncode != (0 if is_done else REFUSED):
+            raise Broken(f"the drain differs from its plan, which has ended with {plan.returncode}:\n{plan.stdout}{plan.stderr}")
+        return is_done
+
     def is_drained(self):
-        if self.attempt("drain", self.node):
+        if self.drain_as_planned():
             return True
         # A drain does not look after the programs that use the node's files from elsewhere.
         self.processes = self.stack.processes(self.asked)
         for name in sorted(self.stack.needing(self.node, self.asked)):
             to = min(set(NODES) - {self.node, self.place(name)})
             self.attempt("move", name, to, "--tree", "--leave-files")
-        return self.attempt("drain", self.node)
+        return self.drain_as_planned()
 
     def drain(self):
         self.is_drained()

@@ -18,7 +18,7 @@ use dunlin_sys::uffd::{Features, Uffd, UffdError, Watch};
 use std::collections::BTreeSet;
 use std::fs::File;
 
-pub use super::pinned::is_direct_reader;
+pub use super::pinned::{is_direct_reader, may_be_filled};
 
 /// A scan found a mapping that is not write-protected.
 const EPERM: Errno = Errno(1);

@@ -14,7 +14,7 @@ pub fn is_direct_reader(flags: u32) -> bool {
 }
 
 /// Whether such a read may have begun before this call, and last beyond it.
-pub(super) fn may_be_filled(host: i32) -> bool {
+pub fn may_be_filled(host: i32) -> bool {
     let process = &ProcDir::process(host);
     let is_direct = match holders::table(host) {
         Some(table) => table.iter().any(|it| is_direct_reader(it.flags)),

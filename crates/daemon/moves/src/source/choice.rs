@@ -43,6 +43,16 @@ fn demand(reason: impl Into<String>) -> Choice {
     }
 }
 
+/// Why memory does not go ahead.
+pub(super) const READS_DIRECTLY: &str = "it reads files with O_DIRECT or Linux AIO";
+
+/// Whether the kernel may write to the memory of these processes where the tracking of writes does not see it.
+pub(super) fn reads_directly(members: &[(Pid, i32)]) -> bool {
+    members
+        .iter()
+        .any(|(_, host)| dunlin_process::memory::dirty::may_be_filled(*host))
+}
+
 impl Mover {
     /// Measures the link and the processes, as far as the choice depends on them. `None` if the destination cannot be
     /// found; the move itself then tells why.
@@ -78,6 +88,9 @@ impl Mover {
                 ),
                 is_for_forks: true,
             });
+        }
+        if reads_directly(members) {
+            return Some(demand(READS_DIRECTLY));
         }
         let speed = self.speeds.to(&self.tasks.peers, to)?;
         // Counting the pages stalls a large program, and misses shared ones.

@@ -155,7 +155,7 @@ impl<'a> Outgoing<'a> {
         let is_for_speed = self.context.request.is_auto && !self.progress.history.is_for_forks;
         if is_ahead && is_for_speed && process_set.examined().any(|source| source.reads_directly()) {
             self.context.request.mode = MoveMode::Demand;
-            self.progress.history.mode_reason = Some("it reads files with O_DIRECT or Linux AIO".into());
+            self.progress.history.mode_reason = Some(super::choice::READS_DIRECTLY.into());
         }
         let stopped = if stop_first {
             process_set.stop_first(&mut prepared.parts)

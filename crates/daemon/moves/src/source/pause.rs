@@ -3,7 +3,7 @@
 //! The pause is the freeze, and the wait for pages that follows it. Each attempt is checked before it touches the processes.
 //! Only the rounds of pre-copy show how many pages are left, so it is checked again before its freeze.
 
-use super::choice::{is_large, wait_for};
+use super::choice::{is_large, reads_directly, wait_for};
 use crate::asker::Asker;
 use crate::outcome::MoveOutcome;
 use crate::source::Mover;
@@ -39,10 +39,11 @@ fn memory_bytes(processes: &[ProcDir]) -> u64 {
 impl Mover {
     /// The freeze of a move with default options. `None` if the process is gone.
     pub fn forecast(&self, pid: Pid, to: Option<Slot>, tree: bool, asker: Asker) -> Option<PauseForecast> {
-        let processes = dirs(&self.preflight.process_set(pid, tree, asker).ok()?);
+        let members = self.preflight.process_set(pid, tree, asker).ok()?;
+        let processes = dirs(&members);
         let other = to.filter(|to| *to != self.here);
         let link = other.and_then(|to| Some((to, self.speeds.to(&self.tasks.peers, to)?)));
-        let is_ahead = is_large(memory_bytes(&processes), link.map(|(_, speed)| speed));
+        let is_ahead = is_large(memory_bytes(&processes), link.map(|(_, speed)| speed)) && !reads_directly(&members);
         Some(self.forecaster.freeze(&Extent::of(&processes, is_ahead), link))
     }
 
