@@ -100,7 +100,8 @@ pub fn nodes(json: bool, target: &Target) -> Outcome {
         Reply::Unwatched(names) => names,
         other => return Err(exit::unexpected(other)),
     };
-    if !unwatched.is_empty() {
+    // Silent voters cannot tell of the beats that they have got.
+    if !unwatched.is_empty() && silent.is_empty() {
         exit::say(&format!(
             "no beats have come from {} yet, so a death there would not be noticed\n\
              hint: if that lasts, let the UDP port after that of `listen` (7118) pass between the nodes",

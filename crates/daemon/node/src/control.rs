@@ -30,6 +30,7 @@ pub use visitors::{Visit, Visitors};
 use crate::launcher::Launch;
 use crate::node::Node;
 use dunlin_peers::failure::{failure, invalid};
+use dunlin_peers::patience::Impatience;
 use dunlin_proto::containers::Container;
 use dunlin_proto::control::{Failure, FailureKind, MAX_STOP_SECONDS, ProgramRequest, Reply, Request, RunSpec};
 use dunlin_proto::frame;
@@ -51,7 +52,9 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
         gid: credentials.gid.as_raw(),
         groups: dunlin_sys::peergroups::peer_groups(stream)?,
     };
-    let last = match visit.request()? {
+    let request = visit.request()?;
+    let _impatience = request.as_ref().is_ok_and(only_looks).then(Impatience::begin);
+    let last = match request {
         Err(refused) => Reply::Error(refused),
         Ok(Request::Run(spec)) => match begin(node, identity, spec, stream) {
             Ok(()) => return Ok(()),
@@ -65,6 +68,18 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
         Ok(other) => commands::local(node, Caller::user(identity.uid), &other, stream),
     };
     frame::write(&mut &*stream, &last)
+}
+
+fn only_looks(request: &Request) -> bool {
+    use dunlin_proto::volumes::VolumeRequest;
+    matches!(
+        request,
+        Request::Health
+            | Request::Nodes
+            | Request::Ps { .. }
+            | Request::Programs(ProgramRequest::List)
+            | Request::Volumes(VolumeRequest::List | VolumeRequest::Copies)
+    )
 }
 
 fn of_program(

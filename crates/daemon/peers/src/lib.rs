@@ -19,6 +19,7 @@ pub mod events;
 pub mod exports;
 pub mod failure;
 pub mod members;
+pub mod patience;
 mod pool;
 mod requests;
 pub mod speed;
@@ -45,6 +46,7 @@ use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL};
 use dunlin_sys::mutex::IgnorePoison;
 use dunlin_transport::{Channel, Endpoint, Identity};
 use entrance::Entrance;
+use patience::Patience;
 use pool::Pool;
 use requests::{Answer, Call};
 use std::io;
@@ -283,14 +285,29 @@ impl Peers {
 
     /// Like [`Peers::ask`], with another limit than [`ANSWER_WITHIN`].
     pub fn ask_within<R: Request>(&self, to: Slot, request: &R, within: Duration) -> Result<R::Reply, PeerError> {
+        self.ask_patiently(&Patience::of_thread(), to, request, within)
+    }
+
+    fn ask_patiently<R: Request>(
+        &self,
+        patience: &Patience,
+        to: Slot,
+        request: &R,
+        within: Duration,
+    ) -> Result<R::Reply, PeerError> {
         let lost = |source| self.lost(to, R::NAME, source);
+        if patience.has_given_up(to) {
+            return Err(lost(io::ErrorKind::TimedOut.into()));
+        }
         let call = Call::of(request).map_err(lost)?;
         if R::IS_OF_PROGRAMS {
             self.await_caches();
         }
         let answer = match to == self.own() {
             true => self.answer(to, &call),
-            false => self.exchange(to, &call, Instant::now() + within)?,
+            false => self
+                .exchange(to, &call, Instant::now() + within)
+                .inspect_err(|_| patience.give_up(to))?,
         };
         match answer {
             Answer::Reply(bytes) => form::decode(&bytes).map_err(lost),
@@ -337,10 +354,16 @@ impl Peers {
         if let [slot] = *slots {
             return vec![(slot, self.ask_within(slot, request, within))];
         }
+        let patience = Patience::of_thread();
         std::thread::scope(|scope| {
             let calls: Vec<_> = slots
                 .iter()
-                .map(|slot| (*slot, scope.spawn(|| self.ask_within(*slot, request, within))))
+                .map(|slot| {
+                    (
+                        *slot,
+                        scope.spawn(|| self.ask_patiently(&patience, *slot, request, within)),
+                    )
+                })
                 .collect();
             let lost = |slot| self.lost(slot, R::NAME, io::Error::other("the call panicked"));
             calls

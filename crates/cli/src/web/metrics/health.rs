@@ -148,8 +148,13 @@ fn register_services(registry: &mut Registry, cluster: &Cluster) {
             .clone()
             .filter_map(move |(name, program)| Some((name, value(program)?)))
     };
-    let is_up = |program: &Program| Some(!program.processes.is_empty());
-    add(registry, "service_up", "1 if the service runs", of_each(is_up));
+    let is_up = |program: &Program| Some(program.processes.iter().any(|process| process.state != 'F'));
+    add(
+        registry,
+        "service_up",
+        "1 if the service runs, and is not frozen",
+        of_each(is_up),
+    );
     let is_healthy = |program: &Program| Some(program.about.health? != HealthState::Unhealthy);
     add(
         registry,

@@ -126,6 +126,9 @@ fn deaths(node: &Node, absent: &[AbsentRow]) -> HealthRow {
     } else if voters.len() == 1 {
         let hint = "three living members make a majority; any machine can be a witness (`dunlin witness --help`)";
         row("deaths", "nobody would notice the death of a node", Some(hint))
+    } else if answering * 2 <= voters.len() {
+        let text = "no majority of the voters answers, so nothing fails over, and programs may be frozen";
+        row("deaths", text, Some("start the daemons of the silent nodes"))
     } else if (answering.saturating_sub(1)) * 2 <= voters.len() {
         let text = "too few daemons answer to notice the death of a voter";
         row("deaths", text, Some("start the daemons of the silent nodes"))

@@ -6,7 +6,12 @@ use dunlin_proto::problem::Problem;
 pub(super) fn decode(bytes: &[u8]) -> Result<String, Problem> {
     const SAVE: &str = "save it as UTF-8";
     let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = bytes
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .map(|pair| unit([pair[0], pair[1]]))
+            .collect();
         let text = String::from_utf16(&units)
             .ok()
             .filter(|_| units.len() * 2 == bytes.len());

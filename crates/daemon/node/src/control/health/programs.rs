@@ -6,14 +6,16 @@ use crate::node::Node;
 use crate::supervisor::{Supervisor, decode};
 use dunlin_cluster::services::{Fate, place};
 use dunlin_proto::containers::ContainerId;
+use dunlin_proto::control::Health;
 use dunlin_proto::control::{HealthRow, HealthState, ProcessRow};
+use dunlin_proto::ids::Pid;
 use dunlin_proto::members::Members;
 use dunlin_proto::peer::Caller;
 use dunlin_proto::problem::Problem;
 use dunlin_proto::register::Service;
 use dunlin_tasks::lifecycle::Dependency;
 use dunlin_tasks::processes::seen_by;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How many programs with replaced code are named.
 const MOST_NAMED: usize = 20;
@@ -25,7 +27,9 @@ pub(super) fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
         .all_rows(true)
         .map(|(rows, _)| seen_by(caller, rows))
         .unwrap_or_default();
-    let mut rows = services(node, caller, &processes);
+    let health = node.policy.containers.health();
+    let mut rows = services(node, caller, &processes, &health);
+    rows.extend(unhealthy_containers(node, &processes, &health));
     rows.extend(shared_networks(node, caller));
     rows.extend(replaced_code(&processes));
     rows
@@ -47,6 +51,33 @@ fn replaced_code(processes: &[ProcessRow]) -> Option<HealthRow> {
     (!names.is_empty()).then(|| row("updates", text, None))
 }
 
+/// Those that are no services, of these processes.
+fn unhealthy_containers(node: &Node, processes: &[ProcessRow], health: &BTreeMap<Pid, Health>) -> Vec<HealthRow> {
+    let table = node.tasks.peers.members.table();
+    let is_service = |process: &ProcessRow| {
+        process
+            .name
+            .as_ref()
+            .is_some_and(|name| table.register.services.contains_key(name))
+    };
+    let describe = |process: &ProcessRow| {
+        let failing = health
+            .get(&process.pid)
+            .filter(|health| health.state == HealthState::Unhealthy)?;
+        let name = process.name.clone().unwrap_or_else(|| process.pid.to_string());
+        let text = format!(
+            "{name} fails its health check: {}",
+            failing.fault.as_deref().unwrap_or_default()
+        );
+        Some(row("services", text, Some(&format!("see `dunlin logs {name}`"))))
+    };
+    processes
+        .iter()
+        .filter(|process| !is_service(process))
+        .filter_map(describe)
+        .collect()
+}
+
 /// Names the services whose containers have the cluster's network. That is no fault, because `--network host` asks for it.
 fn shared_networks(node: &Node, caller: Caller) -> Option<HealthRow> {
     let table = node.tasks.peers.members.table();
@@ -66,13 +97,12 @@ fn shared_networks(node: &Node, caller: Caller) -> Option<HealthRow> {
     (!names.is_empty()).then(|| row("services", text, None))
 }
 
-fn services(node: &Node, caller: Caller, processes: &[ProcessRow]) -> Vec<HealthRow> {
+fn services(node: &Node, caller: Caller, processes: &[ProcessRow], health: &BTreeMap<Pid, Health>) -> Vec<HealthRow> {
     let table = node.tasks.peers.members.table();
     let all = table.register.services.iter();
     let own = all.filter(|(_, service)| caller.privileged || service.uid == caller.uid);
     let instances = Vec::from_iter(own.clone().map(|(_, service)| service.instance));
     let fates = node.policy.supervisor.inquire(&instances, &table);
-    let health = node.policy.containers.health();
     let each = own.enumerate().map(|(at, (name, service))| {
         let problem = match fates.as_ref().map(|all| all[at].as_ref()) {
             Ok(Some(Fate::Runs(run))) => {
@@ -120,7 +150,10 @@ fn far_from_files(name: &str, process: &ProcessRow) -> Option<Problem> {
 pub(in crate::control) fn why_waiting(node: &Node, table: &Members, name: &str, service: &Service) -> Problem {
     if place(service, table).is_none() {
         let files = node.tasks.peers.name(service.files);
-        let hint = format!("start {files}, or give `dunlin drain {files} --undo`");
+        let hint = match table.register.drained.contains(&service.files) {
+            true => format!("start {files}, and give `dunlin drain {files} --undo`"),
+            false => format!("start {files}"),
+        };
         return Problem::new(format!("{name} waits for {files}, which has its files"), hint);
     }
     let Some((path, owner)) = Supervisor::awaited_volume(service, table) else {
