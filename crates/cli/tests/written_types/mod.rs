@@ -169,7 +169,7 @@ fn unwrap_table(item: &mut Item) {
 
 /// Is it an `impl` of this trait?
 fn is_of(item: &ItemImpl, name: &str) -> bool {
-    let path = item.trait_.as_ref().map(|(_, path, _)| path);
+    let path = item.trait_.as_ref().map(|(path, _)| path);
     path.and_then(|path| path.segments.last())
         .is_some_and(|last| last.ident == name)
 }
@@ -292,11 +292,7 @@ fn is_written(file: &syn::File, attributes: &[syn::Attribute], name: &str) -> bo
     let has_impl = |item: &Item| {
         let Item::Impl(item) = item else { return false };
         let of = item.self_ty.to_token_stream().to_string();
-        of == name
-            && item
-                .trait_
-                .as_ref()
-                .is_some_and(|(_, path, _)| path.is_ident("Serialize"))
+        of == name && item.trait_.as_ref().is_some_and(|(path, _)| path.is_ident("Serialize"))
     };
     let derives = |attribute: &syn::Attribute| attribute.to_token_stream().to_string().contains("Serialize");
     attributes.iter().any(derives) || file.items.iter().any(has_impl)
