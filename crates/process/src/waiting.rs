@@ -47,7 +47,7 @@ pub fn for_futexes(process: i32, tid: i32) -> Option<Vec<(u64, u32)>> {
                     u32::from_ne_bytes(*entry.first_chunk()?),
                 ))
             };
-            list.chunks_exact(24).map(wait).collect()
+            list.as_chunks::<24>().0.iter().map(|entry| wait(entry)).collect()
         }
         _ => None,
     }

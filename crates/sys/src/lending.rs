@@ -61,7 +61,7 @@ impl Lender {
         let bytes: usize = spans.iter().map(|span| span.len).sum();
         assert!(spans.len() <= MAX_LENT && bytes <= MAX_BYTES, "more than can be lent");
         let mut list = [0u8; MAX_LENT * 16];
-        for (slot, span) in list.chunks_exact_mut(16).zip(spans) {
+        for (slot, span) in list.as_chunks_mut::<16>().0.iter_mut().zip(spans) {
             slot[..8].copy_from_slice(&span.address.to_le_bytes());
             slot[8..].copy_from_slice(&(span.len as u64).to_le_bytes());
         }

@@ -224,7 +224,7 @@ impl<'a> Script<'a> {
         }
         for (index, record) in self.records.iter().enumerate() {
             let mut bytes = [0u8; RECORD_BYTES as usize];
-            for (to, word) in bytes.chunks_exact_mut(8).zip(record) {
+            for (to, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(record) {
                 to.copy_from_slice(&word.to_le_bytes());
             }
             self.arena.write(PAGE + index as u64 * RECORD_BYTES, &bytes);

@@ -288,7 +288,7 @@ impl Uffd {
             Err(errno) => return Err(UffdError::Read(Errno(errno.raw_os_error()))),
         };
         let before = into.len();
-        for message in bytes[..read].chunks_exact(MESSAGE_BYTES) {
+        for message in bytes[..read].as_chunks::<MESSAGE_BYTES>().0 {
             into.extend(parse(message)?);
         }
         Ok(into.len() - before)
@@ -303,7 +303,7 @@ impl Uffd {
             Err(errno) => return Err(UffdError::Read(Errno(errno.raw_os_error()))),
         };
         let before = into.len();
-        for message in bytes.chunks_exact(MESSAGE_BYTES) {
+        for message in bytes.as_chunks::<MESSAGE_BYTES>().0 {
             into.extend(parse(message)?);
         }
         Ok(into.len() - before)

@@ -30,7 +30,7 @@ pub fn spares(filter: &[u8], number: i64, arguments: [u64; 6]) -> bool {
 pub(crate) fn action_for(filter: &[u8], number: i64, arguments: [u64; 6]) -> Option<u32> {
     let mut data = [0u32; DATA_WORDS];
     (data[0], data[1]) = (number as u32, ARCH_X86_64);
-    for (words, argument) in data[4..].chunks_exact_mut(2).zip(arguments) {
+    for (words, argument) in data[4..].as_chunks_mut::<2>().0.iter_mut().zip(arguments) {
         (words[0], words[1]) = (argument as u32, (argument >> 32) as u32);
     }
     run(filter, &data).map(|answer| answer & ACTION)

@@ -159,7 +159,12 @@ impl ProcessQuestions {
         };
         ProcessAnswers {
             signals: Signals {
-                actions: actions.chunks_exact(4).map(|a| [a[0], a[1], a[2], a[3]]).collect(),
+                actions: actions
+                    .as_chunks::<4>()
+                    .0
+                    .iter()
+                    .map(|a| [a[0], a[1], a[2], a[3]])
+                    .collect(),
                 pending: Vec::new(),
                 interval_timers: [0, 1, 2].map(|which| {
                     let t = &interval[which * 4..which * 4 + 4];

@@ -124,14 +124,21 @@ impl Vdso {
             let digits = bytes.get(at..at + length)?.iter().rev();
             Some(digits.fold(0, |number, byte| number << 8 | usize::from(*byte)))
         };
-        let sections = image.get(number(image, 40, 8)?..)?.chunks_exact(SECTION_BYTES);
-        let sections: Vec<&[u8]> = sections.take(number(image, 60, 2)?).collect();
+        let sections = image
+            .get(number(image, 40, 8)?..)?
+            .as_chunks::<SECTION_BYTES>()
+            .0
+            .iter();
+        let sections: Vec<&[u8]> = sections
+            .take(number(image, 60, 2)?)
+            .map(|section| &section[..])
+            .collect();
         let content = |section: &[u8]| image.get(number(section, 24, 8)?..)?.get(..number(section, 32, 8)?);
         let symbols = sections.iter().find(|s| number(s, 4, 4) == Some(SHT_DYNSYM))?;
         let names = content(sections.get(number(symbols, 40, 4)?)?)?;
         let mut functions = BTreeMap::new();
         // The weak symbols are other names of the same functions. A vDSO is linked at address 0.
-        for symbol in content(symbols)?.chunks_exact(SYMBOL_BYTES) {
+        for symbol in content(symbols)?.as_chunks::<SYMBOL_BYTES>().0 {
             if number(symbol, 4, 1)? == GLOBAL_FUNCTION {
                 let name = names.get(number(symbol, 0, 4)?..)?.split(|byte| *byte == 0).next()?;
                 functions.insert(String::from_utf8_lossy(name).into_owned(), number(symbol, 8, 8)?);

@@ -37,7 +37,7 @@ pub struct PageEdit {
 pub fn split(runs: &[Pages]) -> impl Iterator<Item = (u64, &[u8])> {
     runs.iter().flat_map(|run| {
         let addresses = (run.address..=u64::MAX).step_by(PAGE_BYTES);
-        addresses.zip(run.bytes.chunks_exact(PAGE_BYTES))
+        addresses.zip(run.bytes.as_chunks::<PAGE_BYTES>().0.iter().map(|page| &page[..]))
     })
 }
 
@@ -84,8 +84,14 @@ pub fn expand<'a>(pages: &mut Vec<Pages>, edits: &[PageEdit], planned: impl Fn(u
 
 fn apply(page: &mut [u8], edit: &[u8]) -> Option<()> {
     let (mask, words) = edit.split_at_checked(MASK_BYTES)?;
-    let mut words = words.chunks_exact(WORD);
-    for (line, bits) in page.chunks_exact_mut(8 * WORD).zip(mask).filter(|it| *it.1 != 0) {
+    let mut words = words.as_chunks::<WORD>().0.iter();
+    for (line, bits) in page
+        .as_chunks_mut::<{ 8 * WORD }>()
+        .0
+        .iter_mut()
+        .zip(mask)
+        .filter(|it| *it.1 != 0)
+    {
         for at in (0..8usize).filter(|at| bits & (1 << at) != 0) {
             line[at * WORD..][..WORD].copy_from_slice(words.next()?);
         }
@@ -95,7 +101,11 @@ fn apply(page: &mut [u8], edit: &[u8]) -> Option<()> {
 
 fn difference(base: &[u8], page: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0; MASK_BYTES];
-    let lines = base.chunks_exact(8 * WORD).zip(page.chunks_exact(8 * WORD));
+    let lines = base
+        .as_chunks::<{ 8 * WORD }>()
+        .0
+        .iter()
+        .zip(page.as_chunks::<{ 8 * WORD }>().0);
     for (line, (old, new)) in lines.enumerate().filter(|(_, (old, new))| old != new) {
         let words = old.as_chunks::<WORD>().0.iter().zip(new.as_chunks::<WORD>().0);
         for (at, (_, word)) in words.enumerate().filter(|(_, (old, new))| old != new) {

@@ -99,7 +99,12 @@ impl Operation {
     /// The entries of a semop(2).
     fn changes(&self) -> impl DoubleEndedIterator<Item = [i16; 3]> {
         let is_semop = self.nr == SYS_semop || self.nr == SYS_semtimedop;
-        let entries = self.input.chunks_exact(SEMBUF_BYTES).filter(move |_| is_semop);
+        let entries = self
+            .input
+            .as_chunks::<SEMBUF_BYTES>()
+            .0
+            .iter()
+            .filter(move |_| is_semop);
         entries.map(|entry| [0, 2, 4].map(|at| i16::from_le_bytes([entry[at], entry[at + 1]])))
     }
 

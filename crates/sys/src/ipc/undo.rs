@@ -97,7 +97,7 @@ impl SemaphoreSet {
     /// Reads a set of the calling thread's IPC namespace.
     pub fn read(id: i32) -> Result<SemaphoreSet, Errno> {
         let values = all_values(id, None)?;
-        let values = values.chunks_exact(2).map(|it| i16::from_le_bytes([it[0], it[1]]));
+        let values = values.as_chunks::<2>().0.iter().map(|it| i16::from_le_bytes(*it));
         let all = values.enumerate().collect();
         Ok(SemaphoreSet { id, all })
     }

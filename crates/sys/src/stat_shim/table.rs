@@ -143,7 +143,13 @@ pub fn read(fetch: impl Fn(usize) -> Option<Vec<u8>>) -> Option<Table> {
     };
     let bytes = fetch(word(&head, 2) as usize)?;
     Some(Table {
-        rules: bytes.chunks_exact(ROW_BYTES).skip(1).map(rule).collect(),
+        rules: bytes
+            .as_chunks::<ROW_BYTES>()
+            .0
+            .iter()
+            .skip(1)
+            .map(|row| rule(row))
+            .collect(),
         had_database: word(&head, 4) != 0,
     })
 }

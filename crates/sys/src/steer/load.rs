@@ -122,7 +122,11 @@ impl Program {
 
 /// A number that differs between builds whose programs differ (FNV-1a).
 pub fn fingerprint() -> u64 {
-    let words = OBJECT.chunks_exact(8).map(|word| super::entries::u64_at(word, 0));
+    let words = OBJECT
+        .as_chunks::<8>()
+        .0
+        .iter()
+        .map(|word| super::entries::u64_at(word, 0));
     words.fold(0xcbf2_9ce4_8422_2325, |hash, word| {
         (hash ^ word).wrapping_mul(0x0100_0000_01b3).rotate_left(29)
     })

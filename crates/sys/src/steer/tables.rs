@@ -306,7 +306,7 @@ impl Tables {
     pub fn counters(&self) -> io::Result<Counters> {
         let count = |which: u32| -> io::Result<u64> {
             let values = self.counters.get(&which.to_ne_bytes())?.unwrap_or_default();
-            let each = values.chunks_exact(8).map(|c| u64_at(c, 0));
+            let each = values.as_chunks::<8>().0.iter().map(|c| u64_at(c, 0));
             Ok(each.sum())
         };
         Ok(Counters {

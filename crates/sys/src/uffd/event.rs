@@ -92,7 +92,12 @@ pub enum Change {
 
 /// The changes in messages that a dead process had read. The descriptor of a fork has died with that process.
 pub fn changes(messages: &[u8]) -> Vec<Change> {
-    messages.chunks_exact(MESSAGE_BYTES).filter_map(change).collect()
+    messages
+        .as_chunks::<MESSAGE_BYTES>()
+        .0
+        .iter()
+        .filter_map(|message| change(message))
+        .collect()
 }
 
 fn word(message: &[u8], at: usize) -> u64 {

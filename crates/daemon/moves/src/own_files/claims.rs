@@ -104,7 +104,7 @@ impl<'a> Sorter<'a> {
             return;
         }
         // The temporary names in a home are mostly those of settings.
-        self.changed.extend(Some(directory).filter(|_| !is_home(directory)));
+        self.changed.extend((!is_home(directory)).then_some(directory));
         let why = match () {
             () if marks.has(Marks::UNRECORDED) => "its file system does not report what a program changes there",
             () if marks.has(Marks::CROWDED) && self.tree_of(directory).is_none() => {
@@ -249,7 +249,7 @@ impl<'a> Sorter<'a> {
 
     fn find_trees(&mut self, claims: &Claims<'_>) {
         for directory in std::mem::take(&mut self.changed) {
-            let home = Some(directory).filter(|_| is_home(directory));
+            let home = is_home(directory).then_some(directory);
             let Some(top) = home
                 .or_else(|| self.tree_of(directory))
                 .filter(|top| !self.found.trees.contains_key(*top))

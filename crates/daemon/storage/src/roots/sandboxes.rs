@@ -78,7 +78,7 @@ impl FileRoots {
 
     /// The view that a process is in, or that its own mounts show.
     pub(super) fn view_around(&self, host: i32) -> Option<Arc<View>> {
-        let dir = Some(ProcDir::process(host)).filter(|_| !lock(&self.views).is_empty())?;
+        let dir = (!lock(&self.views).is_empty()).then(|| ProcDir::process(host))?;
         let own = dir.link("ns/mnt").ok().filter(|own| {
             ProcDir::process(self.nest.init_pid())
                 .link("ns/mnt")
