@@ -114,7 +114,7 @@ fn a_health_check_tells_its_fault_and_gives_way_to_a_move() {
         String::from_utf8_lossy(&status).contains("fails its health check: it has exited with 7: no answer")
     });
     becomes("unhealthy");
-    must(&it.lab, &["status"]);
+    assert!(!it.lab.dunlin(&["status"]).status.success());
     it.exec("echo 'test -e /hung || { touch /hung; sleep 999 & sleep 999; }' >/new; mv /new /check; until test -e /hung; do sleep 0.1; done");
     for to in ["n2", "n1"] {
         must(&it.lab, &["move", "box", to]);

@@ -3,8 +3,8 @@
 use crate::Target;
 use crate::exit::{self, Failed};
 use crate::listing::{self, Program};
-use dunlin_proto::control::{AbsentRow, ProcessRow, Reply, Request};
-use dunlin_proto::load::{Balancing, NodeRow};
+use dunlin_proto::control::{AbsentRow, NodeRow, ProcessRow, Reply, Request};
+use dunlin_proto::load::Balancing;
 
 /// The nodes and processes of a cluster.
 #[derive(Debug, Clone)]

@@ -4,10 +4,11 @@ mod fake;
 #[path = "answers/lines.rs"]
 mod lines;
 
+use dunlin_proto::control::NodeRow;
 use dunlin_proto::control::*;
 use dunlin_proto::events::ClusterEvent;
 use dunlin_proto::ids::{Pid, Slot};
-use dunlin_proto::load::{CpuLoad, NodeRow};
+use dunlin_proto::load::CpuLoad;
 use fake::{Fake, failing, text};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -121,7 +122,7 @@ fn ps_shows_exactly_the_promised_fields() {
         "pages_elsewhere": {"n1": 12}, "lost_ports": {"tcp port 80": "n1"},
         "segments": [{"id": "01-7", "name": "/dev/shm/x", "bytes": 32, "traffic": {"pages_per_second": 0, "contended": []}}],
         "depends_on": {"n1": ["home", "memory"], "n3": ["pipes"]},
-        "moves": 1, "user": "root", "name": null, "command": "sleep 9", "exit": null,
+        "moves": 1, "user": "root", "name": null, "command": "sleep 9", "exit": null, "replaced_code": false,
     }]);
     assert_eq!(parsed(&output.stdout), expected);
     assert!(
@@ -252,6 +253,7 @@ fn nodes_are_shown_with_their_load() {
     let expected = json!([{
         "name": "n1", "cpus": 2.0, "cpu": {"used": 1.9, "wanted": 3.5, "waiting": 1.6},
         "memory_bytes": 17_179_869_184_u64, "available_bytes": 1_073_741_824, "processes": 7, "drained": true, "state": "up",
+        "drain": {"state": "safe", "remaining": null, "obstacles": []},
     }]);
     assert_eq!(parsed(&output.stdout), expected);
     let warning = text(&output.stderr);

@@ -9,6 +9,7 @@ mod failures;
 mod limits;
 mod moves;
 mod network;
+mod nodes;
 mod programs;
 mod runs;
 mod segments;
@@ -16,7 +17,7 @@ mod spec;
 
 use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
-use crate::load::{Balancing, CpuLoad, NodeRow, Verdict};
+use crate::load::{Balancing, CpuLoad, Verdict};
 use crate::problem::Problem;
 use crate::reboots::{RebootReport, RebootRequest};
 use crate::volumes::{VolumeRequest, VolumeRow};
@@ -30,6 +31,7 @@ pub use moves::{
     MoveMode, MovePhase, MoveProgress, MoveReport, MoveRequest, PauseForecast, Quantiles, Side, Step, WaitFor, Waits,
 };
 pub use network::{OutsideRequest, PathRow};
+pub use nodes::NodeRow;
 pub use programs::{ContainerRow, Health, HealthState, Inspection, ProgramRequest, ProgramRow, VolumeUse};
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
 pub use runs::{MAX_STOP_SECONDS, STOP_SECONDS, STOP_SECONDS_WITH_DATA};

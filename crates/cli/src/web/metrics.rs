@@ -6,7 +6,8 @@ pub use health::Checks;
 
 use crate::cluster::Cluster;
 use dunlin_proto::control::Absence;
-use dunlin_proto::load::{Balancing, NodeRow};
+use dunlin_proto::control::NodeRow;
+use dunlin_proto::load::Balancing;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;

@@ -29,12 +29,8 @@ impl Checks {
     }
 }
 
-/// The library writes the value of a label as it is.
 fn label(name: &'static str, value: &str) -> Labels {
-    vec![(
-        name,
-        value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"),
-    )]
+    vec![(name, value.into())]
 }
 
 fn add<T: Into<i64>>(registry: &mut Registry, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, T)>) {

@@ -57,7 +57,7 @@ pub fn serve_peers(datapath: &Datapath, handlers: &mut RequestHandlers) {
         output::serve_peers(inner, handlers);
         paths::serve_peers(inner, handlers);
         handlers.add(inner, |inner, _, HasAddress| {
-            let setting = lock(&inner.outside).clone();
+            let setting = lock(&inner.outside).wanted.clone();
             Ok(inner.hook.is_done(&setting) && Datapath(Some(inner.clone()), None).has_outside_address())
         });
         handlers.add(inner, |inner, _, ListFlows| {
@@ -153,10 +153,10 @@ impl Inner {
                 .try_for_each(|address| devices::take(&device.name, *address))?;
             drop(present);
             events.record(&What::Gateway);
-            self.hook.advance(&outside, name);
+            self.hook.advance(&outside.wanted, name);
             announce(device, &lacks)?;
         } else {
-            self.hook.advance(&outside, name);
+            self.hook.advance(&outside.wanted, name);
         }
         Ok(Next::Within(LOOK_EVERY))
     }

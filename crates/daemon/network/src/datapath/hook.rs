@@ -2,11 +2,10 @@
 //!
 //! The gateway's timer drives it and never waits for it, because that timer must also notice a lost lease.
 
-use super::outside::Outside;
 use super::{Datapath, Inner};
 use dunlin_peers::failure::failure;
 use dunlin_peers::{LOOK_WITHIN, Peers, RequestHandlers, request};
-use dunlin_proto::control::{Failure, FailureKind};
+use dunlin_proto::control::{Failure, FailureKind, OutsideRequest};
 use dunlin_sys::mutex::lock;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
@@ -35,7 +34,7 @@ request!(GetHookFault, "hook fault", Option<String>);
 pub(super) struct Hook(Mutex<Option<Turn>>);
 
 struct Turn {
-    setting: Outside,
+    setting: OutsideRequest,
     step: Step,
     /// It stays while the hook runs again.
     fault: Option<String>,
@@ -87,10 +86,10 @@ pub(super) fn check(path: &Path) -> io::Result<()> {
         .ok_or_else(|| io::Error::other("it is no executable file"))
 }
 
-fn start(path: &str, setting: &Outside, node: &str) -> io::Result<Group> {
+fn start(path: &str, setting: &OutsideRequest, node: &str) -> io::Result<Group> {
     check(path.as_ref())?;
     let mut command = dunlin_sys::spawn::as_roots_job(path);
-    command.args(setting.wanted.addresses.iter().map(ToString::to_string));
+    command.args(setting.addresses.iter().map(ToString::to_string));
     command.env("DUNLIN_GATEWAY", node);
     command.process_group(0).stdout(Stdio::null()).spawn().map(Group)
 }
@@ -117,10 +116,10 @@ impl Turn {
 
 impl Hook {
     /// Takes the next step on the gateway, which has this name and the addresses of the setting.
-    pub fn advance(&self, setting: &Outside, node: &str) {
+    pub fn advance(&self, setting: &OutsideRequest, node: &str) {
         let mut turn = lock(&self.0);
         turn.take_if(|turn| turn.setting != *setting);
-        let Some(path) = &setting.wanted.hook else { return };
+        let Some(path) = &setting.hook else { return };
         let turn = turn.get_or_insert_with(|| Turn {
             setting: setting.clone(),
             step: Step::Due(Instant::now()),
@@ -139,9 +138,9 @@ impl Hook {
     }
 
     /// Whether the setting needs no further run of a hook here.
-    pub fn is_done(&self, setting: &Outside) -> bool {
+    pub fn is_done(&self, setting: &OutsideRequest) -> bool {
         let is_over = |turn: &Turn| turn.setting == *setting && matches!(turn.step, Step::Done);
-        setting.wanted.hook.is_none() || lock(&self.0).as_ref().is_some_and(is_over)
+        setting.hook.is_none() || lock(&self.0).as_ref().is_some_and(is_over)
     }
 
     fn fault(&self) -> Option<String> {

@@ -3,7 +3,8 @@
 use super::Balance;
 use dunlin_peers::failure::nest_failure;
 use dunlin_peers::{RequestHandlers, request};
-use dunlin_proto::load::{CpuLoad, NodeLoad, NodeRow};
+use dunlin_proto::control::NodeRow;
+use dunlin_proto::load::{CpuLoad, NodeLoad};
 use dunlin_tasks::processes::capacity::{self, Memory};
 use dunlin_tasks::processes::programs;
 use serde::{Deserialize, Serialize};

@@ -7,8 +7,7 @@ pub(super) use programs::why_waiting;
 use crate::node::Node;
 use dunlin_cluster::views::voters;
 use dunlin_network::datapath::paths;
-use dunlin_proto::control::{Absence, AbsentRow, DrainState, HealthRow};
-use dunlin_proto::load::NodeRow;
+use dunlin_proto::control::{Absence, AbsentRow, DrainState, HealthRow, NodeRow};
 use dunlin_proto::peer::Caller;
 use dunlin_proto::reboots::{RebootReport, RebootStep};
 

@@ -4,9 +4,8 @@
 use super::{Drain, mark};
 use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
 use dunlin_process::obstacle::obstacle;
-use dunlin_proto::control::{DrainState, Failure, Obstacle};
+use dunlin_proto::control::{DrainState, Failure, NodeRow, Obstacle};
 use dunlin_proto::ids::Pid;
-use dunlin_proto::load::NodeRow;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
