@@ -2,6 +2,8 @@
 """What `dunlin drain` takes, and what drained programs cost afterwards.
 
     many      80 and 800 sleepers, each a run of its own, leave one node of three
+    plan      `drain --dry-run` for 100 sleepers
+    library   the freeze of one process and of 50 workers whose libc and libssl differ on the destination, against equal ones
     names     the start of a run with a name, which needs a vote, against one without
     idle      the CPU of all daemons and inits while 1,000 sleepers are on other nodes than their home
     gateway   the longest wait of an outside client while the gateway's node is drained and switched off
@@ -33,6 +35,10 @@ MOST_GROWTH = 11
 MOST_IDLE_PERCENT = 2
 MOST_WAIT_MS = 200
 MOST_RECORDING = 1.03
+MOST_PLAN_SECONDS = 2
+MOST_FOR_LIBRARIES = 1.2
+WORKERS = "import os, ssl, sys, time\nall(os.fork() for _ in range(int(sys.argv[1])))\nprint(flush=True)\ntime.sleep(86400)"
+UPDATE = "cd /usr/lib/x86_64-linux-gnu; for file in libc.so.6 libssl.so.3 libcrypto.so.3; do cp $file new; echo >>new; mv new $file; done"
 
 
 @contextmanager
@@ -58,6 +64,38 @@ def many(lab: Lab, quick: bool) -> Iterator[Row]:
             times.append(took)
     goal = f"≤ {MOST_GROWTH}"
     yield row("many", f"drain of {10 * few}", "s", times[1:], against=f"s for {few}", reference=times[0], at_most=MOST_GROWTH, goal=goal)
+
+
+def plan(lab: Lab, quick: bool) -> Iterator[Row]:
+    times = []
+    with Lab(lab.dunlin, 3, ("--own-files",)) as own:
+        for _ in range(100):
+            own.call("run", "-d", "--cwd", "/", "--", "sleep", "86400")
+        for _ in range(3 if quick else 7):
+            began = time.monotonic()
+            own.call("drain", "n1", "--dry-run")
+            times.append(time.monotonic() - began)
+    yield row("plan", "plan for 100", "s", times, ratio=median(times) / MOST_PLAN_SECONDS, at_most=1, goal=f"≤ {MOST_PLAN_SECONDS} s")
+
+
+def freeze_of_workers(lab: Lab, workers: int, to: str) -> float:
+    pid = lab.call("run", "-d", "--cwd", "/", "--", PYTHON, "-c", WORKERS, str(workers)).strip()
+    while lab.call("logs", pid).count("\n") <= workers:
+        time.sleep(0.1)
+    reports = json.loads(lab.call("move", "--tree", "--leave-files", "--json", pid, to))
+    lab.call("stop", pid)
+    return max(float(report["freeze_ms"]) for report in reports)
+
+
+def library(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Only n2 is updated. The moves to n2 and to n3 take turns."""
+    with Lab(lab.dunlin, 3, ("--own-files",)) as own:
+        own.call("run", "--cwd", "/", "--", "sh", "-ec", UPDATE, node="n2")
+        for workers in (0, 50):
+            pairs = [[freeze_of_workers(own, workers, to) for to in ("n2", "n3")] for _ in range(3 if quick else 9)]
+            other, equal = zip(*pairs, strict=True)
+            yield row("library", f"freeze with {workers} workers", "ms", other, against="ms with equal libraries", reference=median(equal),
+                      at_most=MOST_FOR_LIBRARIES, goal=f"≤ {MOST_FOR_LIBRARIES}")
 
 
 def names(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -147,4 +185,4 @@ def record(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    main("drain", __doc__, [many, names, idle, gateway, record, copy, database])
+    main("drain", __doc__, [many, plan, library, names, idle, gateway, record, copy, database])
