@@ -51,7 +51,7 @@ impl Kernel {
 }
 
 /// The directory that `scripts/machine-image` has filled.
-pub(super) fn directory() -> PathBuf {
+pub fn directory() -> PathBuf {
     let named = std::env::var_os("DUNLIN_MACHINES");
     let directory = named.map_or_else(|| repository().join("target/machines"), PathBuf::from);
     assert!(

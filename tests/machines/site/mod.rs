@@ -18,7 +18,7 @@ mod machine;
 
 pub use capture::Capture;
 pub use host::Host;
-pub use image::{ALIKE, Hardware, Kernel, UNLIKE};
+pub use image::{ALIKE, Hardware, Kernel, UNLIKE, directory as images};
 pub use machine::Machine;
 
 use crate::support::Workshop;
@@ -193,7 +193,7 @@ fn note(who: &str, what: &str) {
 
 /// Runs a command of this machine, and returns its output.
 #[track_caller]
-fn succeed(command: &mut Command) -> String {
+pub fn succeed(command: &mut Command) -> String {
     let done = command.output();
     let done = done.unwrap_or_else(|e| panic!("{command:?}: {e}\nhint: scripts/prepare installs it"));
     let complaint = String::from_utf8_lossy(&done.stderr);

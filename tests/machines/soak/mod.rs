@@ -11,4 +11,5 @@ mod round_trips;
 mod site;
 mod systemd;
 mod unlike;
+mod update;
 mod wireguard;

@@ -4,22 +4,22 @@ use crate::site::{Hardware, Kernel, Machine, Site, UNLIKE};
 use crate::support::postgres::{self, SUMS};
 use serde_json::Value;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-const OUTSIDE: &str = "10.99.0.100";
-const DATA: &str = "/var/lib/database";
+pub const OUTSIDE: &str = "10.99.0.100";
+pub const DATA: &str = "/var/lib/database";
 /// Runs a command as the machines' user alice.
 const AS_ALICE: &str = "setpriv --reuid=1000 --regid=1000 --clear-groups";
 
 /// Packs this machine's PostgreSQL with the libraries that the machines may lack, and a new database.
-fn pack(site: &Site) -> [PathBuf; 2] {
+pub fn pack(site: &Site) -> [PathBuf; 2] {
     let [server, data] = ["server.tar", "data.tar"].map(|name| site.workshop.path(name));
     let (programs, staged) = (postgres::programs(), site.workshop.subdir("staged"));
     let (programs, staged) = (programs.display(), staged.display());
     site.host.must(&format!(
         "set -e; cd {staged}; mkdir -p opt/libraries data; version=$(basename $(dirname {programs}))
-         cp $(ldd {programs}/postgres | awk '$3 ~ /^\\// && $1 !~ /^lib[cm]\\.so/ {{ print $3 }}') opt/libraries
+         cp $(ldd {programs}/postgres | awk '$3 ~ /^\\// && $1 !~ /^lib(c|m|ssl|crypto)\\.so/ {{ print $3 }}') opt/libraries
          tar cf {} opt -C / usr/lib/postgresql/$version/bin/postgres usr/lib/postgresql/$version/lib/amcheck.so \
            usr/share/postgresql/$version/extension usr/share/postgresql/$version/timezonesets
          chown postgres data
@@ -32,9 +32,21 @@ fn pack(site: &Site) -> [PathBuf; 2] {
     [server, data]
 }
 
-fn client(site: &Site, program: &str, arguments: &str) -> String {
+pub fn client(site: &Site, program: &str, arguments: &str) -> String {
     site.host
         .must(&format!("{program} -h {OUTSIDE} -U postgres {arguments}"))
+}
+
+/// Starts the service `database` on n1 from that data, with further flags of `dunlin run`.
+pub fn start_database(site: &Site, data: &Path, flags: &str) {
+    site.n1.put(data, "/root/data.tar");
+    site.n1.must(&format!(
+        "mkdir {DATA} && tar xf data.tar -C {DATA} && dunlin run -d --name database --cwd / --volume {DATA} {flags} -- {AS_ALICE} \
+         env LD_LIBRARY_PATH=/opt/libraries {}/postgres -D {DATA} -k {DATA} -h '*' -c shared_buffers=16MB -c jit=off",
+        postgres::programs().display()
+    ));
+    site.n1.until("dunlin logs database | grep 'ready to accept'");
+    client(site, "pgbench", "-i -q postgres");
 }
 
 /// The node that has the volume, once the server runs there too.
@@ -67,14 +79,7 @@ fn postgresql_serves_while_each_machine_gets_another_kernel() {
     site.n1.until(&format!("dunlin gateway set {OUTSIDE}"));
     site.n1.until("dunlin status");
 
-    site.n1.put(&data, "/root/data.tar");
-    site.n1.must(&format!(
-        "mkdir {DATA} && tar xf data.tar -C {DATA} && dunlin run -d --name database --cwd / --volume {DATA} -- {AS_ALICE} \
-         env LD_LIBRARY_PATH=/opt/libraries {}/postgres -D {DATA} -k {DATA} -h '*' -c shared_buffers=16MB -c jit=off",
-        postgres::programs().display()
-    ));
-    site.n1.until("dunlin logs database | grep 'ready to accept'");
-    client(&site, "pgbench", "-i -q postgres");
+    start_database(&site, &data, "");
     let mut load = site.host.command("sh");
     load.args(["-c", &postgres::load(OUTSIDE, 1)]);
     let load = load.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("sh");
