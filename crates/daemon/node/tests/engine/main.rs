@@ -36,8 +36,9 @@ fn until(what: &str, mut done: impl FnMut() -> bool) {
 fn a_counter_moves_round() {
     let rig = Rig::up(3);
     let output = rig.work.join("out");
-    let script = "i=0; while [ $i -lt 400000 ]; do i=$((i+1)); [ $((i%1000)) = 0 ] && echo $i; done; echo done; exit 7";
-    let pid = rig.node("n1").spawn(&["/bin/sh", "-c", script], &output);
+    let enough = rig.work.join("enough");
+    let script = format!("i=0; until [ -e {enough:?} ]; do i=$((i+1)); [ $((i%1000)) = 0 ] && echo $i; done; echo done");
+    let pid = rig.node("n1").spawn(&["/bin/sh", "-c", &script], &output);
     let text = || std::fs::read_to_string(&output).unwrap_or_default();
     until("output", || text().lines().count() > 3);
     let mut from = "n1";
@@ -47,15 +48,12 @@ fn a_counter_moves_round() {
             Ok(reports) => println!("{from} → {to}: {:?}", reports[0]),
             Err(why) => panic!("{from} → {to}: {why}"),
         }
-        if !text().contains("done") {
-            until("more output", || {
-                text().lines().count() > before || text().contains("done")
-            });
-        }
+        until("more output", || text().lines().count() > before);
         from = to;
     }
+    std::fs::write(enough, "").unwrap();
     until("the end", || text().contains("done"));
-    let expected: Vec<String> = (1..=400)
+    let expected: Vec<String> = (1..text().lines().count())
         .map(|i| (i * 1000).to_string())
         .chain(["done".into()])
         .collect();
