@@ -26,11 +26,6 @@ mon_data = {work}/mon
 osd_data = {work}/osd
 mds_data = {work}
 bluestore_block_size = 4G
-
-[client]
-# ceph-fuse does not invalidate the pages that its kernel has cached while two nodes had a file open, as in a move.
-# Without this key, a PostgreSQL that returns to a node reads an old WAL there, and loses commits.
-fuse_disable_pagecache = true
 """
 
 

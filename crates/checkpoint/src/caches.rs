@@ -57,9 +57,9 @@ impl WriteBack {
     }
 
     /// Writes back in the freeze. Afterwards this node has nothing of these processes that it could write later.
-    pub fn finish(&self, root: BorrowedFd<'_>, all: &[Holding<'_>]) -> Result<(), Box<Obstacle>> {
+    pub fn finish(&self, root: BorrowedFd<'_>, all: &[Holding<'_>]) -> Result<LeftPages, Box<Obstacle>> {
         mapped::settle(all)?;
-        let files = Arc::from(held(all)?);
+        let files: Arc<[Held]> = Arc::from(held(all)?);
         let user_of = |file: &Held| ProcDir::process(file.host).status().map_or(u32::MAX, |it| it.uids[0]);
         deadline::each(&files, FILES_PATIENCE, user_of, write_back).map_err(|(file, error)| {
             let (why, hint) = match error.kind() {
@@ -71,10 +71,40 @@ impl WriteBack {
             };
             Box::new(obstacle(file.pid, "file", &file.name, why, hint))
         })?;
-        if self.mounts.is_empty() || (self.written.is_some() && self.written == written_bytes(all)) {
-            return Ok(());
+        if !self.mounts.is_empty() && (self.written.is_none() || self.written != written_bytes(all)) {
+            self.mounts.in_freeze(root, all, whole::write_back)?;
         }
-        self.mounts.in_freeze(root, all, whole::write_back)
+        let path_of = |file: &Held| if file.handle.is_nfs() { None } else { file.path().ok() };
+        let paths = files.iter().map(path_of).collect();
+        Ok(LeftPages { files, paths })
+    }
+}
+
+/// The files of a move whose pages the source must drop afterwards.
+///
+/// ceph-fuse never invalidates what its kernel has cached while two nodes had a file open, as they have in a move. A program
+/// that returns would read those pages. NFS compares the times of the file instead.
+pub struct LeftPages {
+    files: Arc<[Held]>,
+    /// Each file with O_PATH, unless it is on NFS.
+    paths: Vec<Option<OwnedFd>>,
+}
+
+impl LeftPages {
+    /// Whether there is nothing to drop.
+    pub fn is_empty(&self) -> bool {
+        self.paths.iter().all(Option::is_none)
+    }
+
+    /// Drops them. It waits for the file server, and spares the pages that are still mapped.
+    pub fn forget(self) {
+        for (file, path) in self.files.iter().zip(self.paths) {
+            let Some(path) = path else { continue };
+            // No program of this user can read the old pages of a file that it cannot open.
+            if let Ok(own) = file.open(&path, OFlags::RDONLY) {
+                let _ = fadvise(&own, 0, None, Advice::DontNeed);
+            }
+        }
     }
 }
 

@@ -4,7 +4,7 @@
 use super::{Capture, Captured, DestinationPart, Outlook, Part, Sent, SourcePart, Stopped};
 use crate::error::{ArrivalError, during};
 use crate::payload::FrozenProcess;
-use dunlin_checkpoint::caches::{Holding, Refresh, WriteBack};
+use dunlin_checkpoint::caches::{Holding, LeftPages, Refresh, WriteBack};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::{Frozen, tmpfs_changes};
 use dunlin_checkpoint::restore::{Blank, take_files_home};
@@ -27,6 +27,7 @@ struct AtSource {
     /// The file service frees what a root holds when that is dropped, and the parts of a move live longer.
     root: Weak<Root>,
     write_back: WriteBack,
+    left_pages: Option<LeftPages>,
 }
 
 struct AtDestination {
@@ -42,6 +43,7 @@ impl Part for FilesPart {
             tasks: self.0.clone(),
             root: Weak::new(),
             write_back: WriteBack::default(),
+            left_pages: None,
         })
     }
 
@@ -115,7 +117,7 @@ impl SourcePart for AtSource {
         steps::mark("image and member");
         let holdings = Vec::from_iter(sources().map(holding));
         let written = std::mem::take(&mut self.write_back).finish(self.tasks.nest.root(), &holdings);
-        written.map_err(|it| refused(*it))?;
+        self.left_pages = Some(written.map_err(|it| refused(*it))?);
         steps::mark("writing files back");
         Ok(())
     }
@@ -133,6 +135,14 @@ impl SourcePart for AtSource {
         if let Some(root) = self.root.upgrade() {
             root.end_guard();
             root.close_lent();
+        }
+    }
+
+    fn resumed(&mut self) {
+        if let Some(pages) = self.left_pages.take().filter(|pages| !pages.is_empty())
+            && let Err(error) = dunlin_peers::timers::spawn("left pages", || pages.forget())
+        {
+            tracing::warn!(%error, "this node keeps old pages of shared files");
         }
     }
 }
