@@ -136,12 +136,21 @@ impl Forecaster {
 /// The time of a unit on this machine. A batch is long enough to wait for a busy CPU, as a freeze would.
 fn time_unit() -> Option<Duration> {
     const READINGS: u32 = 200;
+    /// The plan of a drain asks once for each program.
+    const HOLDS_FOR: Duration = Duration::from_secs(1);
+    static LAST: Mutex<Option<(Instant, Duration)>> = Mutex::new(None);
+    let mut last = lock(&LAST);
+    if let Some((_, unit)) = last.filter(|(at, _)| at.elapsed() < HOLDS_FOR) {
+        return Some(unit);
+    }
     let batch = |_| {
         let began = Instant::now();
         (0..READINGS).for_each(|_| drop(ProcDir::own().status()));
         began.elapsed() / READINGS
     };
-    median((0..3).map(batch).collect())
+    let unit = median((0..3).map(batch).collect())?;
+    *last = Some((Instant::now(), unit));
+    Some(unit)
 }
 
 fn median(mut all: Vec<Duration>) -> Option<Duration> {
