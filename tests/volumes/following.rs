@@ -95,7 +95,10 @@ fn old_copies_are_listed_and_removed() {
     assert_eq!(events(&lab, "volume").len(), 2);
     let table = must(&lab, &["volumes"]);
     let cells = Vec::from_iter(table.lines().nth(1).unwrap().split_whitespace());
-    assert_eq!(cells, ["n3", "-", "-", "ready", "root", &pid.to_string(), "n1,n2", DATA]);
+    assert_eq!(
+        cells,
+        ["n3", "-", "-", "ready", "root", &pid.to_string(), "n1,n2", DATA]
+    );
 
     must(&lab, &["volumes", "prune"]);
     assert_eq!(listed(&lab)["old_copies"], serde_json::json!([]));

@@ -37,7 +37,8 @@ fn a_counter_moves_round() {
     let rig = Rig::up(3);
     let output = rig.work.join("out");
     let enough = rig.work.join("enough");
-    let script = format!("i=0; until [ -e {enough:?} ]; do i=$((i+1)); [ $((i%1000)) = 0 ] && echo $i; done; echo done");
+    let script =
+        format!("i=0; until [ -e {enough:?} ]; do i=$((i+1)); [ $((i%1000)) = 0 ] && echo $i; done; echo done");
     let pid = rig.node("n1").spawn(&["/bin/sh", "-c", &script], &output);
     let text = || std::fs::read_to_string(&output).unwrap_or_default();
     until("output", || text().lines().count() > 3);
