@@ -104,7 +104,7 @@ fn survive(cuts: u64) {
         println!("{round}: {fault} {victim}, {after:?} into the {during} of {name} on {owner} and {standby}");
         std::thread::scope(|scope| {
             match during {
-                "move" => drop(scope.spawn(|| lab.dunlin(&["move", "--tree", name, standby]))),
+                "move" => drop(scope.spawn(|| lab.dunlin(&["move", "--tree", "--leave-files", name, standby]))),
                 "fill" => {
                     lab.signal_daemon(standby, 9);
                     lab.start_daemon(standby);

@@ -38,7 +38,7 @@ fn power_cut(name: &str, of_source: bool, stride: u64) {
         let is_dead = || daemon.is_none_or(|daemon| daemon.is_ending());
         let is_over = std::thread::scope(|scope| {
             let moving = scope.spawn(|| {
-                lab.dunlin(&["--node", third, "move", "ledger", &standby])
+                lab.dunlin(&["--node", third, "move", "--leave-files", "ledger", &standby])
                     .status
                     .success()
             });

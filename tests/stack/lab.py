@@ -63,13 +63,17 @@ class Lab:
             raise Broken(f"{words} has ended with {done.returncode}: {done.stderr}")
         return json.loads(done.stdout)
 
+    def faults(self, node: str) -> list[dict[str, str]]:
+        """Those of `status`. The steps part services from their files on purpose, so that does not count."""
+        checks = self.json("--node", node, "status")["checks"]
+        return [check for check in checks if not check["ok"] and not check["text"].endswith(" for its files")]
+
     def complaints(self, node):
-        return [check["text"] for check in self.json("--node", node, "status")["checks"] if not check["ok"]]
+        return [check["text"] for check in self.faults(node)]
 
     def outages(self, node: str) -> list[str]:
         """The complaints about services and volumes."""
-        checks = self.json("--node", node, "status")["checks"]
-        return [check["text"] for check in checks if not check["ok"] and check["topic"] in ("services", "volumes")]
+        return [check["text"] for check in self.faults(node) if check["topic"] in ("services", "volumes")]
 
     def absences(self):
         """What keeps the cluster from bearing the loss of another node."""
