@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 /// How long a vote may take.
 const DECIDE_WITHIN: Duration = Duration::from_secs(6);
+/// How long a change may lose to others, such as those of many services that start at once.
+const CONTEND_WITHIN: Duration = Duration::from_secs(30);
 /// How long a voter may take to answer: after the vote, it tells all members.
 const CHANGE_WITHIN: Duration = Duration::from_secs(8);
 /// The kind of the passing failure after which the next voter is asked.
@@ -223,7 +225,7 @@ impl Consensus {
         &self,
         change: impl Fn(&Members, &mut Vec<ClusterNode>, &mut Register) -> Result<(), Failure>,
     ) -> Result<Members, Failure> {
-        let deadline = Instant::now() + DECIDE_WITHIN;
+        let latest = Instant::now() + CONTEND_WITHIN;
         let mut has_changed = false;
         loop {
             let table = self.peers.members.table();
@@ -236,6 +238,8 @@ impl Consensus {
                 }
                 return Ok(Members::clone(&table));
             }
+            // Each decision shows that a majority answers, also if it is about another change.
+            let deadline = latest.min(Instant::now() + DECIDE_WITHIN);
             let decided = self.votes.decide(successor(&changed, nodes), deadline);
             decided.map_err(|why| self.undecided(why))?;
             has_changed = true;
