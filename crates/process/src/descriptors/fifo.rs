@@ -249,17 +249,19 @@ impl Fifo {
             )
         };
         Ok(match making.rights.lend(open)? {
-            // The user could have put another pipe in the place of a hidden one.
-            Err(Errno::ACCESS)
-                if self
-                    .file
-                    .as_ref()
-                    .is_none_or(|file| file.served.is_some() || file.is_copied()) =>
-            {
-                open()?
-            }
+            Err(Errno::ACCESS) if self.may_open_as_root(making) => open()?,
             opened => opened?,
         })
+    }
+
+    /// A process may have opened the pipe before it changed its user. But a user could have put another pipe in the place of a
+    /// hidden one that was made with the user's rights. Root's processes have trusted the directory with the original, too.
+    fn may_open_as_root(&self, making: &Making<'_, '_>) -> bool {
+        let hidden = making.kit.common.renamings.get(&self.id);
+        self.file
+            .as_ref()
+            .is_none_or(|file| file.served.is_some() || file.is_copied())
+            || hidden.is_some_and(|it| it.rights.user == 0)
     }
 
     fn make_hidden(&self, file: &FileRef, making: &mut Making<'_, '_>) -> io::Result<OwnedFd> {

@@ -95,6 +95,10 @@ pub struct UnixSocket {
     /// The logger that it sends to. Its state is then `Idle`.
     #[serde(default)]
     pub logger: Option<SystemLogger>,
+    /// The inode of a named datagram socket of the move that it is connected to, and that has no peer itself. Its state is
+    /// then `Idle`.
+    #[serde(default)]
+    pub receiver: Option<u64>,
     /// The waiting messages, the oldest first. They are read only during the freeze.
     pub queue: Vec<UnixMessage>,
 }
@@ -240,12 +244,24 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
     let socket = settings(fd)?;
     let peer_name = rustix::net::getpeername(fd).ok().flatten();
     let peer_name = peer_name.filter(|peer| peer.addr_len() > name::NAMELESS);
+    let may_send = socket.kind == socket::DATAGRAM && name.as_ref().is_none_or(UnixName::is_abstract);
+    let receiver = match relations
+        .peer
+        .filter(|peer| may_send && *peer != 0 && peer_name.is_some())
+    {
+        Some(peer) if look.around.moves(peer)? && relations_beside(look, peer)?.peer.is_none() => Some(peer),
+        Some(_) | None => None,
+    };
+    let relations = Relations {
+        peer: relations.peer.filter(|_| receiver.is_none()),
+        ..relations
+    };
     let is_named = relations.peer.is_some() && (name.is_some() || peer_name.is_some());
     let is_left_with_name = relations.peer == Some(0) && name.as_ref().is_some_and(UnixName::is_abstract);
     if is_named && socket.kind == socket::DATAGRAM || is_left_with_name {
         // Most such connections are short.
         return passing(look.refuse(
-            "a named unix connection cannot be made again if it carries datagrams, or has an abstract name and a closed peer",
+            "a named unix connection cannot be made again if it carries datagrams both ways, or has an abstract name and a closed peer",
             "move the process without the other end, so that it is relayed; or close the connection",
         )?);
     }
@@ -280,6 +296,7 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         maker,
         shutdown: relations.shutdown,
         name,
+        receiver,
         ..socket
     }))
 }
@@ -351,6 +368,7 @@ fn settings(fd: BorrowedFd<'_>) -> io::Result<UnixSocket> {
         peer_path: None,
         is_unconnected: false,
         logger: None,
+        receiver: None,
         queue: Vec::new(),
     })
 }

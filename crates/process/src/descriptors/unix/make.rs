@@ -303,6 +303,10 @@ pub fn fill(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError
         };
         send().during(pid, "filling a unix socket")?;
     }
+    sockets
+        .open
+        .iter()
+        .try_for_each(|open| connect_sender(open, sockets, kit))?;
     for &Open {
         tracee, key, socket, ..
     } in &sockets.open
@@ -318,6 +322,33 @@ pub fn fill(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError
         socket::shut_down(fd.as_fd(), socket.shutdown).during(tracee.pid, "shutting down a unix socket")?;
     }
     Ok(())
+}
+
+/// Connects a socket to its [receiver](UnixSocket::receiver), if it has one.
+fn connect_sender(sender: &Open<'_>, sockets: &Sockets<'_>, kit: &Kit<'_>) -> Result<(), RestoreError> {
+    let Some(inode) = sender.socket.receiver else {
+        return Ok(());
+    };
+    let made = |open: &Open<'_>| kit.common.descriptions.get(&open.key).ok_or(io::ErrorKind::NotFound);
+    let connect = || -> io::Result<()> {
+        let receiver = sockets.open.iter().find(|open| open.socket.inode == inode);
+        let receiver = receiver.ok_or_else(|| io::Error::other("that one is relayed, or does not move"))?;
+        // The socket file has a hidden name until the commit.
+        let file;
+        let address = match receiver.socket.name.as_ref().map(|name| &name.address[..]) {
+            Some([0, name @ ..]) => SocketAddrUnix::new_abstract_name(name)?,
+            _ => {
+                file = file_of(made(receiver)?.as_fd())?;
+                SocketAddrUnix::new(proc_fd(&file))?
+            }
+        };
+        Ok(rustix::net::connect(made(sender)?, &address)?)
+    };
+    connect().map_err(|error| {
+        let why = format!("the destination cannot connect it to its receiver: {error}");
+        let hint = "move the process without the other end, or close the connection";
+        RestoreError::Obstacles(vec![obstacle(sender.tracee.pid, "socket", "for datagrams", why, hint)])
+    })
 }
 
 /// Fills a socket that is not connected. `near` is the new one.
