@@ -1,5 +1,6 @@
 //! Databases, as Debian installs them, go round three nodes while clients outside use them.
 
+use crate::busy_trees::{are_mostly_first, move_ahead};
 use crate::file_root::{Apart, OWN};
 use crate::support::commands::{must, start};
 use crate::support::outside::{Outside, PYTHON, addresses, nothing_was_broken};
@@ -143,6 +144,26 @@ fn postgresql_moves_under_load_with_large_shared_buffers() {
         .flatten()
         .any(|entry| entry.file_name() == "postmaster.pid");
     assert!(!log, "it did not shut down in order");
+}
+
+#[test]
+fn postgresql_moves_at_the_first_attempt_with_a_connection_for_each_transaction() {
+    let lab = Lab::up("reconnecting", &Options::default());
+    let server = start_postgres(&lab, VOLUME, "16MB");
+    postgres_client(&lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
+    let [outside, _] = addresses(&lab);
+    let mut bench = Outside::start(
+        &lab,
+        &[
+            "sh",
+            "-c",
+            &postgres::load(&outside, 60).replace("pgbench ", "pgbench -C "),
+        ],
+    );
+    let attempts = ["n2", "n3", "n1", "n3", "n2"].map(|to| move_ahead(&lab, server, to)[0].attempts);
+    postgres::saw_no_error(&bench.last_words());
+    assert_eq!(postgres_client(&lab, "/usr/bin/psql", &["-tAc", SUMS]).trim(), "t");
+    are_mostly_first(&attempts);
 }
 
 #[test]

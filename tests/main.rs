@@ -5,6 +5,7 @@ mod attaching;
 mod attacker;
 mod auto_mode;
 mod balancing;
+mod busy_trees;
 mod bytes;
 mod callers;
 mod configuration;

@@ -1,5 +1,6 @@
-// N workers, each of which makes a child that ends a moment later, waits for it, checks how it ended, and so on. Told by
-// SIGTERM, the first process ends them all; it fails if a worker has seen anything else.
+// churn N [MS]: N workers, each of which makes a child that ends a moment later (or some multiple of MS), waits for it,
+// checks how it ended, and so on. Told by SIGTERM, the first process ends them all; it fails if a worker has seen
+// anything else.
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -9,11 +10,11 @@
 static volatile sig_atomic_t told;
 static void hear(int s) { (void)s; told = 1; }
 
-static int work(int number) {
+static int work(int number, int ms) {
     for (int i = 0; !told; i = (i + 1) % 100) {
         pid_t child = fork();
         if (!child) {
-            usleep(1000 * (1 + number % 7));
+            usleep(1000 * ms * (1 + number % 7));
             _exit(i);
         }
         int status = -1;
@@ -29,7 +30,7 @@ int main(int c, char **v) {
     sigaction(SIGTERM, &action, 0);
     pid_t *worker = calloc(n, sizeof *worker);
     for (int i = 0; i < n; i++)
-        if (!(worker[i] = fork())) return work(i);
+        if (!(worker[i] = fork())) return work(i, c > 2 ? atoi(v[2]) : 1);
     puts("up"), fflush(stdout);
     while (!told) pause();
     for (int i = 0; i < n; i++) kill(worker[i], SIGTERM);

@@ -53,7 +53,18 @@ pub fn while_fused<T: Send>(
 /// later each time. It ends when a daemon has outlived a whole move. `DUNLIN_KILL_STRIDE=1` tries all steps.
 ///
 /// `round` gets the words that describe a round, and the function that makes its move, which it must call once.
-pub fn kill_in_moves(lab: &Lab, pid: Pid, of_source: bool, stride: u64, mut round: impl FnMut(&str, &mut dyn FnMut())) {
+pub fn kill_in_moves(lab: &Lab, pid: Pid, of_source: bool, stride: u64, round: impl FnMut(&str, &mut dyn FnMut())) {
+    kill_in_moves_with(lab, (pid, &[]), of_source, stride, round);
+}
+
+/// The same with further flags of `move`.
+pub fn kill_in_moves_with(
+    lab: &Lab,
+    (pid, flags): (Pid, &[&str]),
+    of_source: bool,
+    stride: u64,
+    mut round: impl FnMut(&str, &mut dyn FnMut()),
+) {
     let (mut steps, stride) = kill_steps(stride);
     let mut is_over = false;
     while !is_over {
@@ -68,7 +79,8 @@ pub fn kill_in_moves(lab: &Lab, pid: Pid, of_source: bool, stride: u64, mut roun
         lab.signal_daemon(dies, 9);
         lab.start_daemon_with_fuse(dies, steps);
         let when = format!("{dies} was killed at step {steps} of a move from {at} to {to}");
-        let words = ["--node", "n3", "move", &pid.to_string(), to, "--wait", "resumed"];
+        let number = pid.to_string();
+        let words = [&["--node", "n3", "move", &number, to, "--wait", "resumed"], flags].concat();
         round(&when, &mut || {
             let (moved, survived) = while_fused(lab, dies, None, || lab.dunlin(&words).status.success());
             println!("{when}: moved {moved}");

@@ -301,6 +301,10 @@ pub struct Common {
     pub made: BTreeMap<u64, u64>,
     /// How many descriptions were made so far.
     pub makings: u64,
+    /// The keys of descriptions that only hold a place. It is `None` when it is too late for those.
+    pub placeholders: Option<Vec<u64>>,
+    /// The state in which each description was made, if the processes of the freeze are not those of the plans.
+    pub as_made: BTreeMap<u64, Description>,
     /// The descriptions that already have their state of the freeze.
     pub corrected: BTreeSet<u64>,
     /// What was already added to each epoll set, by key.

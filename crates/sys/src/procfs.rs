@@ -277,6 +277,21 @@ impl ProcDir {
         }
     }
 
+    /// Whether an ancestor of a process passes the test, by its PID. It is also true if one of them ends meanwhile.
+    pub fn may_descend_from(&self, is_wanted: impl Fn(i32) -> bool) -> bool {
+        /// PIDs may be used again during the walk, so it could go round in a circle.
+        const MOST: usize = 1024;
+        let mut process = self.clone();
+        for _ in 0..MOST {
+            match process.stat().map(|stat| stat.ppid) {
+                Ok(0) => break,
+                Ok(parent) if !is_wanted(parent) => process = ProcDir::process(parent),
+                Ok(_) | Err(_) => return true,
+            }
+        }
+        false
+    }
+
     /// Whether a single task is in exit(2), or does not exist.
     pub fn is_exiting(&self) -> bool {
         match self.stat() {

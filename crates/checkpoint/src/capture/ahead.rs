@@ -133,6 +133,14 @@ impl Source {
         self.pagemap.read_at(&mut [0; 8], 0).is_ok_and(|n| n == 8)
     }
 
+    /// Drops the error of a step if the address space has ended. The move finds that out before its freeze.
+    pub fn unless_ended<T: Default, E>(&mut self, step: impl FnOnce(&mut Source) -> Result<T, E>) -> Result<T, E> {
+        match step(self) {
+            Err(_) if !self.has_memory() => Ok(T::default()),
+            result => result,
+        }
+    }
+
     /// Whether writes are being tracked.
     pub fn is_sent_ahead(&self) -> bool {
         matches!(self.writes, Writes::Watched(..))

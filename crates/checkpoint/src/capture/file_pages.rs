@@ -65,9 +65,8 @@ pub(super) struct Found {
 
 impl Source {
     /// Adds the pages to the plans of a move, which has parents first. The destination can take a page from a parent's plan,
-    /// and as a difference.
-    pub fn plan_pages<'a>(all: impl Iterator<Item = &'a mut Source>) {
-        let mut done: Vec<&Source> = Vec::new();
+    /// and as a difference. `done` are the processes whose plans have their pages already.
+    pub fn plan_pages<'a>(mut done: Vec<&'a Source>, all: impl Iterator<Item = &'a mut Source>) {
         for source in all {
             let parent = done.iter().find(|it| it.pid == source.plan.image.lineage.ppid);
             source.read_file_pages(parent.map(|it| &it.pages.store));

@@ -62,9 +62,11 @@ pub fn correct_all<'a>(
     kit: &mut Kit<'_>,
 ) -> Result<(), RestoreError> {
     // The files have their content already, and the plan lacks that of large ones.
-    let remade = kit.common.sockets_remade;
+    let (remade, as_made) = (kit.common.sockets_remade, std::mem::take(&mut kit.common.as_made));
+    let is_outdated = |planned: &Description| as_made.get(&planned.key).is_some_and(|made| made != planned);
     let table_of = |(blank, files): (&Blank, Option<&'a Files>)| {
-        let same = || remade.then(|| Cow::Owned(blank.image.files.outline()));
+        let planned = &blank.image.files;
+        let same = || (remade || planned.descriptions.iter().any(is_outdated)).then(|| Cow::Owned(planned.outline()));
         files.map(Cow::Borrowed).or_else(same)
     };
     let tables = Vec::from_iter(blanks.iter().zip(tables).map(table_of));
@@ -72,7 +74,7 @@ pub fn correct_all<'a>(
     for (index, (blank, files)) in blanks.iter_mut().zip(&tables).enumerate() {
         if let Some(files) = files.as_deref() {
             kit.options = blank.tracee.options;
-            offsets.extend(correct(blank, files, kit)?.into_iter().map(|it| (index, it)));
+            offsets.extend(correct(blank, files, &as_made, kit)?.into_iter().map(|it| (index, it)));
             changed.push((blank, files));
         }
     }
@@ -92,7 +94,12 @@ pub fn correct_all<'a>(
 }
 
 /// Returns the arguments of the calls of lseek(2) that are left to the blank.
-fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<Vec<[u64; 3]>, RestoreError> {
+fn correct(
+    blank: &mut Blank,
+    files: &Files,
+    as_made: &BTreeMap<u64, Description>,
+    kit: &mut Kit<'_>,
+) -> Result<Vec<[u64; 3]>, RestoreError> {
     let pid = blank.tracee.pid;
     if !files.is_sound() {
         return Err(RestoreError::Unsound {
@@ -106,9 +113,9 @@ fn correct(blank: &mut Blank, files: &Files, kit: &mut Kit<'_>) -> Result<Vec<[u
     let planned = BTreeMap::from_iter(old.descriptions.iter().map(|it| (it.key, it)));
     let mut offsets = Vec::new();
     for (description, number) in files.descriptions.iter().zip(files.numbers()) {
-        let before = planned
+        let before = as_made
             .get(&description.key)
-            .copied()
+            .or(planned.get(&description.key).copied())
             .filter(|before| *before != description);
         // Every process that shares the description has the same state of it.
         let Some(before) = before.filter(|_| kit.common.corrected.insert(description.key)) else {
@@ -271,6 +278,26 @@ fn make_missing(blank: &Blank, files: &Files, stage: Stage, kit: &mut Kit<'_>) -
 }
 
 impl Blank {
+    /// Call this before a move loses or gains a blank. The freeze corrects a description by the plan of the first blank that
+    /// has it, and that may be another one afterwards.
+    pub fn note_descriptions(blanks: &[Blank], common: &mut Common) {
+        for description in blanks.iter().flat_map(|blank| &blank.files().descriptions) {
+            common
+                .as_made
+                .entry(description.key)
+                .or_insert_with(|| description.clone());
+        }
+    }
+
+    /// Gives up a blank whose process has ended. The others may need the descriptions that only it has open here.
+    pub fn give_up(self, common: &mut Common) -> Result<(), RestoreError> {
+        let stowed = common.stowed.iter().filter(|(_, it)| it.host == self.tracee.host);
+        for key in Vec::from_iter(stowed.map(|(key, _)| *key)) {
+            common.unstow(key).during(self.tracee.pid, "dup")?;
+        }
+        Ok(())
+    }
+
     /// The files that it holds.
     pub fn holding(&self) -> Holding<'_> {
         Holding::of(self.tracee.host, &self.image)

@@ -6,6 +6,7 @@
 //! [`memory`] make the pager fetch the pages. Each stage calls the [parts](super::parts) of the move.
 
 mod arrival;
+mod changes;
 mod checks;
 mod forks;
 mod incoming;

@@ -1,5 +1,6 @@
 //! The result of a move, and how it is reported to the one who asked for the move.
 
+use dunlin_process::error::CaptureError;
 use dunlin_proto::control::{Failure, MovePhase, MoveProgress, MoveReport, Obstacle};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::relocation::Reason;
@@ -22,7 +23,29 @@ impl From<Failure> for MoveOutcome {
     }
 }
 
+impl From<MoveOutcome> for CaptureError {
+    fn from(outcome: MoveOutcome) -> CaptureError {
+        match outcome {
+            MoveOutcome::Refused(obstacles) => CaptureError::Obstacles(obstacles),
+            MoveOutcome::Failed(failure) if !failure.is_passing => CaptureError::Kernel {
+                what: "examining its new processes",
+                source: failure.message.into(),
+            },
+            MoveOutcome::Failed(_) | MoveOutcome::Moved(_) => CaptureError::Forked,
+        }
+    }
+}
+
 impl MoveOutcome {
+    /// Whether all that is in the way passes by its nature.
+    pub(crate) fn is_passing(&self) -> bool {
+        match self {
+            MoveOutcome::Moved(_) => false,
+            MoveOutcome::Refused(obstacles) => obstacles.iter().all(|it| it.is_passing),
+            MoveOutcome::Failed(failure) => failure.is_passing,
+        }
+    }
+
     /// Fails with a refusal if there are obstacles.
     pub(crate) fn refuse(obstacles: Vec<Obstacle>) -> Result<(), MoveOutcome> {
         obstacles

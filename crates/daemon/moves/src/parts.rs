@@ -134,6 +134,11 @@ pub(super) trait SourcePart {
         Ok(())
     }
 
+    /// The same for processes that join a tree whose other members have stopped.
+    fn join(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+        self.hold(running)
+    }
+
     /// All processes have stopped. Their last signals are not passed on yet.
     fn freeze(&mut self, _: &[Frozen]) -> Result<(), CaptureError> {
         Ok(())
@@ -226,7 +231,8 @@ pub(super) fn capture(
 /// A part of one move at its destination. The methods are in the order of their calls. An abort drops it, after the
 /// blanks.
 pub(super) trait DestinationPart {
-    /// The task of a process is made next, and those of its relatives. The process still runs at the source.
+    /// The task of a process is made next, and those of its relatives. The process still runs at the source. A latecomer
+    /// gets `expect` before `freeze`, and this call, `prepare` and `prepared` after it, with a plan without descriptors.
     fn place(&mut self, _: &Lineage, _: &mut KnownRelatives) -> Result<(), ArrivalError> {
         Ok(())
     }

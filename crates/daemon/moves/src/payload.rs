@@ -58,8 +58,17 @@ pub struct Prepared<P = Plan> {
     pub inherited: Vec<(u64, u64)>,
 }
 
-/// Announces what is sent during the freeze, on the same connection: a [`FrozenProcess`] for each process, in the same
-/// order, then a [`FrozenSocket`](dunlin_process::descriptors::socket::FrozenSocket) for each socket.
+/// How the processes of the freeze differ from those of the plans. A [`Prepared`] follows for each latecomer, parents first.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct MemberChanges {
+    /// Those that have ended, or executed another program.
+    pub gone: Vec<Pid>,
+    /// The number of processes without a plan. Each is the child of a member.
+    pub latecomers: u32,
+}
+
+/// Announces what is sent during the freeze, on the same connection: the [`MemberChanges`], if any, a [`FrozenProcess`]
+/// for each process, in the order of the plans, then a [`FrozenSocket`](dunlin_process::descriptors::socket::FrozenSocket) for each socket.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Frozen {
     /// The number of sockets.
@@ -67,6 +76,9 @@ pub struct Frozen {
     /// Whether the [`Belongings`](dunlin_network::datapath::private::Belongings) of a private network come last.
     #[serde(default)]
     pub has_network: bool,
+    /// Whether [`MemberChanges`] come first.
+    #[serde(default)]
+    pub has_changes: bool,
 }
 
 /// What is sent of one process during the freeze.

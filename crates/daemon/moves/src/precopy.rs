@@ -110,6 +110,8 @@ pub(crate) struct Rounds<'a> {
     pub(crate) to: Slot,
     /// Whether written pages are sent again only once.
     pub(crate) is_once: bool,
+    /// Whether the move goes on without a process that has ended, unless that is the first.
+    pub(crate) is_open: bool,
     /// Gets the number of pages that are left of a long round.
     pub(crate) tell: &'a dyn Fn(u64),
 }
@@ -143,12 +145,12 @@ impl Rounds<'_> {
             pending.clear();
             let mut pages = 0;
             for index in 0..sources.len() {
-                let (pid, mut written) = (sources[index].pid, sources[index].written()?);
+                let (pid, mut written) = (sources[index].pid, sources[index].unless_ended(Source::written)?);
                 // A page gets a twin if it rests between two looks. A whole round of a tree is too long for that.
                 if sources.len() > 1 && !self.is_once && sources[index].expects_twins() && Instant::now() < until {
-                    self.recall(pid, std::mem::take(&mut written))?;
+                    sources[index].unless_ended(|_| self.recall(pid, std::mem::take(&mut written)))?;
                     match self.settled(sources, &[pid], until) {
-                        true => written = sources[index].written()?,
+                        true => written = sources[index].unless_ended(Source::written)?,
                         false => pending.push(pid),
                     }
                 }
@@ -157,7 +159,7 @@ impl Rounds<'_> {
                     if part > 0 {
                         self.settled(sources, &[pid], Instant::now() + LONGEST);
                     }
-                    self.recall(pid, ranges.to_vec())?;
+                    sources[index].unless_ended(|_| self.recall(pid, ranges.to_vec()))?;
                     pending.push(pid);
                 }
             }
@@ -179,14 +181,17 @@ impl Rounds<'_> {
                 .flatten()
         };
         let (began, mut told) = (Instant::now(), Instant::now());
+        let needed = if self.is_open { 1 } else { sources.len() };
+        let is_gone = |pid: &Pid| sources[needed..].iter().any(|it| it.pid == *pid && !it.has_memory());
         while let [first, others @ ..] = pending {
             match left(first) {
                 Some(0) => pending = others,
+                _ if is_gone(first) => pending = others,
                 Some(_) if Instant::now() < until => std::thread::sleep((began.elapsed() / 16).clamp(POLL.0, POLL.1)),
                 Some(_) | None => return false,
             }
             if told.elapsed() > Duration::from_millis(200) {
-                if !sources.iter().all(Source::has_memory) {
+                if !sources[..needed].iter().all(Source::has_memory) {
                     return false;
                 }
                 (self.tell)(pending.iter().map_while(left).sum());

@@ -10,7 +10,8 @@ mod reapers;
 mod sessions;
 mod sharing;
 
-pub(super) use discovery::Purpose;
+pub(super) use discovery::{Purpose, Scope};
+pub(super) use outsider::Outsiders;
 pub use partners::Group;
 
 use crate::Needs;

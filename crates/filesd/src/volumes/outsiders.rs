@@ -38,6 +38,15 @@ impl Outsiders<'_> {
 
     /// Fails for any use by another program, and for a process outside the nest that can write. Its time does not grow with the volume.
     pub fn check(&self) -> io::Result<()> {
+        self.check_except(|_| false)
+    }
+
+    /// The same while the members run. Their new processes may yet join them.
+    pub fn check_early(&self) -> io::Result<()> {
+        self.check_except(|process| ProcDir::process(process).may_descend_from(|it| self.members.contains(&it)))
+    }
+
+    fn check_except(&self, is_spared: impl Fn(i32) -> bool) -> io::Result<()> {
         let nest = rustix::fs::readlinkat(&self.root.table.any_node(ROOT)?.file, "proc/1/ns/pid", Vec::new())?;
         let members = HashSet::<&i32>::from_iter(self.members);
         for process in procfs::pids()?.filter(|process| !members.contains(process)) {
@@ -48,7 +57,7 @@ impl Outsiders<'_> {
             };
             let is_ours = self.daemon.is_ours(process) || holders::shares_descriptors(self.daemon.pid(), process);
             // A surrogate keeps the directories of its process, and never uses them.
-            if !is_ours && !dunlin_sys::surrogate::is_one(process) {
+            if !is_ours && !dunlin_sys::surrogate::is_one(process) && !is_spared(process) {
                 blame(process, &link)?;
             }
         }

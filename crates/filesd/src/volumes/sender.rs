@@ -211,7 +211,7 @@ impl Sender<'_> {
     }
 
     fn prepare(&mut self, members: &[i32]) -> io::Result<()> {
-        self.outsiders(members).check()?;
+        self.outsiders(members).check_early()?;
         self.search_once(members)?;
         self.approach()
     }

@@ -66,12 +66,17 @@ struct Known {
 impl Met {
     /// Begins a new round, in which all processes are read again. What was found before may have changed.
     pub fn begin(&mut self) {
-        self.round += 1;
+        self.begin_for_more();
         self.held.clear();
         self.memories.clear();
         self.nameless.clear();
-        (self.once, self.glimpsed, self.listed, self.sighted) = Default::default();
         self.namespaces.clear();
+    }
+
+    /// Begins a round for the plans of further processes. They leave out the contents that earlier plans have.
+    pub fn begin_for_more(&mut self) {
+        self.round += 1;
+        (self.once, self.glimpsed, self.listed, self.sighted) = Default::default();
     }
 
     /// Whether this shared memory is new in this round.

@@ -1,7 +1,8 @@
 //! Descriptors of processes, see pidfd_open(2).
 //!
 //! The restored descriptor refers to the task with the same PID on the new node. That is a process of the same move, or
-//! the surrogate of a process elsewhere, which ends when the process does.
+//! the surrogate of a process elsewhere, which ends when the process does. A child without a plan gets its task only in the
+//! freeze. Until then, a descriptor of the blank itself holds the place.
 
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::{Look, Refusal};
@@ -9,8 +10,8 @@ use crate::error::RestoreError;
 use crate::hint::Hint;
 use crate::obstacle::obstacle;
 use dunlin_proto::ids::Pid;
-use dunlin_sys::procfs::ParseError;
 use dunlin_sys::procfs::special::value;
+use dunlin_sys::procfs::{ParseError, ProcDir};
 use rustix::fs::OFlags;
 use rustix::process::{PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,12 @@ use std::os::fd::OwnedFd;
 
 /// The process that a descriptor refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process(pub Pid);
+pub struct Process {
+    /// Its PID.
+    pub pid: Pid,
+    /// Whether its parent moves.
+    is_child: bool,
+}
 
 impl Kind for Process {
     fn recognizes(look: &Look<'_>) -> io::Result<bool> {
@@ -41,15 +47,28 @@ impl Kind for Process {
                 "close it before the move",
             );
         }
-        Ok(Ok(Captured::State(Process(pid))))
+        let host = value(&look.glimpse.steady, "Pid:").and_then(|it| it.trim().parse().ok());
+        let parent = host.and_then(|host| Some(ProcDir::process(host).stat().ok()?.ppid));
+        let is_child = parent.is_some_and(|parent| look.around.moving.contains(&parent));
+        Ok(Ok(Captured::State(Process { pid, is_child })))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
         let tracee = making.tracee;
-        let host = match self.0 == tracee.pid {
+        let mut host = match self.pid == tracee.pid {
             true => Some(tracee.host),
-            false => (making.kit.host_of)(self.0),
+            false => (making.kit.host_of)(self.pid),
         };
+        if let Some(placeholders) = making
+            .kit
+            .common
+            .placeholders
+            .as_mut()
+            .filter(|_| host.is_none() && self.is_child)
+        {
+            placeholders.push(making.key);
+            host = Some(tracee.host);
+        }
         let mut how = PidfdFlags::empty();
         how.set(PidfdFlags::NONBLOCK, making.flags.contains(OFlags::NONBLOCK));
         let opened = host
@@ -59,7 +78,7 @@ impl Kind for Process {
             Box::new(obstacle(
                 tracee.pid,
                 "descriptor",
-                format_args!("a descriptor of process {}", self.0),
+                format_args!("a descriptor of process {}", self.pid),
                 "the destination has no entry of that process",
                 Hint::TreeOr("move the tree (--tree)", "close the descriptor"),
             ))
@@ -67,7 +86,7 @@ impl Kind for Process {
     }
 
     fn is_shown_by(&self, info: &str) -> Result<bool, ParseError> {
-        Ok(pid_in(info) == Some(self.0))
+        Ok(pid_in(info) == Some(self.pid))
     }
 }
 

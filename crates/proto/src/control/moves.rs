@@ -165,6 +165,9 @@ pub struct MoveReport {
     pub file_wait_ms: Option<f64>,
     /// The number of bytes sent during the freeze.
     pub essence_bytes: u64,
+    /// How many attempts have sent their plans, with the one that has succeeded.
+    #[serde(default)]
+    pub attempts: u32,
     /// The time from the request to the freeze.
     pub prepare_ms: f64,
     /// The time from the request until the process runs on the destination.

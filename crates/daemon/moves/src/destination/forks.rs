@@ -31,6 +31,15 @@ pub(super) struct Forks {
 }
 
 impl Forks {
+    /// No task has any.
+    pub(super) fn none(site: &Site) -> Forks {
+        Forks {
+            destination: site.destination.clone(),
+            groups: Vec::new(),
+            holders: BTreeMap::new(),
+        }
+    }
+
     /// Reads the groups, and marks the processes whose surrogates must give way to forks.
     pub(super) fn read(
         site: &Site,

@@ -13,7 +13,7 @@ use dunlin_process::image::space::{Mapping, MappingKind};
 use dunlin_proto::ids::{ImageId, Pid};
 use dunlin_proto::pages::ClientId;
 use dunlin_sys::random;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -55,9 +55,7 @@ impl Paging {
     ) -> io::Result<()> {
         /// How many families connect at once.
         const AT_ONCE: usize = 4;
-        let is_shared = |mapping: &Mapping| matches!(mapping.kind, MappingKind::LargeSharedMemory { .. });
-        let (sharing, alone): (Vec<_>, Vec<_>) =
-            all.partition(|(blank, _)| blank.space().mappings.iter().any(is_shared));
+        let (sharing, alone): (Vec<_>, Vec<_>) = all.partition(|(blank, _)| has_shared_memory(blank));
         for members in alone
             .chunks(1)
             .chain([&sharing[..]])
@@ -70,6 +68,22 @@ impl Paging {
         }
         self.0.iter().for_each(|family| family.standby.await_connections());
         Ok(())
+    }
+
+    /// Makes the families fit the blanks after some have come or gone. Those that have not changed stay.
+    pub(super) fn amend(&mut self, destination: &Destination, all: &[(&Blank, ImageId)]) -> io::Result<()> {
+        let images = BTreeSet::from_iter(all.iter().map(|(_, image)| *image));
+        let sharing = all.iter().filter(|(blank, _)| has_shared_memory(blank));
+        let sharing = Vec::from_iter(sharing.map(|(_, image)| *image));
+        self.0.retain(|family| {
+            let members = Vec::from_iter(family.members.iter().map(|(_, image)| *image));
+            members == sharing || members.iter().all(|it| images.contains(it) && !sharing.contains(it))
+        });
+        let kept = BTreeSet::from_iter(self.0.iter().flat_map(|it| &it.members).map(|(_, image)| *image));
+        self.prepare(
+            destination,
+            all.iter().copied().filter(|(_, image)| !kept.contains(image)),
+        )
     }
 
     /// Joins the families of these processes, which have shared memory in the freeze. One may have mapped it since the plan.
@@ -154,6 +168,11 @@ impl Paging {
         }
         Ok(served)
     }
+}
+
+fn has_shared_memory(blank: &Blank) -> bool {
+    let is_shared = |mapping: &Mapping| matches!(mapping.kind, MappingKind::LargeSharedMemory { .. });
+    blank.space().mappings.iter().any(is_shared)
 }
 
 impl Family {

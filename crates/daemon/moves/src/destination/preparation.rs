@@ -10,7 +10,7 @@ use crate::error::{ArrivalError, during, family_not_made, other};
 use crate::payload::{self, FrozenProcess, Prepare, Prepared};
 use crate::requests::GetClocks;
 use crate::transfer::StateReader;
-use dunlin_checkpoint::restore::{Blank, Findable, make_namespaces, make_pids_owner, open_file_systems};
+use dunlin_checkpoint::restore::{Blank, make_namespaces, make_pids_owner, open_file_systems};
 use dunlin_cluster::relocation::Limits;
 use dunlin_nest::Grouping;
 use dunlin_peers::Peers;
@@ -75,6 +75,7 @@ impl PreparedArrival {
         let most = memory_available().unwrap_or(u64::MAX) / 2;
         let mut state = site.destination.transfers.take(site.id, most)?;
         state.set_patience(Limits::of(count).prepare);
+        site.common.placeholders = Some(Vec::new());
         // It keeps the terminals open until everything is prepared.
         let mut relatives = KnownRelatives::default();
         let processes = site.prepare_all(&mut state, count, fork_groups as usize, &mut relatives)?;
@@ -96,7 +97,7 @@ impl Site {
         fork_groups: usize,
         relatives: &mut KnownRelatives,
     ) -> Result<Vec<PreparedProcess>, ArrivalError> {
-        let ahead = clocks_ahead(&self.destination.tasks.peers, self.id.source)?;
+        self.clocks_ahead = clocks_ahead(&self.destination.tasks.peers, self.id.source)?;
         // First find or make all tasks, parents before children, while each is still a plain surrogate. Then prepare
         // what is in them.
         let mut lineages: Vec<Lineage> = (0..count).map(|_| state.read()).collect::<Result<_, _>>()?;
@@ -118,7 +119,7 @@ impl Site {
             places.push(place);
         }
         steps::mark("making tasks");
-        let (mut findable, mut processes) = (Findable::default(), Vec::new());
+        let mut processes = Vec::new();
         for (target, pidfd, relatives) in places {
             let mut process: Prepared = state.read()?;
             steps::mark("reading plans");
@@ -127,7 +128,7 @@ impl Site {
                     "the plans are not of the processes that were announced",
                 ));
             }
-            self.prepare_one(&target, &mut process, &forks, &mut findable, &ahead)?;
+            self.prepare_one(&target, &mut process, &forks)?;
             steps::mark("beginning the pre-copy");
             let Prepared { plan, image, parts, .. } = process;
             for _ in 0..parts {
@@ -165,7 +166,7 @@ impl Site {
     }
 
     /// Finds or makes the task that will become a process. Returns it with its pidfd and its relatives.
-    fn make_place(
+    pub(super) fn make_place(
         &mut self,
         lineage: &Lineage,
         relatives: &mut KnownRelatives,
@@ -280,15 +281,12 @@ impl Site {
         root.build_sandbox(table, &plan.image.traits.rights(), contexts, owner)
     }
 
-    /// Prepares one process as far as possible before the freeze. `ahead` has the bounds, in nanoseconds, by which the
-    /// source's clocks are ahead of ours.
-    fn prepare_one(
+    /// Prepares one process as far as possible before the freeze.
+    pub(super) fn prepare_one(
         &mut self,
         &Target { pid, task, .. }: &Target,
         process: &mut Prepared,
         forks: &Forks,
-        findable: &mut Findable,
-        ahead: &[(i64, i64); 2],
     ) -> Result<(), ArrivalError> {
         let tasks = &self.destination.tasks;
         // Only the surrogate at its home has the groups that the process itself has entered.
@@ -305,8 +303,8 @@ impl Site {
         joined.map_err(during("putting it into its control groups"))?;
         self.surround(task.host, &mut process.plan, process.grouping)?;
         let (destination, tag) = (&*self.destination, self.id.to_string());
-        if findable.add(&process.plan, &tag) {
-            let kept = destination.remember_unfinished(self.id, findable);
+        if self.findable.add(&process.plan, &tag) {
+            let kept = destination.remember_unfinished(self.id, &self.findable);
             kept.map_err(during("its record could not be kept"))?;
         }
         self.common.tag = tag;
@@ -315,7 +313,7 @@ impl Site {
             .nest
             .set_reaper(pid, process.plan.image.traits.subreaper)?;
         let offsets = [0, 1].map(|i| {
-            let (least, most) = ahead[i];
+            let (least, most) = self.clocks_ahead[i];
             let own = process.clock_offsets_ns[i];
             (own + least, own + most)
         });

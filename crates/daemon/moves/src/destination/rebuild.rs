@@ -4,6 +4,7 @@
 //! dies.
 
 use crate::destination::Destination;
+use crate::destination::changes::Latecomer;
 use crate::destination::memory::{await_all, page_map, stop_filling};
 use crate::destination::preparation::{PreparedArrival, PreparedProcess};
 use crate::destination::site::{Site, with_kit};
@@ -13,19 +14,21 @@ use crate::parts::{Rebuilt, Sent};
 use crate::payload::{self, Frozen, FrozenProcess};
 use crate::preflight::death_signals::signalled_arrival;
 use crate::records::WaitingProcess;
+use crate::transfer::StateReader;
 use dunlin_checkpoint::restore::{Blank, Load};
 use dunlin_checkpoint::verify;
 use dunlin_cluster::relocation::Limits;
 use dunlin_network::datapath::private::Belongings;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
+use dunlin_process::image::Plan;
 use dunlin_process::steps;
 use dunlin_proto::ids::{ImageId, MoveId};
 use dunlin_proto::relocation::Member;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::surrogates::registry::HiddenKind;
 use dunlin_tasks::surrogates::tasks::ArrivingTree;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// A move to this node whose processes are complete, and wait for the decision.
@@ -49,6 +52,17 @@ pub(super) struct RebuiltProcess {
 /// A process while it is rebuilt.
 type Loading = (PreparedProcess, FrozenProcess);
 
+/// What has come in the freeze.
+struct Freeze {
+    /// The processes that have blanks.
+    all: Vec<Loading>,
+    latecomers: Vec<(Latecomer, FrozenProcess)>,
+    /// Whether the processes are not those of the plans.
+    has_changes: bool,
+    sockets: Vec<FrozenSocket>,
+    network: Option<Belongings>,
+}
+
 impl RebuiltArrival {
     /// Rebuilds all processes of the move. After an error, the caller must [clear](Site::clear) the site.
     pub(super) fn rebuild(
@@ -58,27 +72,16 @@ impl RebuiltArrival {
         payload: &[u8],
     ) -> Result<RebuiltArrival, ArrivalError> {
         steps::begin(Instant::now());
-        let state = site.spent.insert(prepared.state);
-        let Frozen { sockets, has_network } = payload::decode(payload)?;
-        state.set_patience(Limits::of(site.blanks.len()).parked);
-        let mut all: Vec<Loading> = Vec::with_capacity(site.blanks.len());
-        for process in prepared.processes {
-            let mut frozen: FrozenProcess = state.read()?;
-            if let Some(files) = &mut frozen.essence.files {
-                files.complete(&process.plan.image.files)?;
-            }
-            if frozen.essence.lineage.pid != process.target.pid {
-                return Err(ArrivalError::Protocol(
-                    "the essence is not of the processes that were prepared",
-                ));
-            }
-            site.blanks[all.len()].expand_pages(&process.plan, &mut frozen.essence)?;
-            let blank = &site.blanks[all.len()];
-            site.paging.ask_early(&site.destination, blank, process.image, &frozen);
-            all.push((process, frozen));
-        }
-        let sockets: Vec<FrozenSocket> = (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?;
-        let network = has_network.then(|| state.read()).transpose()?;
+        let PreparedArrival { mut state, processes } = prepared;
+        let read = site.read_freeze(&mut state, processes, payload);
+        site.spent = Some(state);
+        let Freeze {
+            mut all,
+            latecomers,
+            has_changes,
+            sockets,
+            network,
+        } = read?;
         steps::mark("reading the essence");
         let sent_ahead = site
             .blanks
@@ -86,7 +89,25 @@ impl RebuiltArrival {
             .zip(&mut all)
             .filter_map(|(blank, it)| Some((blank, it.1.ahead.as_mut()?)));
         Blank::edit_all(sent_ahead.map(|(blank, ahead)| (blank, &ahead.edits[..], &mut ahead.stale)));
-        site.load(&mut all, sockets, network)?;
+        let planned = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
+        let late = latecomers
+            .iter()
+            .map(|(it, frozen)| (&it.prepared.plan, &frozen.essence));
+        let mut sent = Sent {
+            file_root: site.file_root.as_ref(),
+            first: all.first().map(|(_, frozen)| frozen),
+            processes: planned.chain(late).collect(),
+            sockets,
+            network,
+        };
+        for part in &mut site.parts {
+            part.freeze(&mut sent, &mut site.common)?;
+        }
+        if has_changes {
+            site.add_latecomers(&mut all, latecomers)?;
+        }
+        site.add_watched_children(&all)?;
+        site.load(&mut all)?;
         site.parts.iter_mut().try_for_each(|part| part.loaded(&site.blanks))?;
         let copies_now = all.iter().any(|(_, frozen)| frozen.needs_all_pages());
         let mut spaces = site.paging.serve(copies_now).map_err(during(UNSERVED))?;
@@ -134,24 +155,95 @@ const UNSERVED: &str = "the pager could not take its memory";
 const UNPREPARED: ArrivalError = ArrivalError::Pages("its memory was not prepared");
 
 impl Site {
-    /// Gives the blanks their descriptors, memory, threads and children.
-    fn load(
+    fn read_freeze(
         &mut self,
-        all: &mut [Loading],
-        sockets: Vec<FrozenSocket>,
-        network: Option<Belongings>,
-    ) -> Result<(), ArrivalError> {
-        let processes = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
-        let mut sent = Sent {
-            file_root: self.file_root.as_ref(),
-            first: all.first().map(|(_, frozen)| frozen),
-            processes: processes.collect(),
+        state: &mut StateReader,
+        mut processes: Vec<PreparedProcess>,
+        payload: &[u8],
+    ) -> Result<Freeze, ArrivalError> {
+        let Frozen {
             sockets,
-            network,
+            has_network,
+            has_changes,
+        } = payload::decode(payload)?;
+        state.set_patience(Limits::of(self.blanks.len()).parked);
+        let unplanned = match has_changes {
+            true => self.read_changes(state, &mut processes)?,
+            false => Vec::new(),
         };
-        for part in &mut self.parts {
-            part.freeze(&mut sent, &mut self.common)?;
+        let mut all: Vec<Loading> = Vec::with_capacity(processes.len());
+        for (blank, process) in self.blanks.iter().zip(processes) {
+            let mut frozen = read_essence(state, &process.plan)?;
+            blank.expand_pages(&process.plan, &mut frozen.essence)?;
+            if !has_changes {
+                self.paging.ask_early(&self.destination, blank, process.image, &frozen);
+            }
+            all.push((process, frozen));
         }
+        let mut latecomers = Vec::new();
+        for latecomer in unplanned {
+            let frozen = read_essence(state, &latecomer.prepared.plan)?;
+            latecomers.push((latecomer, frozen));
+        }
+        Ok(Freeze {
+            all,
+            latecomers,
+            has_changes,
+            sockets: (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?,
+            network: has_network.then(|| state.read()).transpose()?,
+        })
+    }
+
+    /// Gives them blanks, and the pager the processes as they are now.
+    fn add_latecomers(
+        &mut self,
+        all: &mut Vec<Loading>,
+        latecomers: Vec<(Latecomer, FrozenProcess)>,
+    ) -> Result<(), ArrivalError> {
+        for (latecomer, mut frozen) in latecomers {
+            all.push((self.add_latecomer(latecomer, &mut frozen)?, frozen));
+        }
+        self.common.mapped.clear();
+        let images = Vec::from_iter(self.blanks.iter().zip(all.iter().map(|(process, _)| process.image)));
+        let amended = self.paging.amend(&self.destination, &images);
+        amended.map_err(during(UNSERVED))?;
+        for (blank, (process, frozen)) in self.blanks.iter().zip(&*all) {
+            self.paging.ask_early(&self.destination, blank, process.image, frozen);
+        }
+        steps::mark("connecting the pager");
+        Ok(())
+    }
+
+    /// Makes the surrogates of children of which a process has a pidfd. They get their states with the others.
+    fn add_watched_children(&mut self, all: &[Loading]) -> Result<(), ArrivalError> {
+        for key in self.common.placeholders.take().unwrap_or_default() {
+            self.common.renew(key);
+        }
+        let watched = BTreeSet::from_iter(
+            all.iter()
+                .flat_map(|(process, frozen)| process.files(frozen).processes()),
+        );
+        for lineage in all.iter().map(|(_, frozen)| &frozen.essence.lineage) {
+            for child in lineage
+                .children
+                .iter()
+                .filter(|it| !it.along && watched.contains(&it.pid))
+            {
+                if self.destination.tasks.nest.host_pid(child.pid)?.is_none() {
+                    self.fork(
+                        lineage.pid,
+                        [child.pid, child.pgid, child.sid],
+                        &child.comm,
+                        &lineage.inner,
+                    )?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the blanks their descriptors, memory, threads and children.
+    fn load(&mut self, all: &mut [Loading]) -> Result<(), ArrivalError> {
         let (destination, essences) = (&*self.destination, all.iter().map(|(_, frozen)| &frozen.essence));
         let ahead = stop_filling(destination, self.id, all.iter().map(|(_, frozen)| frozen), || {
             with_kit(destination, self.file_root.as_ref(), &mut self.common, |kit| {
@@ -266,6 +358,19 @@ impl Site {
         steps::mark("outliving the daemon");
         Ok(())
     }
+}
+
+fn read_essence(state: &mut StateReader, plan: &Plan) -> Result<FrozenProcess, ArrivalError> {
+    let mut frozen: FrozenProcess = state.read()?;
+    if frozen.essence.lineage.pid != plan.image.lineage.pid {
+        return Err(ArrivalError::Protocol(
+            "the essence is not of the processes that were prepared",
+        ));
+    }
+    if let Some(files) = &mut frozen.essence.files {
+        files.complete(&plan.image.files)?;
+    }
+    Ok(frozen)
 }
 
 /// Makes surrogates of the children that do not move with the process, so that it can wait for them.

@@ -26,6 +26,10 @@ pub(super) struct Site {
     /// The connection of the source, when no later stage needs it. It is closed after the last message.
     pub(super) spent: Option<StateReader>,
     pub(super) common: Common,
+    /// What has been made for other programs to find.
+    pub(super) findable: Findable,
+    /// The bounds, in nanoseconds, by which the source's clocks are ahead of ours.
+    pub(super) clocks_ahead: [(i64, i64); 2],
     /// The file root of the processes, once the first plan has come.
     pub(super) file_root: Option<Root>,
     /// The tasks of all processes, parents first.
@@ -57,6 +61,8 @@ impl Site {
             id,
             spent: None,
             common: Common::default(),
+            findable: Findable::default(),
+            clocks_ahead: Default::default(),
             file_root: None,
             targets: Vec::new(),
             inner_inits: Vec::new(),

@@ -40,13 +40,8 @@ struct AtSource {
     is_prepared: bool,
 }
 
-impl SourcePart for AtSource {
-    fn prepare(&mut self, _: &Outlook<'_>) -> Result<usize, CaptureError> {
-        self.is_prepared = true;
-        Ok(0)
-    }
-
-    fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+impl AtSource {
+    fn note(&mut self, running: &[Source]) {
         for source in running.iter().filter(|it| it.plan.image.traits.own_network().is_none()) {
             self.sessions.insert(source.plan.image.lineage.sid);
             for (.., socket) in owner(source).sockets().filter(|it| it.3.listening) {
@@ -57,10 +52,30 @@ impl SourcePart for AtSource {
                 self.served.extend(addresses.map(|it| (it, socket.owner.0)));
             }
         }
+    }
+}
+
+impl SourcePart for AtSource {
+    fn prepare(&mut self, _: &Outlook<'_>) -> Result<usize, CaptureError> {
+        self.is_prepared = true;
+        Ok(0)
+    }
+
+    fn hold(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+        self.note(running);
         let is_held = self.departure.hold(&self.served, &self.sessions, self.is_prepared)?;
         is_held.then_some(()).ok_or(CaptureError::Changed(
             "a connection to 127.0.0.1 is on its way between two nodes",
         ))
+    }
+
+    fn join(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+        let before = (self.served.len(), self.sessions.len());
+        self.note(running);
+        match before == (self.served.len(), self.sessions.len()) {
+            true => Ok(()),
+            false => self.hold(&[]),
+        }
     }
 
     fn abort(&mut self) {

@@ -134,6 +134,11 @@ impl SourcePart for AtSource {
         Ok(self.leaving.hold(datapath, by, held).map_err(LeaveError::from)?)
     }
 
+    /// The capture holds the sockets that no plan had.
+    fn join(&mut self, _: &[Source]) -> Result<(), CaptureError> {
+        Ok(())
+    }
+
     fn capture(&mut self, stopped: &mut [Frozen], rest: Capture<'_>) -> Result<Vec<FrozenProcess>, CaptureError> {
         // The seals end here, because they would slow down the calls that follow.
         let sealed = take(&mut self.sealed).close();

@@ -59,6 +59,7 @@ impl Part for VolumesPart {
             offered: self.offered.clone(),
             plan: *plan,
             members: Vec::new(),
+            is_tree: false,
             departures: Vec::new(),
             has_watches: false,
             stage: Stage::Copying,
@@ -87,6 +88,7 @@ struct AtSource {
     offered: Arc<Offered>,
     plan: Plan,
     members: Vec<(Pid, i32)>,
+    is_tree: bool,
     departures: Vec<Arc<Departure>>,
     /// Whether inotify(7) would tell the processes of the reads of the last round.
     has_watches: bool,
@@ -163,7 +165,8 @@ impl AtSource {
 }
 
 impl SourcePart for AtSource {
-    fn accepted(&mut self, sources: &[&Source], _: Asker, _: bool) -> Result<(), CaptureError> {
+    fn accepted(&mut self, sources: &[&Source], _: Asker, is_tree: bool) -> Result<(), CaptureError> {
+        self.is_tree = is_tree;
         self.members = sources.iter().map(|source| (source.pid, source.host)).collect();
         self.offered.add(self.plan.move_id, sources);
         for id in sources.first().map_or(&[][..], |first| &first.plan.copied) {
@@ -179,7 +182,7 @@ impl SourcePart for AtSource {
         let mut sum = Duration::ZERO;
         for departure in &self.departures {
             sum += departure
-                .prepare(self.plan.move_id, &self.members)
+                .prepare(self.plan.move_id, &self.members, self.is_tree)
                 .map_err(|error| self.refused(&error))?;
         }
         if sum > LONGEST_ROUND {
@@ -196,7 +199,14 @@ impl SourcePart for AtSource {
         Ok(sum)
     }
 
-    fn freeze(&mut self, _: &[Frozen]) -> Result<(), CaptureError> {
+    fn join(&mut self, running: &[Source]) -> Result<(), CaptureError> {
+        self.offered.add(self.plan.move_id, &Vec::from_iter(running));
+        self.has_watches |= running.iter().any(|source| has_watches(&source.plan));
+        Ok(())
+    }
+
+    fn freeze(&mut self, stopped: &[Frozen]) -> Result<(), CaptureError> {
+        self.members = stopped.iter().map(|it| (it.source.pid, it.source.host)).collect();
         self.each(Departure::freeze)?;
         if !self.has_watches {
             self.each(Departure::begin_last_round)?;

@@ -6,7 +6,7 @@ use crate::asker::Asker;
 use crate::outcome::MoveOutcome;
 use crate::parts::sockets::owner;
 use crate::preflight::Preflight;
-use crate::preflight::outsider::View;
+use crate::preflight::outsider::{Outsiders, View};
 use crate::{FILES_PER_PROCESS, NEST_FILTERS};
 use dunlin_checkpoint::capture::Source;
 use dunlin_nest::tasks::{children_of, has_ended, inner_init_of, is_inner_init, task};
@@ -47,6 +47,15 @@ impl Purpose {
         let (Purpose::Examine(asker) | Purpose::Move(asker) | Purpose::PreCopyMove(asker)) = self;
         asker
     }
+}
+
+/// The terms on which processes are looked at.
+pub(crate) struct Scope<'a> {
+    pub(crate) purpose: Purpose,
+    pub(crate) file_root: Option<&'a Root>,
+    /// Whether their other descendants move too, although they are not looked at now.
+    pub(crate) has_latecomers: bool,
+    pub(crate) outsiders: Outsiders,
 }
 
 /// How long the health check of a container may take to give way. It is an obstacle after that.
@@ -114,9 +123,10 @@ impl Preflight {
         &self,
         process_set: &mut Vec<(Pid, i32)>,
         from: usize,
-        (met, file_root): (&mut Met, Option<&Root>),
-        purpose: Purpose,
+        met: &mut Met,
+        scope: &Scope<'_>,
     ) -> Result<Vec<Source>, MoveOutcome> {
+        let purpose = scope.purpose;
         if !matches!(purpose, Purpose::Examine { .. }) {
             self.tasks
                 .nest
@@ -124,7 +134,7 @@ impl Preflight {
                 .map_err(nest_failure)?;
         }
         let identify = |fd: std::os::fd::BorrowedFd<'_>| self.streams.identify(fd);
-        let around = self.surroundings(&identify, process_set, file_root, purpose);
+        let around = self.surroundings(&identify, process_set, scope);
         let watch = matches!(purpose, Purpose::PreCopyMove { .. });
         let is_drain = matches!(purpose.asker(), Asker::Drain { .. });
         let mut sources: Vec<Source> = Vec::new();
@@ -165,7 +175,9 @@ impl Preflight {
         }
         process_set.retain(|member| !ended.contains(member));
         // The sockets of a process with an obstacle are not known. Their other ends would seem to be left behind.
-        let knows_all_sockets = obstacles.is_empty();
+        // Nor are those of latecomers. The freeze checks all of them.
+        let process_set = &self.with_latecomers(process_set, scope);
+        let knows_all_sockets = obstacles.is_empty() && (!scope.has_latecomers || process_set.len() == sources.len());
         obstacles.extend(self.torn_sessions(process_set));
         obstacles.extend(super::reapers::parted(self, process_set));
         obstacles.extend(fence::left_container(&self.tasks.nest, &self.tasks.hidden, process_set));
@@ -219,6 +231,13 @@ impl Preflight {
         Err(MoveOutcome::Refused(obstacles))
     }
 
+    fn with_latecomers(&self, process_set: &[(Pid, i32)], scope: &Scope<'_>) -> Vec<(Pid, i32)> {
+        match scope.has_latecomers {
+            true => self.partners.families(process_set.to_vec()),
+            false => process_set.to_vec(),
+        }
+    }
+
     /// Whether a process may be a helper for one request, such as the sandbox in which sshd checks a login.
     fn may_end_soon(&self, (pid, host): (Pid, i32)) -> bool {
         !self.catalog.is_bound(pid) && is_younger(host, Duration::from_secs(5))
@@ -229,12 +248,15 @@ impl Preflight {
         &'a self,
         identify: &'a dyn Fn(std::os::fd::BorrowedFd<'_>) -> Option<(dunlin_proto::ids::RunId, u8)>,
         process_set: &[(Pid, i32)],
-        file_root: Option<&'a Root>,
-        purpose: Purpose,
+        scope: &Scope<'a>,
     ) -> Surroundings<'a> {
+        let (purpose, file_root) = (scope.purpose, scope.file_root);
+        // In this order, no child that is forked meanwhile seems to stay.
+        let all = census::all(&self.tasks.nest);
+        let process_set = &self.with_latecomers(process_set, scope);
         let moving: BTreeSet<i32> = process_set.iter().map(|(_, host)| *host).collect();
         let (mut staying, mut others) = (Vec::new(), Vec::new());
-        for (host, pid) in census::all(&self.tasks.nest) {
+        for (host, pid) in all {
             if !moving.contains(&host) && pid.0 > LAST_OWN_PID && self.tasks.hidden.kind(pid).is_none() {
                 staying.push((host, pid));
             } else {
@@ -260,7 +282,7 @@ impl Preflight {
             open_files: self.open_files.clone(),
             relays: self.relays.clone(),
             asker,
-            outsiders: Default::default(),
+            outsiders: scope.outsiders.clone(),
         };
         let inside = self.datapath.inside_of(&moving);
         Surroundings::new(identify, moving, staying, others, inside, Box::new(view), files)
@@ -351,6 +373,18 @@ impl Preflight {
             relatives.push(relative);
         }
         Ok(relatives)
+    }
+
+    /// Adds processes to those of a move that is in its freeze, and so cannot wait.
+    pub(crate) fn reserve_latecomers(&self, more: &[(Pid, i32)], id: MoveId) -> Result<(), MoveOutcome> {
+        let mut busy = lock(&self.tasks.busy);
+        if let Some((pid, _)) = more.iter().find(|(pid, _)| busy.get(pid).is_some_and(|by| *by != id)) {
+            let message = format!("its new process {pid} is being examined or moved");
+            let failed = failure(FailureKind::MoveFailed, message, None);
+            return Err(MoveOutcome::because(CaptureError::Forked, failed));
+        }
+        busy.extend(more.iter().map(|(pid, _)| (*pid, id)));
+        Ok(())
     }
 
     /// Reserves processes for a move. Waits up to 5 s for an examination or an arrival to end. Fails if another move

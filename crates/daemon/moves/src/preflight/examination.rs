@@ -5,7 +5,7 @@ use crate::attempts::Attempts;
 use crate::machine::{GetMachine, hidden_features};
 use crate::outcome::MoveOutcome;
 use crate::preflight::Preflight;
-use crate::preflight::discovery::Purpose;
+use crate::preflight::discovery::{Purpose, Scope};
 use crate::requests::Examine;
 use dunlin_checkpoint::capture::Source;
 use dunlin_peers::failure::{failure, unreachable};
@@ -15,6 +15,7 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::files::Replaced;
 use dunlin_process::hint;
 use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::machine::Machine;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::Reason;
@@ -115,12 +116,17 @@ impl Preflight {
         &self,
         process_set: &mut Vec<(Pid, i32)>,
         to: Option<Slot>,
-        terms @ (asker, _): (Asker, bool),
+        terms @ (asker, is_tree): (Asker, bool),
         Findings { notes, replaced }: &mut Findings,
     ) -> Result<(), MoveOutcome> {
         let root = self.files.root_of(process_set, asker, replaced);
-        let known = (&mut Met::default(), root.as_ref());
-        let mut sources = self.prepare_sources(process_set, 0, known, Purpose::Examine(asker))?;
+        let scope = Scope {
+            purpose: Purpose::Examine(asker),
+            file_root: root.as_ref(),
+            has_latecomers: is_tree,
+            outsiders: Default::default(),
+        };
+        let mut sources = self.prepare_sources(process_set, 0, &mut Met::default(), &scope)?;
         let plans = sources.iter().map(|source| &source.plan);
         for description in plans.flat_map(|plan| &plan.image.files.descriptions) {
             if let DescriptionKind::Relayed(relayed) = &description.kind {
@@ -134,7 +140,15 @@ impl Preflight {
             }
         }
         let obstacles = match to {
-            Some(to) => self.examine_there(&mut sources.iter_mut().collect::<Vec<_>>(), terms, to, notes, replaced),
+            Some(to) => self.machine_of(to).and_then(|machine| {
+                self.examine_there(
+                    &mut Vec::from_iter(&mut sources),
+                    terms,
+                    (to, &machine),
+                    notes,
+                    replaced,
+                )
+            }),
             None => self
                 .own_files
                 .examine(&Vec::from_iter(&sources), terms, None)
@@ -146,14 +160,52 @@ impl Preflight {
 
     /// Fails with the obstacles that the destination of a move shows. Otherwise the processes are ready for its machine.
     /// `terms` tell who asks, and whether the move is of a tree. `replaced` gets the files that the next attempt can carry.
+    /// Returns that machine.
     pub(crate) fn examine_move(
         &self,
         mut sources: Vec<&mut Source>,
         terms: (Asker, bool),
         to: Slot,
         replaced: &mut Replaced,
+    ) -> Result<Machine, MoveOutcome> {
+        let machine = self.machine_of(to)?;
+        MoveOutcome::refuse(self.examine_there(&mut sources, terms, (to, &machine), &mut Notes::new(), replaced)?)?;
+        self.adapt(&sources)?;
+        Ok(machine)
+    }
+
+    /// The same for the latecomers of a tree. The destination finds the obstacles of their files when it opens those.
+    pub(crate) fn examine_latecomers(
+        &self,
+        mut sources: Vec<&mut Source>,
+        there: (Slot, &Machine),
     ) -> Result<(), MoveOutcome> {
-        MoveOutcome::refuse(self.examine_there(&mut sources, terms, to, &mut Notes::new(), replaced)?)?;
+        MoveOutcome::refuse(self.aim(&mut sources, there, &mut Notes::new())?)?;
+        self.adapt(&sources)
+    }
+
+    fn machine_of(&self, node: Slot) -> Result<Machine, Failure> {
+        let machine = self.tasks.peers.ask(node, &GetMachine);
+        machine.map_err(|error| unreachable(&error))
+    }
+
+    fn aim(
+        &self,
+        sources: &mut [&mut Source],
+        (to, machine): (Slot, &Machine),
+        notes: &mut Notes,
+    ) -> Result<Vec<Obstacle>, Failure> {
+        let hidden = hidden_features(&self.tasks.config);
+        let mut all = self.path_obstacles(sources.iter().map(|source| &source.plan), to);
+        for source in sources.iter_mut() {
+            let aimed = source.unless_ended(|it| it.aim(machine, (&hidden, self.tasks.nest.init_pid()), notes));
+            all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
+            all.extend(source.sleeps_in_handler());
+        }
+        Ok(all)
+    }
+
+    fn adapt(&self, sources: &[&mut Source]) -> Result<(), MoveOutcome> {
         // Their keepers may be below the surrogates that the destination has to end.
         for source in sources.iter().filter(|source| source.plan.image.lineage.needs_new_task) {
             self.await_images(
@@ -231,24 +283,13 @@ impl Preflight {
         &self,
         sources: &mut [&mut Source],
         terms: (Asker, bool),
-        to: Slot,
+        (to, machine): (Slot, &Machine),
         notes: &mut Notes,
         replaced: &mut Replaced,
     ) -> Result<Vec<Obstacle>, Failure> {
-        let machine = self
-            .tasks
-            .peers
-            .ask(to, &GetMachine)
-            .map_err(|error| unreachable(&error))?;
-        let hidden = hidden_features(&self.tasks.config);
         let process_set = sources.iter().map(|source| (source.pid, source.host));
         let mut all = quotas::obstacles(&self.tasks.nest, &self.tasks.peers, process_set, to)?;
-        all.extend(self.path_obstacles(sources.iter().map(|source| &source.plan), to));
-        for source in sources.iter_mut() {
-            let aimed = source.aim(&machine, (&hidden, self.tasks.nest.init_pid()), notes);
-            all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
-            all.extend(source.sleeps_in_handler());
-        }
+        all.extend(self.aim(sources, (to, machine), notes)?);
         let users = sources.iter().map(|source| {
             let mounted = source.plan.mounts.iter().flat_map(|it| it.volumes());
             VolumeUser {

@@ -22,6 +22,7 @@ use std::cell::RefCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -34,9 +35,11 @@ pub struct View {
     pub(super) open_files: Arc<OpenFiles>,
     pub(super) relays: Arc<Relays>,
     pub(super) asker: Asker,
-    /// They are made when they are needed.
-    pub(super) outsiders: RefCell<BTreeMap<(u32, u32), Outsider>>,
+    pub(super) outsiders: Outsiders,
 }
+
+/// The outsiders by user and group. They are made when they are needed, and end with the last copy of this value.
+pub(crate) type Outsiders = Rc<RefCell<BTreeMap<(u32, u32), Outsider>>>;
 
 impl Namespace for View {
     fn init(&self) -> i32 {

@@ -60,6 +60,11 @@ pub(crate) trait Work {
         false
     }
 
+    /// When a freeze is to be aborted, and why.
+    fn limit_of_freeze(&self) -> Option<(Instant, Reason)> {
+        None
+    }
+
     /// Whether the one who asked for the move still waits, and gets reports about the pages.
     fn is_followed(&self) -> bool {
         false
@@ -80,6 +85,8 @@ pub(crate) struct Driver<'a> {
     released_early: Vec<SourceEvent>,
     /// Why the state of the processes could not be sent.
     unsent: Option<Reason>,
+    /// Whether the machine has been told that the freeze is too long.
+    is_overdue: bool,
     /// Whether the destination has closed the connection for our messages.
     is_cut: bool,
     /// The record that init has of this move.
@@ -98,6 +105,7 @@ impl<'a> Driver<'a> {
             events: VecDeque::new(),
             released_early: Vec::new(),
             unsent: None,
+            is_overdue: false,
             is_cut: false,
             record: None,
             resumed_at: None,
@@ -177,6 +185,14 @@ impl<'a> Driver<'a> {
         const IN_POST_COPY: Duration = Duration::from_millis(100);
         let longest = if work.is_followed() { IN_POST_COPY } else { LONGEST };
         let left = until.map_or(longest, |at| at.saturating_sub(self.mover.router.now()).min(longest));
+        let left = match work.limit_of_freeze().filter(|_| !self.is_overdue) {
+            Some((limit, why)) if Instant::now() >= limit => {
+                self.is_overdue = true;
+                return SourceEvent::Failed(why);
+            }
+            Some((limit, _)) => left.min(limit.saturating_duration_since(Instant::now())),
+            None => left,
+        };
         loop {
             match self.messages.recv_timeout(left) {
                 Ok(MoveEvent::Source(event, at)) => return self.received(event, at),

@@ -4,24 +4,25 @@
 //! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
 
 use crate::parts::{self, Captured, Outlook, Stopped};
-use crate::payload::{self, Frozen as FrozenPayload, FrozenProcess, PreCopied};
-use crate::preflight::Purpose;
+use crate::payload::{self, Frozen as FrozenPayload, FrozenProcess, MemberChanges, PreCopied, Prepared};
+use crate::preflight::{Outsiders, Purpose, Scope};
 use crate::records::Left;
 use crate::source::held::Held;
-use crate::source::prepared::{Context, PreparedMove, too_large, unsent};
+use crate::source::prepared::{Context, PreparedMove, head_of, too_large, unsent, write_plan};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::capture::{Run, demanded};
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::FileId;
-use dunlin_process::image::Essence;
+use dunlin_process::image::{Essence, Plan};
 use dunlin_process::memory::runs::without;
 use dunlin_process::steps;
 use dunlin_process::surroundings::{Namespace, Surroundings};
 use dunlin_proto::control::MoveMode;
 use dunlin_proto::relocation::Member;
 use dunlin_tasks::surrogates::registry::HiddenKind;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -35,6 +36,8 @@ pub(crate) struct FrozenMove {
     spent: Option<Box<dyn Namespace>>,
     /// The captured state, until it is sent.
     captured: Captured,
+    /// The plans of the latecomers. The capture changes those of their sources.
+    latecomers: Vec<(Prepared<()>, Plan)>,
 }
 
 impl FrozenMove {
@@ -47,6 +50,7 @@ impl FrozenMove {
             held,
             spent: None,
             captured: Default::default(),
+            latecomers: Vec::new(),
         }
     }
 
@@ -54,6 +58,7 @@ impl FrozenMove {
     /// them.
     pub(crate) fn freeze(&mut self, context: &Context) -> Result<(Vec<Member>, Vec<u8>), CaptureError> {
         // Look up as much as possible before the processes are stopped.
+        self.prepared.process_set.forget_ended()?;
         let (mover, process_set) = (&context.mover, &self.prepared.process_set);
         let outlook = Outlook {
             examined: process_set.examined().collect(),
@@ -69,13 +74,16 @@ impl FrozenMove {
         Source::open_infos(&mut self.prepared.process_set.running, budget);
         let identify = |fd: std::os::fd::BorrowedFd<'_>| mover.streams.identify(fd);
         let file_root = self.prepared.process_set.file_root.clone();
-        let around = self.prepared.process_set.between_children(|| {
-            let around = mover.preflight.surroundings(
-                &identify,
-                &self.prepared.process_set.members,
-                file_root.as_deref(),
-                Purpose::Move(self.prepared.process_set.asker),
-            );
+        let mut scope = Scope {
+            purpose: Purpose::Move(self.prepared.process_set.asker),
+            file_root: file_root.as_deref(),
+            has_latecomers: self.prepared.process_set.is_open,
+            outsiders: Outsiders::default(),
+        };
+        let mut around = self.prepared.process_set.between_children(|| {
+            let around = mover
+                .preflight
+                .surroundings(&identify, &self.prepared.process_set.members, &scope);
             around.look();
             around
         })?;
@@ -89,10 +97,22 @@ impl FrozenMove {
             return Err(CaptureError::Obstacles(obstacles));
         }
         let process_set = &mut self.prepared.process_set;
-        process_set.met.begin();
+        if !process_set.is_open {
+            process_set.met.begin();
+        }
         Source::expect_freeze(&mut process_set.running);
         process_set.hold(&mut self.held.parts)?;
         process_set.stop()?;
+        if process_set.is_open {
+            self.admit_latecomers(context, &scope.outsiders)?;
+            let members = &self.prepared.process_set.members;
+            if BTreeSet::from_iter(&around.moving) != members.iter().map(|(_, host)| host).collect() {
+                scope.has_latecomers = false;
+                around = mover.preflight.surroundings(&identify, members, &scope);
+            }
+            steps::mark("latecomers");
+        }
+        let process_set = &mut self.prepared.process_set;
         self.held
             .parts
             .iter_mut()
@@ -143,9 +163,50 @@ impl FrozenMove {
         let payload = payload::encode(&FrozenPayload {
             sockets: self.captured.sockets.len() as u32,
             has_network: self.captured.network.is_some(),
+            has_changes: self.has_changes(),
         });
         self.spent = Some(around.into_namespace());
         Ok((members, payload))
+    }
+
+    /// Makes the stopped processes of an open tree all that it has now, and gives each new one a plan and an image.
+    fn admit_latecomers(&mut self, context: &Context, outsiders: &Outsiders) -> Result<(), CaptureError> {
+        let (mover, process_set) = (&context.mover, &mut self.prepared.process_set);
+        let machine = self.prepared.machine.as_ref().ok_or(CaptureError::Forked)?;
+        let there = (context.plan.destination, machine);
+        let count = process_set.admit_latecomers(&mut self.held.parts, there, outsiders)?;
+        process_set.met.begin();
+        let gone = process_set.gone.iter();
+        let images = BTreeMap::from_iter(gone.filter_map(|pid| self.held.images.remove_entry(pid)));
+        mover.keepers.withdraw_images(context.plan.move_id, &images);
+        if count == 0 {
+            return Ok(());
+        }
+        if process_set.no_keeper().is_some() {
+            return Err(CaptureError::Changed(
+                "it has got a process that can leave no memory behind",
+            ));
+        }
+        let first = process_set.stopped.len() - count;
+        let (planned, late) = process_set.stopped.split_at_mut(first);
+        let planned = planned.iter().map(|it| &it.source).collect();
+        Source::plan_pages(planned, late.iter_mut().map(|it| &mut it.source));
+        for Frozen { source, .. } in late {
+            let image = context.new_image();
+            context.serve(source, image, Vec::new())?;
+            self.held.images.insert(source.pid, image);
+            let file_pages = std::mem::take(&mut source.plan.file_pages);
+            let plan = Plan {
+                file_pages,
+                ..source.plan.clone()
+            };
+            self.latecomers.push((head_of(source, image, &mover.tasks.nest)?, plan));
+        }
+        Ok(())
+    }
+
+    fn has_changes(&self) -> bool {
+        !self.latecomers.is_empty() || !self.prepared.process_set.gone.is_empty()
     }
 
     fn capture_all(
@@ -273,6 +334,16 @@ impl FrozenMove {
         };
         let mut bytes = 0;
         state.set_patience(PATIENCE).map_err(unsent)?;
+        if self.has_changes() {
+            let changes = MemberChanges {
+                gone: self.prepared.process_set.gone.clone(),
+                latecomers: self.latecomers.len() as u32,
+            };
+            bytes += state.write(&changes).map_err(unsent)?;
+        }
+        for (head, mut plan) in self.latecomers.drain(..) {
+            bytes += write_plan(&mut state, head, &mut plan)?;
+        }
         for process in processes {
             let pid = process.essence.lineage.pid;
             bytes += state.write(&process).map_err(|error| too_large(pid, error))?;

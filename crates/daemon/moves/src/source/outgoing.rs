@@ -9,6 +9,7 @@ use crate::source::Mover;
 use crate::source::departed::DepartedMove;
 use crate::source::driver::{Driver, State, Work};
 use crate::source::frozen::FrozenMove;
+use crate::source::pause::outlasted;
 use crate::source::prepared::{Context, PreparedMove};
 use crate::source::process_set::ProcessSet;
 use crate::source::progress::{MoveHistory, Progress, failed};
@@ -20,13 +21,20 @@ use dunlin_process::error::CaptureError;
 use dunlin_process::steps;
 use dunlin_proto::control::{FailureKind, MoveMode, MovePhase, MoveRequest, Side, WaitFor};
 use dunlin_proto::ids::{MoveId, Pid, SegmentId};
-use dunlin_proto::relocation::Claim;
+use dunlin_proto::relocation::{Claim, Reason};
 use dunlin_sys::random;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A search that is so young serves the first attempt too. It takes a few calls for each process of the node.
 const FOUND_JUST_NOW: Duration = Duration::from_millis(10);
+
+/// For each attempt that may take the tree as it is in the freeze: the age below which a process gets no plan.
+const YOUNG: [Duration; 3] = [
+    Duration::from_millis(500),
+    Duration::from_secs(3),
+    Duration::from_secs(3),
+];
 
 /// A move away from this node.
 pub(crate) struct Outgoing<'a> {
@@ -148,6 +156,10 @@ impl<'a> Outgoing<'a> {
         self.segments = mover
             .preflight
             .share_memory(&process_set.members, self.context.request.tree, may_split)?;
+        let may_open = process_set.is_tree && !stop_first && self.context.request.mode != MoveMode::Precopy;
+        if let Some(young) = YOUNG.get(self.progress.history.attempts as usize).filter(|_| may_open) {
+            process_set.open(*young)?;
+        }
         process_set.look(match is_ahead {
             true => Purpose::PreCopyMove(process_set.asker),
             false => Purpose::Move(process_set.asker),
@@ -164,16 +176,20 @@ impl<'a> Outgoing<'a> {
         };
         let kept = stopped.and_then(|()| expect_keepers(process_set, self.progress.history));
         let terms = (process_set.asker, process_set.is_tree);
-        if let Err(outcome) = kept.and_then(|()| {
+        let examined = kept.and_then(|()| {
             mover.preflight.examine_move(
                 process_set.examined_mut().collect(),
                 terms,
                 plan.destination,
                 &mut self.progress.history.replaced,
             )
-        }) {
-            prepared.abandon(&self.context);
-            return Err(outcome);
+        });
+        match examined {
+            Ok(machine) => prepared.machine = Some(machine),
+            Err(outcome) => {
+                prepared.abandon(&self.context);
+                return Err(outcome);
+            }
         }
         self.members = process_set.members.iter().map(|(pid, _)| *pid).collect();
         let claims: Vec<Claim> = mover.tasks.home.table(|table| {
@@ -211,8 +227,13 @@ impl<'a> Outgoing<'a> {
         let mut frozen = FrozenMove::new(*prepared, &self.context);
         let captured = frozen.freeze(&self.context);
         self.progress.frozen = frozen.prepared.process_set.stopped_at();
-        match captured {
+        let limit = self.progress.frozen.zip(outlasted(&self.context.request));
+        let late = limit.filter(|(since, (limit, _))| since.elapsed() > *limit);
+        match late.map_or(captured, |(_, (_, obstacle))| {
+            Err(CaptureError::Obstacles(vec![obstacle]))
+        }) {
             Ok((members, payload)) => {
+                self.members = members.iter().map(|member| member.pid).collect();
                 self.stage = Stage::Frozen(Box::new(frozen));
                 SourceEvent::Frozen(members, payload)
             }
@@ -258,6 +279,7 @@ impl Work for Outgoing<'_> {
         match (action, &mut self.stage) {
             (SourceAction::Prepare(_), Stage::Prepared(prepared)) => {
                 self.progress.history.pre_copies += u32::from(self.context.request.mode != MoveMode::Demand);
+                self.progress.history.attempts += 1;
                 let event = match prepared.open(&self.context) {
                     Ok(payload) => SourceEvent::Prepared(payload),
                     Err(error) => SourceEvent::Failed(error.into()),
@@ -317,9 +339,7 @@ impl Work for Outgoing<'_> {
 
     fn send_state(&mut self, state: State) -> Result<(), CaptureError> {
         match (state, &mut self.stage) {
-            (State::Plans, Stage::Prepared(prepared)) => {
-                prepared.send_plans(&self.context.mover.tasks.nest, self.context.request.mode)
-            }
+            (State::Plans, Stage::Prepared(prepared)) => prepared.send_plans(&self.context.mover.tasks.nest),
             (State::Essences, Stage::Frozen(frozen)) => {
                 self.progress.essence_bytes += frozen.send_captured(self.context.request.verify)?;
                 Ok(())
@@ -347,6 +367,15 @@ impl Work for Outgoing<'_> {
     fn is_received(&self) -> bool {
         // The copy of a trial never runs.
         !self.progress.history.is_trial && matches!(&self.stage, Stage::Frozen(frozen) if frozen.prepared.is_received())
+    }
+
+    fn limit_of_freeze(&self) -> Option<(Instant, Reason)> {
+        let since = self
+            .progress
+            .frozen
+            .filter(|_| matches!(self.stage, Stage::Frozen(_)))?;
+        let (limit, obstacle) = outlasted(&self.context.request)?;
+        Some((since + limit, CaptureError::Obstacles(vec![obstacle]).into()))
     }
 
     fn is_followed(&self) -> bool {

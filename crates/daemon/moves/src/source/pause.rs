@@ -1,7 +1,8 @@
 //! Forecasts the pause of a move, and enforces `--max-pause`.
 //!
 //! The pause is the freeze, and the wait for pages that follows it. Each attempt is checked before it touches the processes.
-//! Only the rounds of pre-copy show how many pages are left, so it is checked again before its freeze.
+//! Only the rounds of pre-copy show how many pages are left, so it is checked again before its freeze. A freeze that outlasts
+//! the limit is aborted, unless the home has committed it by then.
 
 use super::choice::{is_large, reads_directly, wait_for};
 use crate::asker::Asker;
@@ -26,6 +27,15 @@ const SHARED_MIB: Duration = Duration::from_micros(1300);
 /// Whether a move was refused for its pause. Another attempt or mode would not shorten that.
 pub(super) fn is_too_long(outcome: &MoveOutcome) -> bool {
     matches!(outcome, MoveOutcome::Refused(all) if all.iter().any(|it| it.kind == PAUSE))
+}
+
+/// The longest freeze that a request allows, and the obstacle for one that outlasts it.
+pub(super) fn outlasted(request: &MoveRequest) -> Option<(Duration, Obstacle)> {
+    let limit = request.max_pause_ms?;
+    let why = "the freeze has outlasted that, and was aborted";
+    let hint = "give a --max-pause above that, or move it when the nodes are less busy";
+    let found = obstacle(request.pid, PAUSE, format!("of at most {limit} ms"), why, hint);
+    Some((Duration::from_millis(limit.into()), found))
 }
 
 pub(super) fn dirs(members: &[(Pid, i32)]) -> Vec<ProcDir> {

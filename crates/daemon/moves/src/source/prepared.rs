@@ -15,11 +15,13 @@ use crate::transfer::StateWriter;
 use dunlin_checkpoint::capture::{Source, demanded, forked};
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::source::Plan;
-use dunlin_nest::Nest;
+use dunlin_nest::{Grouping, Nest};
 use dunlin_pager::server::{NewImage, Owner};
 use dunlin_process::descriptors::nameless::bulk::Bulk;
 use dunlin_process::descriptors::opened;
 use dunlin_process::error::CaptureError;
+use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::machine::Machine;
 use dunlin_proto::control::{MoveMode, MoveRequest};
 use dunlin_proto::ids::{ImageId, Pid};
 use dunlin_sys::random;
@@ -35,8 +37,15 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    pub(super) fn new_image(&self) -> ImageId {
+        ImageId {
+            holder: self.mover.here,
+            nonce: random(),
+        }
+    }
+
     /// Serves the memory of a process. The process may still run. Only `regions` can be read.
-    fn serve(&self, source: &Source, id: ImageId, regions: Vec<(u64, u64)>) -> Result<(), CaptureError> {
+    pub(super) fn serve(&self, source: &Source, id: ImageId, regions: Vec<(u64, u64)>) -> Result<(), CaptureError> {
         let memory = source.memory()?;
         self.mover.tasks.images.register(NewImage {
             id,
@@ -56,6 +65,8 @@ impl Context {
 pub(crate) struct PreparedMove {
     pub(crate) process_set: ProcessSet,
     pub(crate) parts: SourceParts,
+    /// The destination's machine, once they are aimed at it.
+    pub(crate) machine: Option<Machine>,
     /// Their shared memory, if it is sent ahead.
     offer: Option<Offer>,
     /// The images as which the memory of the processes is served.
@@ -71,6 +82,7 @@ impl PreparedMove {
         PreparedMove {
             process_set,
             parts,
+            machine: None,
             offer: None,
             images: BTreeMap::new(),
             state: None,
@@ -82,6 +94,9 @@ impl PreparedMove {
     /// plans.
     pub(crate) fn open(&mut self, context: &Context) -> Result<Vec<u8>, CaptureError> {
         let (mover, plan) = (&context.mover, &context.plan);
+        self.process_set.forget_ended()?;
+        // The destination gets no plans of them.
+        self.process_set.gone.clear();
         let (set, sources) = (&self.process_set, Vec::from_iter(self.process_set.examined()));
         let accepted = |part: &mut Box<dyn SourcePart>| part.accepted(&sources, set.asker, set.is_tree);
         self.parts.iter_mut().try_for_each(accepted)?;
@@ -91,19 +106,21 @@ impl PreparedMove {
         if self.process_set.plans().map(|it| it.image.threads.len()).sum::<usize>() > 4 {
             writer.pack();
         }
-        let new_image = || ImageId {
-            holder: mover.here,
-            nonce: random(),
-        };
         self.images = self
             .process_set
             .examined()
-            .map(|source| (source.pid, new_image()))
+            .map(|source| (source.pid, context.new_image()))
             .collect();
         if context.request.mode != MoveMode::Demand {
-            self.offer = Offer::make(&mover.tasks, plan.destination, new_image(), &self.process_set.running);
+            self.offer = Offer::make(
+                &mover.tasks,
+                plan.destination,
+                context.new_image(),
+                &self.process_set.running,
+            );
             // Track writes before the first page is served.
-            self.process_set.examined_mut().try_for_each(Source::watch_writes)?;
+            let mut all = self.process_set.examined_mut();
+            all.try_for_each(|source| source.unless_ended(Source::watch_writes))?;
         }
         // The destination connects to all images before the freeze.
         for source in self.process_set.examined() {
@@ -120,7 +137,7 @@ impl PreparedMove {
     }
 
     /// Sends the plans, which a message has announced.
-    pub(crate) fn send_plans(&mut self, nest: &Nest, mode: MoveMode) -> Result<(), CaptureError> {
+    pub(crate) fn send_plans(&mut self, nest: &Nest) -> Result<(), CaptureError> {
         /// The destination makes each process before it reads the next plan.
         const PATIENCE: Duration = Duration::from_secs(60);
         let Some(mut state) = self.state.take() else {
@@ -130,25 +147,11 @@ impl PreparedMove {
         for source in self.process_set.examined() {
             state.write(&source.plan.image.lineage).map_err(unsent)?;
         }
-        Source::plan_pages(self.process_set.examined_mut());
+        Source::plan_pages(Vec::new(), self.process_set.examined_mut());
         self.send_forked(nest, &mut state).map_err(unsent)?;
-        let ahead = mode != MoveMode::Demand;
         for source in self.process_set.examined_mut() {
-            let bulk = Bulk::take(&mut source.plan.image.files.nameless);
-            let prepared = Prepared {
-                parts: bulk.count(),
-                plan: &source.plan,
-                image: self.images[&source.pid],
-                clock_offsets_ns: source.clock_offsets(),
-                ahead,
-                grouping: nest.grouping_for_move(source.host)?,
-                inherited: source.inherited().to_vec(),
-            };
-            state.write(&prepared).map_err(|error| too_large(source.pid, error))?;
-            for part in bulk.parts() {
-                state.write(&part).map_err(unsent)?;
-            }
-            bulk.put_back(&mut source.plan.image.files.nameless);
+            let head = head_of(source, self.images[&source.pid], nest)?;
+            write_plan(&mut state, head, &mut source.plan)?;
             // The capture has its own copy.
             source.plan.file_pages = Vec::new();
         }
@@ -159,9 +162,9 @@ impl PreparedMove {
 
     fn send_forked(&mut self, nest: &Nest, state: &mut StateWriter) -> std::io::Result<()> {
         let deadline = Instant::now() + Limits::default().prepare / 2;
-        for source in &self.process_set.running {
+        for source in &mut self.process_set.running {
             if let Some(pids) = self.fork_groups.iter().find(|pids| pids[0] == source.pid).cloned() {
-                let grouping = nest.grouping_for_move(source.host)?;
+                let grouping = grouping_of(source, nest)?;
                 state.write(&ForkGroup { pids, grouping })?;
             }
         }
@@ -180,6 +183,8 @@ impl PreparedMove {
 
     /// Sends memory ahead of the freeze. Returns the number of pages of the last round, if there was one.
     pub(crate) fn send_ahead(&mut self, context: &Context, reporter: &Reporter) -> Result<Option<u64>, CaptureError> {
+        self.process_set.forget_ended()?;
+        let is_open = self.process_set.is_open;
         let (request, running) = (&context.request, &mut self.process_set.running);
         if request.mode == MoveMode::Demand {
             self.send_opened(context);
@@ -190,6 +195,7 @@ impl PreparedMove {
             by: context.plan.move_id,
             to: context.plan.destination,
             is_once: request.mode == MoveMode::Hybrid && !request.is_auto,
+            is_open,
             tell: &|pages| drop(reporter.send(Report::ahead(request.pid, pages))),
         };
         let offer = self
@@ -201,9 +207,10 @@ impl PreparedMove {
             offer.repeat(running, rounds.is_once, rounds.tell);
         }
         let mut ahead = running.iter_mut().filter(|source| source.is_sent_ahead());
-        ahead.try_for_each(Source::relist)?;
+        ahead.try_for_each(|source| source.unless_ended(Source::relist))?;
         let last = rounds.catch_up(running)?.or(last);
         self.process_set.await_same_members()?;
+        self.process_set.forget_ended()?;
         self.send_opened(context);
         Ok(last)
     }
@@ -231,6 +238,48 @@ impl PreparedMove {
             self.process_set.release_signals();
         }
     }
+}
+
+fn grouping_of(source: &mut Source, nest: &Nest) -> std::io::Result<Grouping> {
+    source.unless_ended(|source| nest.grouping_for_move(source.host))
+}
+
+/// What is sent together with the plan of a process.
+pub(super) fn head_of(source: &mut Source, image: ImageId, nest: &Nest) -> Result<Prepared<()>, CaptureError> {
+    Ok(Prepared {
+        parts: 0,
+        plan: (),
+        image,
+        clock_offsets_ns: source.clock_offsets(),
+        ahead: source.is_sent_ahead(),
+        grouping: grouping_of(source, nest)?,
+        inherited: source.inherited().to_vec(),
+    })
+}
+
+/// Writes a plan, and the content of its large files behind it. Returns the number of bytes.
+pub(super) fn write_plan(
+    state: &mut StateWriter,
+    head: Prepared<()>,
+    plan: &mut ProcessPlan,
+) -> Result<usize, CaptureError> {
+    let bulk = Bulk::take(&mut plan.image.files.nameless);
+    let prepared = Prepared {
+        parts: bulk.count(),
+        plan: &*plan,
+        image: head.image,
+        clock_offsets_ns: head.clock_offsets_ns,
+        ahead: head.ahead,
+        grouping: head.grouping,
+        inherited: head.inherited,
+    };
+    let pid = plan.image.lineage.pid;
+    let mut bytes = state.write(&prepared).map_err(|error| too_large(pid, error))?;
+    for part in bulk.parts() {
+        bytes += state.write(&part).map_err(unsent)?;
+    }
+    bulk.put_back(&mut plan.image.files.nameless);
+    Ok(bytes)
 }
 
 /// The error for a state that could not be sent.

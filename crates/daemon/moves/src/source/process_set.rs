@@ -2,15 +2,18 @@
 //!
 //! None of them is parked yet. So if this daemon dies, all of them continue.
 //!
-//! A busy shell forks and reaps faster than a large tree can be examined: each time, a member has ended or a new child
-//! is there. Such a tree is stopped first ([`ProcessSet::stop_first`]). All known processes are stopped, then the children
-//! that were forked meanwhile, until there are no new ones. The freeze then includes the preparation of the
-//! destination, so [`retry`](crate::source::retry) does this only if the running tree could not be moved.
+//! A tree may change during its move. Most trees are *open*, and the freeze takes them as they are then ([`changes`]). Any
+//! other attempt fails if its members change, and [`retry`](crate::source::retry) at last stops the tree before it is examined
+//! ([`ProcessSet::stop_first`]). The freeze then includes the whole preparation of the destination.
+
+mod changes;
+
+pub(super) use changes::is_restricted;
 
 use crate::asker::Asker;
 use crate::outcome::MoveOutcome;
 use crate::parts::SourceParts;
-use crate::preflight::Purpose;
+use crate::preflight::{Outsiders, Purpose, Scope};
 use crate::source::Mover;
 use crate::source::queues::{self, Queue};
 use dunlin_checkpoint::capture::Source;
@@ -48,6 +51,10 @@ pub(crate) struct ProcessSet {
     pub(crate) asker: Asker,
     /// Whether the processes were stopped before they were examined.
     pub(crate) is_stopped_first: bool,
+    /// Whether members may come and go until the freeze.
+    pub(crate) is_open: bool,
+    /// The planned processes that are no members any more.
+    pub(crate) gone: Vec<Pid>,
     /// Whether they leave no keepers. Only a move in `precopy` mode may set this.
     pub(crate) is_keeperless: bool,
     /// Whether the look and the freeze each wait for a moment without young children.
@@ -85,6 +92,8 @@ impl ProcessSet {
             is_tree,
             asker,
             is_stopped_first: false,
+            is_open: false,
+            gone: Vec::new(),
             is_keeperless: false,
             avoids_children: false,
             empties_queues: false,
@@ -102,12 +111,18 @@ impl ProcessSet {
     pub(crate) fn look(&mut self, purpose: Purpose) -> Result<(), MoveOutcome> {
         self.fence_relatives()?;
         self.await_children();
-        self.running = self.mover.preflight.prepare_sources(
-            &mut self.members,
-            0,
-            (&mut self.met, self.file_root.as_deref()),
+        self.examine_from(0, purpose, Outsiders::default())
+    }
+
+    fn examine_from(&mut self, first: usize, purpose: Purpose, outsiders: Outsiders) -> Result<(), MoveOutcome> {
+        let scope = Scope {
             purpose,
-        )?;
+            file_root: self.file_root.as_deref(),
+            has_latecomers: self.is_open,
+            outsiders,
+        };
+        let preflight = &self.mover.preflight;
+        self.running = preflight.prepare_sources(&mut self.members, first, &mut self.met, &scope)?;
         Ok(())
     }
 
@@ -119,6 +134,9 @@ impl ProcessSet {
     /// Repeats the last `look` before the freeze until it begins and ends without a young child, or a new process of the
     /// tree. On a busy machine, it can take longer than the gap between two children.
     pub(crate) fn between_children<T>(&self, look: impl Fn() -> T) -> Result<T, CaptureError> {
+        if self.is_open {
+            return self.await_same_members().map(|()| look());
+        }
         for _ in 1..MAX_LOOKS {
             self.await_same_members()?;
             if self.await_children() {
@@ -153,16 +171,11 @@ impl ProcessSet {
             lock(&self.mover.tasks.busy).extend(more.iter().map(|(pid, _)| (*pid, self.by)));
             let known = self.members.len();
             self.members.extend(more);
-            self.running = self.mover.preflight.prepare_sources(
-                &mut self.members,
-                known,
-                (&mut self.met, self.file_root.as_deref()),
-                if self.is_keeperless {
-                    Purpose::PreCopyMove(self.asker)
-                } else {
-                    Purpose::Move(self.asker)
-                },
-            )?;
+            let purpose = match self.is_keeperless {
+                true => Purpose::PreCopyMove(self.asker),
+                false => Purpose::Move(self.asker),
+            };
+            self.examine_from(known, purpose, Outsiders::default())?;
         }
         Err(self.not_stopped(CaptureError::Forked))
     }
@@ -213,6 +226,9 @@ impl ProcessSet {
                     self.last_applied.remove(&source.pid);
                     self.members.retain(|(pid, _)| *pid != source.pid);
                 }
+                Err((source, CaptureError::Gone | CaptureError::Changed(_))) if self.may_forget(&source) => {
+                    self.forget(*source);
+                }
                 Err((source, error)) => {
                     self.running.push(*source);
                     outcome = outcome.and(Err(error));
@@ -225,11 +241,15 @@ impl ProcessSet {
     /// Holds back the job signals that other nodes send to the running members, and what the parts would bring them.
     /// Otherwise some of it would stay behind on this node.
     pub(crate) fn hold(&mut self, parts: &mut SourceParts) -> Result<(), CaptureError> {
+        self.hold_signals();
+        parts.iter_mut().try_for_each(|part| part.hold(&self.running))
+    }
+
+    fn hold_signals(&mut self) {
         for source in &self.running {
             self.last_applied
                 .insert(source.pid, self.mover.tasks.job_control.hold(source.pid));
         }
-        parts.iter_mut().try_for_each(|part| part.hold(&self.running))
     }
 
     /// The last job signal from each node that a process has applied.
@@ -246,9 +266,10 @@ impl ProcessSet {
         self.refuse_strays(&Vec::from_iter(others))
     }
 
-    /// Fails if a running tree keeps other members than its plans have, so that it is not frozen in vain.
+    /// Fails if a running tree keeps members that the freeze cannot take, so that it is not frozen in vain.
     pub(crate) fn await_same_members(&self) -> Result<(), CaptureError> {
         let check = || match self.running.iter().skip(1).all(Source::has_memory) {
+            _ if self.is_open => self.refuse_large_forks(),
             true if self.is_tree && !self.is_stopped_first => self.refuse_newcomers(),
             true => Ok(()),
             false => Err(CaptureError::Changed(

@@ -34,6 +34,8 @@ pub(crate) struct MoveHistory {
     pub(super) tie: Option<&'static str>,
     /// How many attempts have begun to send memory ahead.
     pub(super) pre_copies: u32,
+    /// How many attempts have begun to send plans.
+    pub(super) attempts: u32,
     /// Whether an attempt has found that no keeper can be made. `mode_reason` then says why.
     pub(super) is_keeperless: bool,
     /// Whether `--mode auto` sends memory ahead so that forked memory stays shared.
@@ -61,6 +63,7 @@ impl MoveHistory {
             found: None,
             replaced: Replaced::new(),
             pre_copies: 0,
+            attempts: 0,
             is_keeperless: false,
             is_for_forks: false,
             was_hindered: false,
@@ -275,6 +278,7 @@ impl<'a> Progress<'a> {
             page_wait_ms: post_copy.and_then(|d| d.waited_ms),
             file_wait_ms: None,
             essence_bytes: self.essence_bytes,
+            attempts: self.history.attempts,
             prepare_ms: millis(Some(self.history.asked), self.frozen),
             resumed_ms: (millis(Some(self.history.asked), self.resumed) - told_after_ms).max(0.0),
             drained_ms: self.drained.map(|at| millis(Some(self.history.asked), Some(at))),

@@ -12,6 +12,7 @@ use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::source::Mover;
 use crate::source::outgoing::Outgoing;
 use crate::source::pause::is_too_long;
+use crate::source::process_set::is_restricted;
 use crate::source::progress::MoveHistory;
 use dunlin_peers::failure::failure;
 use dunlin_process::hint;
@@ -100,7 +101,7 @@ impl Mover {
             let carried = history.replaced.len();
             let is_ahead = request.tree && request.mode != MoveMode::Demand && !attempts.hold_still(&request);
             if is_ahead && let Ok((_, host)) = self.preflight.find(request.pid) {
-                newcomers::await_workers(host);
+                newcomers::await_workers(host, is_restricted);
             }
             // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
             let (still, began) = (attempts.hold_still(&request), Instant::now());

@@ -11,6 +11,7 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::volumes::{Offer, VolumeId};
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::write_watch::ranges::load_record;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -245,7 +246,7 @@ impl Departure {
 
     /// Does all slow work before the freeze, and returns about how long the last round will take. From now on, the move must end
     /// with [`Departure::commit`] or [`Departure::abort`].
-    pub fn prepare(&self, by: MoveId, members: &[(Pid, i32)]) -> Result<Duration, VolumeError> {
+    pub fn prepare(&self, by: MoveId, members: &[(Pid, i32)], is_tree: bool) -> Result<Duration, VolumeError> {
         let volumes = &self.volumes;
         if !volumes.starts.close(self.id) {
             return Err(self.error("a program is starting with it", true));
@@ -256,7 +257,16 @@ impl Departure {
             .into_iter()
             .filter(|run| members.iter().all(|(pid, _)| pid != run));
         let staying = runs.find(|run| volumes.plain_runs(self.id).contains(run));
-        if let Some(pid) = staying.or_else(|| volumes.plain_users(self.id, members).first().map(|(pid, _)| *pid)) {
+        // The new processes of a tree join it in the freeze.
+        let joins =
+            |host| is_tree && ProcDir::process(host).may_descend_from(|it| members.iter().any(|member| member.1 == it));
+        let user = || {
+            volumes
+                .plain_users(self.id, members)
+                .into_iter()
+                .find(|(_, host)| !joins(*host))
+        };
+        if let Some(pid) = staying.or_else(|| user().map(|(pid, _)| pid)) {
             return Err(self.error(format!("process {pid} uses it, and does not move along"), true));
         }
         let in_the_way = volumes

@@ -142,7 +142,7 @@ impl Volumes {
         lock(&self.handovers).insert(by);
         let steps = || {
             departure.catch_up()?;
-            departure.prepare(by, &[])?;
+            departure.prepare(by, &[], false)?;
             departure.freeze()?;
             departure.begin_last_round()?;
             departure.settle()?;

@@ -1,6 +1,7 @@
 //! Waits for the new children of a moving program to end.
 //!
-//! A move is planned for certain processes. If one more is there in the freeze, or one less, the whole attempt is repeated.
+//! Some moves, such as that of a container, take only the processes that they have planned. If one more is there in the freeze,
+//! or one less, the whole attempt is repeated.
 //! Many children end soon, such as the commands of a script or the maintenance workers of a database.
 
 use dunlin_nest::tasks::{children_of, descendants_of, has_ended, orphans, task};
@@ -19,9 +20,13 @@ const FEW: usize = 8;
 /// Less than a process adds to an attempt.
 const WAIT_PER_PROCESS: Duration = Duration::from_millis(40);
 
-/// Gives the few young descendants of a process time to end, before a pre-copy is planned.
-pub fn await_workers(root: i32) {
+/// Gives the few young descendants of a process time to end, before a pre-copy is planned. Only a tree in which
+/// one `needs_plan` waits for them.
+pub fn await_workers(root: i32, needs_plan: impl Fn(i32) -> bool) {
     let all = descendants_of(root);
+    if !all.iter().any(|it| needs_plan(it.1)) {
+        return;
+    }
     let may_end = |host: &i32| is_younger(*host, SETTLED_AFTER) && !has_ended(*host);
     let young = Vec::from_iter(all.iter().map(|it| it.1).filter(may_end));
     if young.len() * FEW <= all.len() {
