@@ -183,8 +183,10 @@ fn a_drain_chooses_unless_it_is_told_a_mode() {
 #[test]
 fn a_tree_whose_memory_cannot_be_sent_ahead_moves_on_demand() {
     let lab = slow_lab("auto-restless");
-    // It always has a living child, and replaces it long before the memory is sent.
-    let work = "import time; quiet = [(os.POSIX_SPAWN_CLOSE, fd) for fd in range(3)]\n\
+    // It always has a living child, and replaces it long before the memory is sent. Its filter allows each call.
+    let work = "import ctypes, struct, time; allow = ctypes.create_string_buffer(struct.pack('HBBI', 6, 0, 0, 0x7fff0000))\n\
+                assert ctypes.CDLL(None).prctl(22, 2, struct.pack('HP', 1, ctypes.addressof(allow))) == 0\n\
+                quiet = [(os.POSIX_SPAWN_CLOSE, fd) for fd in range(3)]\n\
                 spawn = lambda: os.posix_spawn('/bin/sleep', ['sleep', '1000'], {}, file_actions=quiet)\n\
                 old = spawn(); ready()\n\
                 while True: time.sleep(0.01); new = spawn(); os.kill(old, 9); os.waitpid(old, 0); old = new";

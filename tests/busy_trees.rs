@@ -47,8 +47,7 @@ fn a_parallel_build_moves_and_gives_the_same_objects() {
         "unit.c",
         "#include <stdio.h>\nint unit(void) { return printf(\"%d\", 7); }\n",
     );
-    let rules =
-        "all: $(addsuffix .o,$(shell seq 1000))\n%.o:\n\t@test -e done || { cc -c -o $@ unit.c && cmp $@ first; }\n";
+    let rules = ".PHONY: all\nall: $(addsuffix .o,$(shell seq 1000))\n%.o:\n\t@test -e done || { cc -c -o $@ unit.c && cmp $@ first; }\n";
     workshop.file("Makefile", rules);
     let script = "cc -c -o first unit.c && exec make -s -j3";
     let spec = spec_in(&workshop.path(""), &["sh", "-c", script]);

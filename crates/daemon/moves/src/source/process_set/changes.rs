@@ -18,12 +18,17 @@ use dunlin_process::surroundings::is_younger;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::processes::newcomers;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// A latecomer gets its own copy of the pages that it shares with its parent. All together may have so many bytes.
 const MOST_FORKED_BYTES: u64 = 128 << 20;
 /// Under a limit of memory, they may have this part of the limit.
 const PART_OF_LIMIT: u64 = 8;
+/// A young child with more gets a plan, which keeps its pages shared.
+const SMALL_FORK_BYTES: u64 = 4 << 20;
+/// More young children are a server that grows. They would be in the freeze, and make it long.
+const MOST_UNPLANNED: usize = 32;
 /// How long a latecomer may be in a state that passes, such as between vfork(2) and execve(2).
 const SETTLES_WITHIN: Duration = Duration::from_millis(200);
 /// How long a process may take from its exit(2) until its parent can wait for it.
@@ -37,6 +42,14 @@ pub(crate) fn is_restricted(host: i32) -> bool {
     status.is_ok_and(|it| it.inner_ids().is_some() || it.seccomp_filters > Some(NEST_FILTERS as u32))
 }
 
+/// The private memory of those processes that have executed no program, and so may share it with their parents.
+fn forked_bytes(hosts: &[i32]) -> u64 {
+    let dirs = hosts.iter().map(|host| ProcDir::process(*host));
+    private_bytes(&Vec::from_iter(
+        dirs.filter(|dir| dir.stat().is_ok_and(|it| it.is_only_forked())),
+    ))
+}
+
 impl ProcessSet {
     /// Makes the tree open if it can be, and then plans no process that is younger than `young`. Most of those end before the
     /// freeze. A tree that has just started is planned whole.
@@ -45,9 +58,19 @@ impl ProcessSet {
         if !self.is_open || is_younger(self.members[0].1, young * 2) {
             return Ok(());
         }
-        let is_young = |host: &i32| is_younger(*host, young) && self.has_parent_of(*host);
-        let late = Vec::from_iter(self.members[1..].iter().map(|it| it.1).filter(is_young));
-        if !late.is_empty() && !self.are_large_forks(&late) {
+        let (mut late, mut parents_of_planned) = (BTreeSet::new(), BTreeSet::new());
+        for &(pid, host) in self.members[1..].iter().rev() {
+            let is_small = || forked_bytes(&[host]) <= SMALL_FORK_BYTES;
+            match is_younger(host, young)
+                && !parents_of_planned.contains(&pid)
+                && self.has_parent_of(host)
+                && is_small()
+            {
+                true => drop(late.insert(host)),
+                false => parents_of_planned.extend(task(host).map(|task| task.parent)),
+            }
+        }
+        if !late.is_empty() && late.len() <= MOST_UNPLANNED {
             self.fence_relatives()?;
             self.members.retain(|(_, host)| !late.contains(host));
         }
@@ -59,14 +82,13 @@ impl ProcessSet {
     }
 
     fn are_large_forks(&self, hosts: &[i32]) -> bool {
-        let dirs = hosts.iter().map(|host| ProcDir::process(*host));
-        let forks = Vec::from_iter(dirs.filter(|dir| dir.stat().is_ok_and(|it| it.is_only_forked())));
-        if forks.is_empty() {
+        let bytes = forked_bytes(hosts);
+        if bytes <= SMALL_FORK_BYTES {
             return false;
         }
         let grouping = self.mover.tasks.nest.grouping_for_move(self.members[0].1);
         let limit = grouping.ok().and_then(|it| it.quota?.limits.memory_bytes);
-        private_bytes(&forks) > MOST_FORKED_BYTES.min(limit.unwrap_or(u64::MAX) / PART_OF_LIMIT)
+        bytes > MOST_FORKED_BYTES.min(limit.unwrap_or(u64::MAX) / PART_OF_LIMIT)
     }
 
     /// Fails if the new processes share too much memory with their parents. The next attempt plans them, which keeps it shared.
