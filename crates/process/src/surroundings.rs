@@ -386,9 +386,15 @@ impl<'a> Surroundings<'a> {
 
     /// Whether a moving process has a socket open. `socket` is its inode.
     pub fn moves(&self, socket: u64) -> io::Result<bool> {
-        if let Some(sockets) = self.sockets.get() {
-            return Ok(sockets.contains(&socket));
-        }
+        Ok(self.sockets.get_or_init(|| self.moving_sockets()).contains(&socket))
+    }
+
+    /// The same for a socket that a running process may have got since the first question. It reads all tables again.
+    pub fn moves_by_now(&self, socket: u64) -> io::Result<bool> {
+        Ok(self.moves(socket)? || self.moving_sockets().contains(&socket))
+    }
+
+    fn moving_sockets(&self) -> HashSet<u64> {
         let mut found = HashSet::new();
         for host in &self.moving {
             let dir = ProcDir::process(*host);
@@ -401,7 +407,7 @@ impl<'a> Surroundings<'a> {
                 found.extend(inode.and_then(|inode| inode.parse::<u64>().ok()));
             }
         }
-        Ok(self.sockets.get_or_init(|| found).contains(&socket))
+        found
     }
 
     /// Whether the process with this PID moves.

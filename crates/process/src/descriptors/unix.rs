@@ -384,7 +384,11 @@ fn state(look: &Look<'_>, inode: u64, relations: &Relations) -> io::Result<Resul
                 return Ok(Err(refusal));
             }
             let back = relations_beside(look, peer).ok().and_then(|peer| peer.peer);
-            if !look.around.moves(peer)? || back != Some(inode) {
+            if back != Some(inode) || !look.around.moves_by_now(peer)? {
+                // A running peer may have closed its end meanwhile.
+                if relations_of(look)?.peer == Some(0) {
+                    return Ok(Ok(UnixState::Alone));
+                }
                 return look.refuse(
                     "it is connected with a socket that does not move along",
                     Hint::Texts(
