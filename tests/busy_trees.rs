@@ -108,6 +108,38 @@ fn members_end_execute_and_begin_while_memory_goes_ahead() {
     assert_eq!(parent.ask(&status(late.pid)), "3");
 }
 
+/// Their blanks are their surrogates, which the home would end meanwhile.
+#[test]
+fn members_end_while_their_tree_returns_home() {
+    let (lab, workshop) = (slow_lab("busy-home"), Workshop::new("busy-home"));
+    let mut parent = Agent::start_detached(&lab, &workshop, "parent");
+    let [mut reaped, mut unreaped, mut middle] = ["reaped", "unreaped", "middle"].map(|name| parent.fork(name));
+    let mut grandchild = middle.fork("grandchild");
+    lab.move_tree(parent.pid, "n2");
+    parent.ask("data = os.urandom(12 << 20)");
+    let status = |pid: Pid| format!("os.waitstatus_to_exitcode(os.waitpid({pid}, 0)[1])");
+    let (root, before) = (parent.pid, lab.received_bytes("n1"));
+    let reports = std::thread::scope(|scope| {
+        let moved = scope.spawn(|| move_ahead(&lab, root, "n1"));
+        lab.until_received("n1", before + (4 << 20));
+        for (child, code) in [(&mut reaped, 5), (&mut unreaped, 6), (&mut grandchild, 7)] {
+            child.send(&format!("os._exit({code})"));
+        }
+        middle.send(&format!("os._exit({} + 1)", status(grandchild.pid)));
+        assert_eq!(parent.ask(&status(reaped.pid)), "5");
+        assert_eq!(parent.ask(&status(middle.pid)), "8");
+        moved.join().unwrap()
+    });
+    assert_eq!((reports.len(), reports[0].attempts), (1, 1));
+    assert_eq!(parent.ask("os.wait()"), format!("({}, {})", unreaped.pid, 6 << 8));
+    assert!(
+        parent
+            .ask("os.waitpid(-1, os.WNOHANG)")
+            .starts_with("ChildProcessError")
+    );
+    lab.until("only the parent is left", |rows| rows.len() == 1);
+}
+
 #[test]
 fn a_pidfd_of_a_child_that_has_ended_moves() {
     let (lab, workshop) = (Lab::up("busy-pidfd", &Options::default()), Workshop::new("busy-pidfd"));

@@ -72,13 +72,17 @@ pub struct HiddenTasks(Watched<BTreeMap<Pid, HiddenTask>>);
 impl HiddenTasks {
     /// Hides `pid`, or changes its kind. Its stops and continuations stay known, unless it was killed.
     pub fn insert(&self, pid: Pid, kind: HiddenKind) {
+        self.enter(pid, kind, false);
+    }
+
+    fn enter(&self, pid: Pid, kind: HiddenKind, shows_end: bool) {
         let mut tasks = self.0.lock();
         // The same task gets another kind. After a kill it is a new task.
         let same = tasks.get(&pid).filter(|task| !lock(&task.job).killed);
         let task = HiddenTask {
             kind,
             since: Instant::now(),
-            shows_end: false,
+            shows_end,
             arriving: same.map(|task| task.arriving.clone()).unwrap_or_default(),
             job: same.map(|task| task.job.clone()).unwrap_or_default(),
         };
@@ -172,10 +176,7 @@ impl HiddenTasks {
 
     /// Records that the surrogate leaves to show its parent that the process has ended.
     pub fn set_ended(&self, pid: Pid) {
-        self.insert(pid, HiddenKind::Leaving);
-        if let Some(task) = self.0.lock().get_mut(&pid) {
-            task.shows_end = true;
-        }
+        self.enter(pid, HiddenKind::Leaving, true);
     }
 
     /// Whether the last task with this PID has left, or is leaving, because its process has ended.

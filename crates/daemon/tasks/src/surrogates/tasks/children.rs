@@ -177,6 +177,13 @@ impl Surrogates {
                     self.reap(blank, child)?;
                     reaped = true;
                 }
+                // Its end has come during the move. The process has waited for it, and must not find it a second time.
+                Some(HiddenKind::Leaving) if self.hidden.shows_end(child) => {
+                    let _ = kill(host, Signal::KILL);
+                    // This fails if the kernel has reaped it, because the program ignores SIGCHLD.
+                    let _ = self.reap(blank, child);
+                    reaped = true;
+                }
                 Some(HiddenKind::Keeper | HiddenKind::Leaving) => {}
                 Some(HiddenKind::Departed | HiddenKind::Relative) => {
                     self.hidden.insert(child, HiddenKind::Relative);
