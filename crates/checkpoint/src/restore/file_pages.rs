@@ -5,8 +5,11 @@ use dunlin_process::error::{During, RestoreError};
 use dunlin_process::image::{Essence, Plan};
 use dunlin_process::memory::edits::{self, PageStore};
 use dunlin_process::memory::runs::{addresses, are_sound};
-use dunlin_sys::vmcopy;
+use dunlin_sys::{PAGE, vmcopy};
 use std::sync::Arc;
+
+/// So many pages are written by one call. They stay in the CPU's cache.
+const PAGES_AT_ONCE: usize = 16;
 
 /// All such pages of a plan.
 pub(super) fn planned(plan: &Plan, parent: Option<&Blank>) -> Result<PageStore, RestoreError> {
@@ -26,11 +29,17 @@ impl Blank {
     /// Writes the [`planned`] pages that it has not inherited.
     pub(super) fn fill_file_pages(&self, plan: &Plan, forked: Forked<'_>) -> Result<(), RestoreError> {
         plan.file_pages.iter().try_for_each(|run| self.check_pages(run))?;
-        for (&address, page) in &self.file_pages {
-            let inherited = forked.files.filter(|_| self.inherited.overlaps(address, address + 1));
-            if inherited.and_then(|it| it.pages.get(&address)) != Some(page) {
-                vmcopy::write(&self.memory, address, page).during(self.tracee.pid, "writing pages of file mappings")?;
-            }
+        let is_lacking = |(address, page): &(&u64, &Arc<[u8]>)| {
+            let inherited = forked
+                .files
+                .filter(|_| self.inherited.overlaps(**address, **address + 1));
+            inherited.and_then(|it| it.pages.get(address)) != Some(page)
+        };
+        let lacking = Vec::from_iter(self.file_pages.iter().filter(is_lacking));
+        let runs = lacking.chunk_by(|one, next| one.0 + PAGE == *next.0);
+        for run in runs.flat_map(|run| run.chunks(PAGES_AT_ONCE)) {
+            let bytes = Vec::from_iter(run.iter().map(|(_, page)| &page[..])).concat();
+            vmcopy::write(&self.memory, *run[0].0, &bytes).during(self.tracee.pid, "writing pages of file mappings")?;
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ use dunlin_process::descriptors::met::Met;
 use dunlin_process::descriptors::{internet, loopback};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Lineage, Relative};
+use dunlin_process::memory::listing::Lister;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::surroundings::{Surroundings, is_younger};
 use dunlin_proto::control::{Failure, FailureKind};
@@ -56,6 +57,7 @@ pub(crate) struct Scope<'a> {
     /// Whether their other descendants move too, although they are not looked at now.
     pub(crate) has_latecomers: bool,
     pub(crate) outsiders: Outsiders,
+    pub(crate) lister: Lister,
 }
 
 /// How long the health check of a container may take to give way. It is an obstacle after that.
@@ -285,7 +287,9 @@ impl Preflight {
             outsiders: scope.outsiders.clone(),
         };
         let inside = self.datapath.inside_of(&moving);
-        Surroundings::new(identify, moving, staying, others, inside, Box::new(view), files)
+        let mut around = Surroundings::new(identify, moving, staying, others, inside, Box::new(view), files);
+        around.lister = scope.lister.clone();
+        around
     }
 
     /// The relatives of a process. `named` has those that the destination knows already, and gets the others.

@@ -125,6 +125,7 @@ impl Preflight {
             file_root: root.as_ref(),
             has_latecomers: is_tree,
             outsiders: Default::default(),
+            lister: Default::default(),
         };
         let mut sources = self.prepare_sources(process_set, 0, &mut Met::default(), &scope)?;
         let plans = sources.iter().map(|source| &source.plan);

@@ -79,6 +79,7 @@ impl FrozenMove {
             file_root: file_root.as_deref(),
             has_latecomers: self.prepared.process_set.is_open,
             outsiders: Outsiders::default(),
+            lister: Default::default(),
         };
         let mut around = self.prepared.process_set.between_children(|| {
             let around = mover

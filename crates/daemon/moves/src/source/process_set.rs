@@ -26,6 +26,7 @@ use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::Replaced;
 use dunlin_process::image::Plan as ProcessPlan;
+use dunlin_process::memory::listing::Lister;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_storage::roots::Root;
@@ -64,6 +65,8 @@ pub(crate) struct ProcessSet {
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
+    /// What it has learned from the plans spares the latecomers a slow list of their mappings.
+    lister: Lister,
     /// It keeps the files open that they have lent.
     pub(crate) file_root: Option<Arc<Root>>,
     pub(crate) running: Vec<Source>,
@@ -99,6 +102,7 @@ impl ProcessSet {
             empties_queues: false,
             members,
             met: Met::default(),
+            lister: Lister::default(),
             running: Vec::new(),
             stopped: Vec::new(),
             last_applied: BTreeMap::new(),
@@ -120,6 +124,7 @@ impl ProcessSet {
             file_root: self.file_root.as_deref(),
             has_latecomers: self.is_open,
             outsiders,
+            lister: self.lister.clone(),
         };
         let preflight = &self.mover.preflight;
         self.running = preflight.prepare_sources(&mut self.members, first, &mut self.met, &scope)?;
