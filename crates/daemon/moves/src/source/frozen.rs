@@ -57,8 +57,8 @@ impl FrozenMove {
     /// Stops the processes, captures their state and parks them. After an error, the caller must [thaw](Self::thaw)
     /// them.
     pub(crate) fn freeze(&mut self, context: &Context) -> Result<(Vec<Member>, Vec<u8>), CaptureError> {
-        // Look up as much as possible before the processes are stopped.
         self.prepared.process_set.forget_ended()?;
+        // Look up as much as possible before the processes are stopped.
         let (mover, process_set) = (&context.mover, &self.prepared.process_set);
         let outlook = Outlook {
             examined: process_set.examined().collect(),

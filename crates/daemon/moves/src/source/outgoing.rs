@@ -29,12 +29,9 @@ use std::time::{Duration, Instant};
 /// A search that is so young serves the first attempt too. It takes a few calls for each process of the node.
 const FOUND_JUST_NOW: Duration = Duration::from_millis(10);
 
-/// For each attempt that may take the tree as it is in the freeze: the age below which a process gets no plan.
-const YOUNG: [Duration; 3] = [
-    Duration::from_millis(500),
-    Duration::from_secs(3),
-    Duration::from_secs(3),
-];
+/// For each attempt that may take the tree as it is in the freeze: the age below which a process gets no plan. The second plans
+/// all, because only a plan shows which code has to travel. The third spares itself more of those that end meanwhile.
+const YOUNG: [Duration; 3] = [Duration::from_millis(500), Duration::ZERO, Duration::from_secs(3)];
 
 /// A move away from this node.
 pub(crate) struct Outgoing<'a> {
