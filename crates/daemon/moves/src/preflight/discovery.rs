@@ -256,7 +256,12 @@ impl Preflight {
         // In this order, no child that is forked meanwhile seems to stay.
         let all = census::all(&self.tasks.nest);
         let process_set = &self.with_latecomers(process_set, scope);
-        let moving: BTreeSet<i32> = process_set.iter().map(|(_, host)| *host).collect();
+        let mut moving: BTreeSet<i32> = process_set.iter().map(|(_, host)| *host).collect();
+        if scope.has_latecomers {
+            // A child that is ending has its descriptors for a while. The freeze waits for that.
+            let children = |(_, host): &(Pid, i32)| ProcDir::process(*host).children().unwrap_or_default();
+            moving.extend(process_set.iter().flat_map(children));
+        }
         let (mut staying, mut others) = (Vec::new(), Vec::new());
         for (host, pid) in all {
             if !moving.contains(&host) && pid.0 > LAST_OWN_PID && self.tasks.hidden.kind(pid).is_none() {

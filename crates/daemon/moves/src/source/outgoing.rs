@@ -153,6 +153,7 @@ impl<'a> Outgoing<'a> {
         self.segments = mover
             .preflight
             .share_memory(&process_set.members, self.context.request.tree, may_split)?;
+        process_set.is_stopped_first = stop_first;
         let may_open = process_set.is_tree && !stop_first && self.context.request.mode != MoveMode::Precopy;
         if let Some(young) = YOUNG.get(self.progress.history.attempts as usize).filter(|_| may_open) {
             process_set.open(*young)?;

@@ -50,7 +50,7 @@ pub(crate) struct ProcessSet {
     root: Pid,
     pub(crate) is_tree: bool,
     pub(crate) asker: Asker,
-    /// Whether the processes were stopped before they were examined.
+    /// Whether the processes are stopped before their plans are sent.
     pub(crate) is_stopped_first: bool,
     /// Whether members may come and go until the freeze.
     pub(crate) is_open: bool,
@@ -122,7 +122,7 @@ impl ProcessSet {
         let scope = Scope {
             purpose,
             file_root: self.file_root.as_deref(),
-            has_latecomers: self.is_open,
+            has_latecomers: self.is_open || self.is_stopped_first,
             outsiders,
             lister: self.lister.clone(),
         };
@@ -164,7 +164,6 @@ impl ProcessSet {
     /// Stops the whole tree, with all children that are forked meanwhile, and examines it.
     pub(crate) fn stop_first(&mut self, parts: &mut SourceParts) -> Result<(), MoveOutcome> {
         self.fence_relatives()?;
-        self.is_stopped_first = true;
         for _ in 0..MAX_ROUNDS {
             let stopped = self.hold(parts).and_then(|()| self.stop());
             stopped.map_err(|error| self.not_stopped(error))?;
