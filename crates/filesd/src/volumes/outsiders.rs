@@ -12,9 +12,15 @@ use dunlin_sys::holders::{self, Access, Answer, Inquiry};
 use dunlin_sys::procfs::{self, ProcDir};
 use std::collections::HashSet;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+
+/// How often the writers of a file are counted again before one is believed to be hidden.
+const MOST_REPEATS: u32 = 3;
+
+/// A file of the volume, and our descriptor of it.
+pub(super) type WrittenFile = (holders::FileId, OwnedFd);
 
 pub(super) struct Outsiders<'a> {
     pub tree: Tree<'a>,
@@ -94,8 +100,8 @@ impl Outsiders<'_> {
             .map(|(link, _)| link))
     }
 
-    /// Fails for a user that /proc does not show. It looks at each file.
-    pub fn check_hidden(&self, server: &Server) -> io::Result<()> {
+    /// All regular files of the volume that have a writer. It looks at each file.
+    pub fn written_files(&self) -> Vec<WrittenFile> {
         let inventory = &self.census.all;
         let regular = inventory.names.iter().filter_map(|(spot, file)| match spot {
             Spot::Named(path) if inventory.files[file].shape == Shape::Regular => {
@@ -103,29 +109,63 @@ impl Outsiders<'_> {
             }
             Spot::Named(_) | Spot::Spare(_) => None,
         });
+        let has_writer = |opened: &OwnedFd| holders::descriptions(opened.as_fd(), Access::Write) > Some(0);
+        regular.filter(|(_, opened)| has_writer(opened)).collect()
+    }
+
+    /// Fails if one of these files has a writer that /proc does not show.
+    ///
+    /// The counts of the kernel and /proc never agree while processes come and go. So with `may_defer`, a tree that changes
+    /// passes. The files that are returned must be checked again when it has stopped.
+    pub fn check_hidden(
+        &self,
+        mut written: Vec<WrittenFile>,
+        server: &Server,
+        may_defer: bool,
+    ) -> io::Result<Vec<WrittenFile>> {
         // The counts do not tell the description of a member's mapping from a hidden one.
         let mapped = HashSet::<Inode>::from_iter(self.census.record.unseen());
-        let has_writer = |opened: &std::os::fd::OwnedFd| holders::descriptions(opened.as_fd(), Access::Write) > Some(0);
-        let written = regular.filter(|(file, opened)| !mapped.contains(&Inode(file.0, file.1)) && has_writer(opened));
-        let written = Vec::from_iter(written);
+        written.retain(|(file, _)| !mapped.contains(&Inode(file.0, file.1)));
         let exempt = [self.members, &[self.daemon.pid()]].concat();
         let inquiry = Inquiry::new(written.iter().map(|(file, _)| *file), Access::Write, &exempt);
         let mut own = server.table.descriptors(|_| true);
-        for (file, opened) in &written {
-            let own = own.remove(file).unwrap_or_default();
+        let (mut doubtful, mut defers) = (Vec::new(), false);
+        for (file, opened) in written {
+            let own = own.remove(&file).unwrap_or_default();
+            let ask = |inquiry: &Inquiry| inquiry.ask(opened.as_fd(), own.clone(), &|| 0);
+            let mut answer = ask(&inquiry);
             // The members run, and may have opened the file after their descriptors were read.
-            let is_hidden =
-                |inquiry: &Inquiry| inquiry.ask(opened.as_fd(), own.clone(), &|| 0) == Answer::Found(Vec::new());
-            if is_hidden(&inquiry) && (0..3).all(|_| is_hidden(&Inquiry::new([*file], Access::Write, &exempt))) {
-                let path = std::fs::read_link(link_of(opened))?;
-                return Err(busy(format!(
-                    "{} has a writer that /proc does not show, such as a descriptor in flight or a loop device",
-                    path.display()
-                )));
+            for turn in 0.. {
+                if answer != Answer::Found(Vec::new()) {
+                    break;
+                }
+                defers = defers || may_defer && self.have_members_changed();
+                match (defers, turn) {
+                    (true, _) => break,
+                    (false, MOST_REPEATS) => return Err(hidden_writer(&opened)?),
+                    (false, _) => answer = ask(&Inquiry::new([file], Access::Write, &exempt)),
+                }
             }
+            // A writer that is shown may cover a hidden one.
+            doubtful.extend((answer != Answer::None).then_some((file, opened)));
         }
-        Ok(())
+        Ok(doubtful)
     }
+
+    fn have_members_changed(&self) -> bool {
+        self.members.iter().map(|it| ProcDir::process(*it)).any(|member| {
+            let children = member.children().unwrap_or_default();
+            member.is_ending() || children.iter().any(|child| !self.members.contains(child))
+        })
+    }
+}
+
+fn hidden_writer(file: &OwnedFd) -> io::Result<io::Error> {
+    let path = std::fs::read_link(link_of(file))?;
+    Ok(busy(format!(
+        "{} has a writer that /proc does not show, such as a descriptor in flight or a loop device",
+        path.display()
+    )))
 }
 
 /// Fails unless the process has closed its file meanwhile.

@@ -4,7 +4,7 @@ use super::Volume;
 use super::census::Census;
 use super::content::Feed;
 use super::lead::{End, Lead};
-use super::outsiders::{Outsiders, busy};
+use super::outsiders::{Outsiders, WrittenFile, busy};
 use super::rounds::{Plan, Rounds};
 use super::steps::{CopyStep, SessionState};
 use crate::server::Server;
@@ -39,6 +39,10 @@ struct Sender<'a> {
     last: (u64, Duration),
     /// Whether the search for hidden users is done.
     has_searched: bool,
+    /// The files for which that search has left the answer to the freeze.
+    doubtful: Vec<WrittenFile>,
+    /// Whether a freeze has found a hidden user. No later search leaves it to the freeze.
+    has_hidden_user: bool,
 }
 
 enum Stage {
@@ -63,6 +67,8 @@ pub(super) fn send(volume: &Volume, server: &Server, lead: &Lead, epoch: u64, ch
         stage: Stage::Running,
         last: (0, Duration::ZERO),
         has_searched: false,
+        doubtful: Vec::new(),
+        has_hidden_user: false,
     };
     let result = sender.run(epoch);
     let Rounds {
@@ -204,7 +210,9 @@ impl Sender<'_> {
             // No event tells of a new link outside the volume, or of a new mount.
             self.rounds.census.distrust();
             self.round()?;
-            self.outsiders(members).check_hidden(self.rounds.server)?;
+            let outsiders = self.outsiders(members);
+            self.doubtful =
+                outsiders.check_hidden(outsiders.written_files(), self.rounds.server, !self.has_hidden_user)?;
             self.has_searched = true;
         }
         Ok(())
@@ -253,6 +261,7 @@ impl Sender<'_> {
     /// No path leads to the plain directory any more, so no new user can come.
     fn seal(&mut self, offer: Offer, members: &[i32], verifies: bool) -> io::Result<()> {
         self.outsiders(members).check()?;
+        self.check_doubtful(members)?;
         if verifies {
             self.rounds.feed.set_patience(PATIENCE)?;
             if let Some(difference) = self.rounds.verify()? {
@@ -265,6 +274,20 @@ impl Sender<'_> {
         self.rounds.feed.confirm(&CopyStep::Seal(offer))?;
         self.stage = Stage::Sealed;
         Ok(())
+    }
+
+    fn check_doubtful(&mut self, members: &[i32]) -> io::Result<()> {
+        if self.doubtful.is_empty() {
+            return Ok(());
+        }
+        let doubtful = std::mem::take(&mut self.doubtful);
+        let checked = self
+            .outsiders(members)
+            .check_hidden(doubtful, self.rounds.server, false);
+        if checked.is_err() {
+            (self.has_searched, self.has_hidden_user) = (false, true);
+        }
+        checked.map(drop)
     }
 
     /// Sends what the server keeps for the programs on other nodes.
