@@ -2,6 +2,7 @@
 
 use super::refusals::is_refused;
 use super::{DATA, move_with_volume, shell, sleeper};
+use crate::support::commands::start;
 use crate::support::disks::Disks;
 use crate::support::outside::{Outside, PYTHON};
 use crate::support::until;
@@ -57,6 +58,21 @@ fn a_hidden_writer_keeps_the_volume_and_its_last_write_is_copied() {
     writer.line();
     move_with_volume(&lab, pid, "n2");
     assert_eq!(shell(&lab, "n2", &format!("cat {DATA}/log")), "x");
+}
+
+/// Only the freeze can count the writers of such a tree.
+#[test]
+fn a_hidden_writer_keeps_the_volume_of_a_tree_that_forks() {
+    let lab = Lab::up("volume-forking", &Options::default());
+    let disks = Disks::new(&lab, [32; 3]);
+    let script = format!("while :; do sleep 0.1 >>{DATA}/log; done");
+    let pid = start(&lab, "n1", &["--volume", DATA, "--cwd", "/"], &script).to_string();
+    let mut writer = hidden_writer(&lab, &disks.path("n1", DATA).join("log"));
+    is_refused(&lab.dunlin(&["move", "--tree", &pid, "n2"]), "log has a writer");
+    writer.say("");
+    writer.line();
+    let moved = lab.dunlin(&["move", "--tree", &pid, "n2"]);
+    assert!(moved.status.success(), "{moved:?}");
 }
 
 /// The test's own mount of a disk gets no read-only mount on top.

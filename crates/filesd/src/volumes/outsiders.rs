@@ -127,13 +127,20 @@ impl Outsiders<'_> {
         let mapped = HashSet::<Inode>::from_iter(self.census.record.unseen());
         written.retain(|(file, _)| !mapped.contains(&Inode(file.0, file.1)));
         let exempt = [self.members, &[self.daemon.pid()]].concat();
-        let inquiry = Inquiry::new(written.iter().map(|(file, _)| *file), Access::Write, &exempt);
+        // Only where the counts include mappings can one explain a writer. The search for it reads all processes anew.
+        let new_inquiry = |files: &[holders::FileId], is_mapped: bool| {
+            let inquiry = Inquiry::new(files.iter().copied(), Access::Write, &exempt);
+            if is_mapped { inquiry } else { inquiry.without_mappings() }
+        };
+        let files = Vec::from_iter(written.iter().map(|(file, _)| *file));
+        let inquiries = [false, true].map(|is_mapped| new_inquiry(&files, is_mapped));
         let mut own = server.table.descriptors(|_| true);
         let (mut doubtful, mut defers) = (Vec::new(), false);
         for (file, opened) in written {
             let own = own.remove(&file).unwrap_or_default();
             let ask = |inquiry: &Inquiry| inquiry.ask(opened.as_fd(), own.clone(), &|| 0);
-            let mut answer = ask(&inquiry);
+            let is_mapped = holders::is_mapped(opened.as_fd()) == Some(true);
+            let mut answer = ask(&inquiries[usize::from(is_mapped)]);
             // The members run, and may have opened the file after their descriptors were read.
             for turn in 0.. {
                 if answer != Answer::Found(Vec::new()) {
@@ -143,7 +150,7 @@ impl Outsiders<'_> {
                 match (defers, turn) {
                     (true, _) => break,
                     (false, MOST_REPEATS) => return Err(hidden_writer(&opened)?),
-                    (false, _) => answer = ask(&Inquiry::new([file], Access::Write, &exempt)),
+                    (false, _) => answer = ask(&new_inquiry(&[file], is_mapped)),
                 }
             }
             // A writer that is shown may cover a hidden one.
