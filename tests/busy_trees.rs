@@ -18,7 +18,14 @@ pub fn move_ahead(lab: &Lab, root: Pid, to: &str) -> Vec<MoveReport> {
         mode: MoveMode::Hybrid,
         ..request(root, to)
     };
-    lab.move_as(asked).unwrap_or_else(|error| panic!("to {to}: {error:#?}"))
+    let reports = lab.move_as(asked).unwrap_or_else(|error| panic!("to {to}: {error:#?}"));
+    let long = reports[0].steps.iter().filter(|step| step.us > 50_000.0);
+    let long = Vec::from_iter(long.map(|step| (&step.name, step.us as u64 / 1000)));
+    println!(
+        "to {to}: prepared in {:.0} ms, the long steps in ms: {long:?}",
+        reports[0].prepare_ms
+    );
+    reports
 }
 
 /// A member may end at a moment at which that spoils the attempt, so one move in a few may take a second one.

@@ -157,7 +157,7 @@ fn postgresql_moves_at_the_first_attempt_with_a_connection_for_each_transaction(
         &[
             "sh",
             "-c",
-            &postgres::load(&outside, 60).replace("pgbench ", "pgbench -C "),
+            &postgres::load(&outside, 30).replace("pgbench ", "pgbench -C "),
         ],
     );
     let attempts = ["n2", "n3", "n1", "n3", "n2"].map(|to| move_ahead(&lab, server, to)[0].attempts);

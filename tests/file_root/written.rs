@@ -218,7 +218,7 @@ fn a_file_is_made_with_the_rights_of_the_runs_user() {
 #[test]
 fn a_run_leaves_whole_with_its_files() {
     let it = lab("own-whole");
-    let script = "mkdir -m 700 /var/log/app; exec 3>>/var/log/app/log; file=$(mktemp); echo one >$file; \
+    let script = "mkdir -m 700 /var/log/app; exec 3>>/var/log/app/log; file=$(mktemp -t own.XXX); echo one >$file; \
                   setsid -f sh -c 'exec sleep 1000' 3>&- >/dev/null 2>&1; \
                   exec setpriv --reuid 2000 sh -c 'trap \"echo two >&3\" USR1; echo ready; while :; do sleep 1000 & wait; done'";
     let pid = start(&it.lab, "n1", &["--cwd", "/"], script);
@@ -227,7 +227,7 @@ fn a_run_leaves_whole_with_its_files() {
     assert_eq!(said.matches("runs on n2 now").count(), 1, "{said}");
     it.lab.kill(pid, 10);
     until("it writes", || {
-        sh(&it.lab, "n2", "cat /tmp/tmp.* /var/log/app/log") == "one\ntwo\n"
+        sh(&it.lab, "n2", "cat /tmp/own.??? /var/log/app/log") == "one\ntwo\n"
     });
 }
 
