@@ -247,6 +247,7 @@ async fn status(State(shared): State<Arc<Shared>>) -> Result<Json<Value>, Refusa
 #[derive(Debug, Deserialize)]
 struct OfProgram {
     /// The PID of a run's first process, or a name.
+    #[serde(alias = "pid")]
     program: String,
 }
 
