@@ -137,7 +137,8 @@ fn members_end_while_their_tree_returns_home() {
         assert_eq!(parent.ask(&status(middle.pid)), "8");
         moved.join().unwrap()
     });
-    assert_eq!((reports.len(), reports[0].attempts), (1, 1));
+    // On a busy machine, the ends may come before the home has made the blanks. That costs an attempt.
+    assert!(reports.len() == 1 && reports[0].attempts <= 2, "{reports:#?}");
     assert_eq!(parent.ask("os.wait()"), format!("({}, {})", unreaped.pid, 6 << 8));
     assert!(
         parent
