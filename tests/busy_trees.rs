@@ -31,7 +31,7 @@ pub fn move_ahead(lab: &Lab, root: Pid, to: &str) -> Vec<MoveReport> {
 /// A member may end at a moment at which that spoils the attempt, so one move in a few may take a second one.
 #[track_caller]
 pub fn are_mostly_first(attempts: &[u32]) {
-    let first = attempts.iter().filter(|it| **it == 1).count();
+    let first = attempts.iter().filter(|count| **count == 1).count();
     assert!(first * 2 > attempts.len(), "{attempts:?}");
 }
 
@@ -101,7 +101,7 @@ fn members_end_execute_and_begin_while_memory_goes_ahead() {
         let late = parent.fork("late");
         (moved.join().unwrap(), late)
     });
-    let moved = Vec::from_iter(reports.iter().map(|it| it.pid));
+    let moved = Vec::from_iter(reports.iter().map(|report| report.pid));
     assert_eq!(moved, [parent.pid, executing.pid, late.pid]);
     assert_eq!(reports[0].attempts, 1);
     assert_eq!(late.ask("hashlib.sha256(data).hexdigest()"), digest);
@@ -225,12 +225,12 @@ fn killed_at_every_step(name: &str, of_source: bool, stride: u64) {
     let flags = ["--tree", "--mode", "hybrid"];
     kill_in_moves_with(&lab, (parent, &flags), of_source, stride, |when, make_move| {
         make_move();
-        let earlier = BTreeSet::from_iter(lab.ps().iter().map(|it| it.pid));
+        let earlier = BTreeSet::from_iter(lab.ps().iter().map(|row| row.pid));
         lab.until(&format!("each worker has a new child, on one node: {when}"), |rows| {
-            let workers = rows.iter().filter(|it| it.ppid == parent);
-            let goes_on = |worker: Pid| rows.iter().any(|it| it.ppid == worker && !earlier.contains(&it.pid));
-            let nodes = BTreeSet::from_iter(rows.iter().map(|it| &it.node));
-            workers.filter(|it| goes_on(it.pid)).count() == 4 && nodes.len() == 1 && rows.len() <= 9
+            let workers = rows.iter().filter(|row| row.ppid == parent);
+            let goes_on = |worker: Pid| rows.iter().any(|row| row.ppid == worker && !earlier.contains(&row.pid));
+            let nodes = BTreeSet::from_iter(rows.iter().map(|row| &row.node));
+            workers.filter(|row| goes_on(row.pid)).count() == 4 && nodes.len() == 1 && rows.len() <= 9
         });
     });
     lab.kill(parent, 15);

@@ -62,7 +62,8 @@ pub fn correct_all<'a>(
     kit: &mut Kit<'_>,
 ) -> Result<(), RestoreError> {
     // The files have their content already, and the plan lacks that of large ones.
-    let (remade, as_made) = (kit.common.sockets_remade, std::mem::take(&mut kit.common.as_made));
+    let remade = kit.common.sockets_remade;
+    let as_made = std::mem::take(&mut kit.common.as_made);
     let is_outdated = |planned: &Description| as_made.get(&planned.key).is_some_and(|made| made != planned);
     let table_of = |(blank, files): (&Blank, Option<&'a Files>)| {
         let planned = &blank.image.files;
@@ -291,7 +292,10 @@ impl Blank {
 
     /// Gives up a blank whose process has ended. The others may need the descriptions that only it has open here.
     pub fn give_up(self, common: &mut Common) -> Result<(), RestoreError> {
-        let stowed = common.stowed.iter().filter(|(_, it)| it.host == self.tracee.host);
+        let stowed = common
+            .stowed
+            .iter()
+            .filter(|(_, stowed)| stowed.host == self.tracee.host);
         for key in Vec::from_iter(stowed.map(|(key, _)| *key)) {
             common.unstow(key).during(self.tracee.pid, "dup")?;
         }

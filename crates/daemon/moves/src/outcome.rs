@@ -41,7 +41,7 @@ impl MoveOutcome {
     pub(crate) fn is_passing(&self) -> bool {
         match self {
             MoveOutcome::Moved(_) => false,
-            MoveOutcome::Refused(obstacles) => obstacles.iter().all(|it| it.is_passing),
+            MoveOutcome::Refused(obstacles) => obstacles.iter().all(|obstacle| obstacle.is_passing),
             MoveOutcome::Failed(failure) => failure.is_passing,
         }
     }

@@ -231,8 +231,9 @@ pub(super) fn capture(
 /// A part of one move at its destination. The methods are in the order of their calls. An abort drops it, after the
 /// blanks.
 pub(super) trait DestinationPart {
-    /// The task of a process is made next, and those of its relatives. The process still runs at the source. A latecomer
-    /// gets `expect` before `freeze`, and this call, `prepare` and `prepared` after it, with a plan without descriptors.
+    /// The task of a process is made next, and those of its relatives. The process still runs at the source.
+    ///
+    /// For a latecomer, the order is `expect`, `freeze`, `place`, `prepare` and `prepared`. The last two see no descriptors.
     fn place(&mut self, _: &Lineage, _: &mut KnownRelatives) -> Result<(), ArrivalError> {
         Ok(())
     }

@@ -182,7 +182,11 @@ impl Rounds<'_> {
         };
         let (began, mut told) = (Instant::now(), Instant::now());
         let needed = if self.is_open { 1 } else { sources.len() };
-        let is_gone = |pid: &Pid| sources[needed..].iter().any(|it| it.pid == *pid && !it.has_memory());
+        let is_gone = |pid: &Pid| {
+            sources[needed..]
+                .iter()
+                .any(|source| source.pid == *pid && !source.has_memory())
+        };
         while let [first, others @ ..] = pending {
             match left(first) {
                 Some(0) => pending = others,

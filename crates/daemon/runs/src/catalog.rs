@@ -261,9 +261,16 @@ impl Catalog {
     }
 
     fn list(&self, caller: Caller) -> Vec<(RunRow, bool)> {
-        // Such a run is in no list of processes any more, and its home takes it for running. Its name would be unknown.
+        // A run that has moved here and just ended is in no list of processes, while its home still reports it as running. Wait
+        // for the note of its end, or `wait` and `logs` would not find its name.
         let has_just_ended = |pid: Pid| self.tasks.residents.get(pid).is_some() && !self.tasks.proc.may_have(pid);
-        let bound = Vec::from_iter(self.entries.lock().rows().filter(|it| it.1).map(|(row, _)| row.pid));
+        let bound = Vec::from_iter(
+            self.entries
+                .lock()
+                .rows()
+                .filter(|(_, is_bound)| *is_bound)
+                .map(|(row, _)| row.pid),
+        );
         let ended = Vec::from_iter(bound.into_iter().filter(|pid| has_just_ended(*pid)));
         let are_noted = |entries: &Entries| ended.iter().all(|pid| entries.bound(*pid).is_none());
         self.entries.wait_until(LOOK_WITHIN / 2, are_noted);

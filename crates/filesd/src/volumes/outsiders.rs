@@ -49,7 +49,9 @@ impl Outsiders<'_> {
 
     /// The same while the members run. Their new processes may yet join them.
     pub fn check_early(&self) -> io::Result<()> {
-        self.check_except(|process| ProcDir::process(process).may_descend_from(|it| self.members.contains(&it)))
+        self.check_except(|process| {
+            ProcDir::process(process).may_descend_from(|ancestor| self.members.contains(&ancestor))
+        })
     }
 
     fn check_except(&self, is_spared: impl Fn(i32) -> bool) -> io::Result<()> {
@@ -127,31 +129,35 @@ impl Outsiders<'_> {
         let mapped = HashSet::<Inode>::from_iter(self.census.record.unseen());
         written.retain(|(file, _)| !mapped.contains(&Inode(file.0, file.1)));
         let exempt = [self.members, &[self.daemon.pid()]].concat();
-        // Only where the counts include mappings can one explain a writer. The search for it reads all processes anew.
+        // The search for mappings reads all processes again for each file. It can explain a counted writer only if the kernel
+        // knows that the file is mapped.
         let new_inquiry = |files: &[holders::FileId], is_mapped: bool| {
             let inquiry = Inquiry::new(files.iter().copied(), Access::Write, &exempt);
             if is_mapped { inquiry } else { inquiry.without_mappings() }
         };
         let files = Vec::from_iter(written.iter().map(|(file, _)| *file));
-        let inquiries = [false, true].map(|is_mapped| new_inquiry(&files, is_mapped));
+        let of_mapped = new_inquiry(&files, true);
+        let of_unmapped = new_inquiry(&files, false);
         let mut own = server.table.descriptors(|_| true);
-        let (mut doubtful, mut defers) = (Vec::new(), false);
+        let mut doubtful = Vec::new();
+        let mut defers = false;
         for (file, opened) in written {
             let own = own.remove(&file).unwrap_or_default();
             let ask = |inquiry: &Inquiry| inquiry.ask(opened.as_fd(), own.clone(), &|| 0);
             let is_mapped = holders::is_mapped(opened.as_fd()) == Some(true);
-            let mut answer = ask(&inquiries[usize::from(is_mapped)]);
+            let mut answer = ask(if is_mapped { &of_mapped } else { &of_unmapped });
             // The members run, and may have opened the file after their descriptors were read.
-            for turn in 0.. {
-                if answer != Answer::Found(Vec::new()) {
+            let mut repeats = 0;
+            while answer == Answer::Found(Vec::new()) {
+                defers = defers || may_defer && self.have_members_changed();
+                if defers {
                     break;
                 }
-                defers = defers || may_defer && self.have_members_changed();
-                match (defers, turn) {
-                    (true, _) => break,
-                    (false, MOST_REPEATS) => return Err(hidden_writer(&opened)?),
-                    (false, _) => answer = ask(&new_inquiry(&[file], is_mapped)),
+                if repeats == MOST_REPEATS {
+                    return Err(hidden_writer(&opened)?);
                 }
+                repeats += 1;
+                answer = ask(&new_inquiry(&[file], is_mapped));
             }
             // A writer that is shown may cover a hidden one.
             doubtful.extend((answer != Answer::None).then_some((file, opened)));
@@ -160,7 +166,7 @@ impl Outsiders<'_> {
     }
 
     fn have_members_changed(&self) -> bool {
-        self.members.iter().map(|it| ProcDir::process(*it)).any(|member| {
+        self.members.iter().map(|host| ProcDir::process(*host)).any(|member| {
             let children = member.children().unwrap_or_default();
             member.is_ending() || children.iter().any(|child| !self.members.contains(child))
         })

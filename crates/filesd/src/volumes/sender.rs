@@ -285,7 +285,8 @@ impl Sender<'_> {
             .outsiders(members)
             .check_hidden(doubtful, self.rounds.server, false);
         if checked.is_err() {
-            (self.has_searched, self.has_hidden_user) = (false, true);
+            self.has_searched = false;
+            self.has_hidden_user = true;
         }
         checked.map(drop)
     }

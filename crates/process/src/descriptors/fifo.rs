@@ -254,14 +254,16 @@ impl Fifo {
         })
     }
 
-    /// A process may have opened the pipe before it changed its user. But a user could have put another pipe in the place of a
-    /// hidden one that was made with the user's rights. Root's processes have trusted the directory with the original, too.
+    /// Whether root may open the pipe for a process that lacks the permission, as after a change of its user.
+    ///
+    /// That is refused for a hidden pipe that was made with a user's rights, because the user could have put another pipe in its
+    /// place. A hidden pipe of root is in a directory that root's process has already trusted with the original.
     fn may_open_as_root(&self, making: &Making<'_, '_>) -> bool {
         let hidden = making.kit.common.renamings.get(&self.id);
         self.file
             .as_ref()
             .is_none_or(|file| file.served.is_some() || file.is_copied())
-            || hidden.is_some_and(|it| it.rights.user == 0)
+            || hidden.is_some_and(|renaming| renaming.rights.user == 0)
     }
 
     fn make_hidden(&self, file: &FileRef, making: &mut Making<'_, '_>) -> io::Result<OwnedFd> {

@@ -47,7 +47,7 @@ impl Kind for Process {
                 "close it before the move",
             );
         }
-        let host = value(&look.glimpse.steady, "Pid:").and_then(|it| it.trim().parse().ok());
+        let host = value(&look.glimpse.steady, "Pid:").and_then(|number| number.trim().parse().ok());
         let parent = host.and_then(|host| Some(ProcDir::process(host).stat().ok()?.ppid));
         let is_child = parent.is_some_and(|parent| look.around.moving.contains(&parent));
         Ok(Ok(Captured::State(Process { pid, is_child })))
@@ -59,12 +59,9 @@ impl Kind for Process {
             true => Some(tracee.host),
             false => (making.kit.host_of)(self.pid),
         };
-        if let Some(placeholders) = making
-            .kit
-            .common
-            .placeholders
-            .as_mut()
-            .filter(|_| host.is_none() && self.is_child)
+        if host.is_none()
+            && self.is_child
+            && let Some(placeholders) = &mut making.kit.common.placeholders
         {
             placeholders.push(making.key);
             host = Some(tracee.host);

@@ -159,10 +159,12 @@ impl Files {
 
     /// The processes of which it has pidfds.
     pub fn processes(&self) -> impl Iterator<Item = Pid> {
-        self.descriptions.iter().filter_map(|it| match &it.kind {
-            DescriptionKind::Process(process) => Some(process.pid),
-            _ => None,
-        })
+        self.descriptions
+            .iter()
+            .filter_map(|description| match &description.kind {
+                DescriptionKind::Process(process) => Some(process.pid),
+                _ => None,
+            })
     }
 
     /// The descriptions of named pipes.

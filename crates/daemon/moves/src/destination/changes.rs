@@ -1,7 +1,7 @@
-//! Makes the blanks of a tree fit the processes that it has in its freeze.
+//! Adds and removes blanks, if a tree has other processes in its freeze than in its plans.
 //!
 //! The blank of a process that has ended becomes a surrogate, which its parent finds like any child that does not move. The
-//! task of a latecomer is forked from the blank of its parent.
+//! task of a *latecomer*, a process that had no plan before the freeze, is forked from the blank of its parent.
 
 use crate::destination::forks::Forks;
 use crate::destination::preparation::PreparedProcess;
@@ -61,14 +61,12 @@ impl Site {
         Ok(latecomers)
     }
 
+    /// Turns a blank into a surrogate. Its parent ends or reaps that, unless the parent is gone too.
     fn give_up(&mut self, index: usize, is_parent_gone: bool) -> Result<(), ArrivalError> {
-        let (tasks, target) = (&self.destination.tasks, self.targets[index].clone());
+        let tasks = &self.destination.tasks;
+        let target = self.targets.remove(index);
         let pid = target.pid;
-        if let Some(space) = self.destination.ahead.remove(self.id, pid) {
-            // The result does not matter: no page is installed after this.
-            drop(space.withdraw());
-        }
-        self.targets.remove(index);
+        self.stop_fetching(pid);
         let released = self.blanks.remove(index).give_up(&mut self.common);
         if !target.task.was_surrogate {
             tasks.hidden.insert(pid, HiddenKind::Relative);
@@ -84,14 +82,15 @@ impl Site {
         restored.map_err(during("giving up a process that has ended"))
     }
 
-    /// Makes a blank without descriptors. It gets those with the state of the freeze, so the essence must have them all.
+    /// Makes the blank of a latecomer, with an empty descriptor table. The descriptors are installed with those of all other
+    /// blanks, so this puts the whole table into the essence.
     pub(super) fn add_latecomer(
         &mut self,
         Latecomer { mut prepared, parts }: Latecomer,
         frozen: &mut FrozenProcess,
     ) -> Result<PreparedProcess, ArrivalError> {
         let lineage = Lineage {
-            // The blank of its parent has what it has inherited, and no other task can fork it.
+            // The task is new in any case. It must not be replaced, because only its parent's blank can fork it.
             needs_new_task: false,
             is_jailed: false,
             pgid: frozen.essence.lineage.pgid,
@@ -118,10 +117,7 @@ impl Site {
         };
         self.prepare_one(&target, &mut prepared, &Forks::none(self))?;
         let Prepared { plan, image, .. } = prepared;
-        for part in parts {
-            let written = part.write(&plan.image.files.nameless, &self.common);
-            written.map_err(during("filling a file that travels"))?;
-        }
+        parts.iter().try_for_each(|part| self.write_part(&plan, part))?;
         let blank = self.blanks.last().ok_or(NO_PARENT)?;
         blank.expand_pages(&plan, &mut frozen.essence)?;
         Ok(PreparedProcess {
@@ -141,7 +137,11 @@ impl Site {
         comm: &[u8],
         inner: &InnerPids,
     ) -> Result<(), ArrivalError> {
-        let parent = self.blanks.iter().find(|it| it.tracee.pid == parent).ok_or(NO_PARENT)?;
+        let parent = self
+            .blanks
+            .iter()
+            .find(|blank| blank.tracee.pid == parent)
+            .ok_or(NO_PARENT)?;
         let child = Child {
             pid,
             pgid,

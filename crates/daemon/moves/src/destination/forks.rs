@@ -31,7 +31,7 @@ pub(super) struct Forks {
 }
 
 impl Forks {
-    /// No task has any.
+    /// For tasks that inherit no memory.
     pub(super) fn none(site: &Site) -> Forks {
         Forks {
             destination: site.destination.clone(),

@@ -77,9 +77,17 @@ impl Paging {
         let sharing = Vec::from_iter(sharing.map(|(_, image)| *image));
         self.0.retain(|family| {
             let members = Vec::from_iter(family.members.iter().map(|(_, image)| *image));
-            members == sharing || members.iter().all(|it| images.contains(it) && !sharing.contains(it))
+            members == sharing
+                || members
+                    .iter()
+                    .all(|image| images.contains(image) && !sharing.contains(image))
         });
-        let kept = BTreeSet::from_iter(self.0.iter().flat_map(|it| &it.members).map(|(_, image)| *image));
+        let kept = BTreeSet::from_iter(
+            self.0
+                .iter()
+                .flat_map(|family| &family.members)
+                .map(|(_, image)| *image),
+        );
         self.prepare(
             destination,
             all.iter().copied().filter(|(_, image)| !kept.contains(image)),

@@ -132,10 +132,7 @@ impl Site {
             steps::mark("beginning the pre-copy");
             let Prepared { plan, image, parts, .. } = process;
             for _ in 0..parts {
-                let written = state
-                    .read::<FilePart>()?
-                    .write(&plan.image.files.nameless, &self.common);
-                written.map_err(during("filling a file that travels"))?;
+                self.write_part(&plan, &state.read()?)?;
             }
             processes.push(PreparedProcess {
                 target,
@@ -146,6 +143,12 @@ impl Site {
             });
         }
         Ok(processes)
+    }
+
+    /// Writes some content of a large file that travels with this plan.
+    pub(super) fn write_part(&self, plan: &Plan, part: &FilePart) -> Result<(), ArrivalError> {
+        let written = part.write(&plan.image.files.nameless, &self.common);
+        written.map_err(during("filling a file that travels"))
     }
 
     /// Connects the blanks with each other, and with the images of their memory.

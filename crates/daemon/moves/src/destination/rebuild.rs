@@ -92,7 +92,7 @@ impl RebuiltArrival {
         let planned = all.iter().map(|(process, frozen)| (&process.plan, &frozen.essence));
         let late = latecomers
             .iter()
-            .map(|(it, frozen)| (&it.prepared.plan, &frozen.essence));
+            .map(|(latecomer, frozen)| (&latecomer.prepared.plan, &frozen.essence));
         let mut sent = Sent {
             file_root: site.file_root.as_ref(),
             first: all.first().map(|(_, frozen)| frozen),
@@ -194,7 +194,7 @@ impl Site {
         })
     }
 
-    /// Gives them blanks, and the pager the processes as they are now.
+    /// Gives each latecomer a blank, and prepares the pager for the processes that the move has now.
     fn add_latecomers(
         &mut self,
         all: &mut Vec<Loading>,
@@ -214,7 +214,8 @@ impl Site {
         Ok(())
     }
 
-    /// Makes the surrogates of children of which a process has a pidfd. They get their states with the others.
+    /// Makes the surrogates of staying children of which a process has a pidfd, before the descriptors are made. A later step
+    /// stops or ends them like the surrogates of all other children.
     fn add_watched_children(&mut self, all: &[Loading]) -> Result<(), ArrivalError> {
         for key in self.common.placeholders.take().unwrap_or_default() {
             self.common.renew(key);
@@ -224,11 +225,8 @@ impl Site {
                 .flat_map(|(process, frozen)| process.files(frozen).processes()),
         );
         for lineage in all.iter().map(|(_, frozen)| &frozen.essence.lineage) {
-            for child in lineage
-                .children
-                .iter()
-                .filter(|it| !it.along && watched.contains(&it.pid))
-            {
+            let staying = lineage.children.iter().filter(|child| !child.along);
+            for child in staying.filter(|child| watched.contains(&child.pid)) {
                 if self.destination.tasks.nest.host_pid(child.pid)?.is_none() {
                     self.fork(
                         lineage.pid,

@@ -84,6 +84,14 @@ impl Site {
         }
     }
 
+    /// Ends the pre-copy of a process that will not arrive.
+    pub(super) fn stop_fetching(&self, pid: Pid) {
+        if let Some(space) = self.destination.ahead.remove(self.id, pid) {
+            // The result does not matter: no page is installed after this.
+            drop(space.withdraw());
+        }
+    }
+
     /// Removes everything. A task that was made for the move is ended, and one that was a surrogate becomes one again.
     pub(super) fn clear(&mut self) {
         self.paging = Paging::default();
@@ -93,10 +101,7 @@ impl Site {
         let touched = std::mem::take(&mut self.blanks).len() + 1;
         for (index, Target { pid, task, comm }) in std::mem::take(&mut self.targets).into_iter().enumerate() {
             self.destination.tasks.job_control.remove(pid);
-            if let Some(space) = self.destination.ahead.remove(self.id, pid) {
-                // The result does not matter: no page is installed after this.
-                drop(space.withdraw());
-            }
+            self.stop_fetching(pid);
             if !task.was_surrogate {
                 // The surrogate of its parent will report its end, which must not be passed on.
                 self.destination.tasks.hidden.insert(pid, HiddenKind::Leaving);

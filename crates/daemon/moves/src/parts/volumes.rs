@@ -206,7 +206,10 @@ impl SourcePart for AtSource {
     }
 
     fn freeze(&mut self, stopped: &[Frozen]) -> Result<(), CaptureError> {
-        self.members = stopped.iter().map(|it| (it.source.pid, it.source.host)).collect();
+        self.members = stopped
+            .iter()
+            .map(|frozen| (frozen.source.pid, frozen.source.host))
+            .collect();
         self.each(Departure::freeze)?;
         if !self.has_watches {
             self.each(Departure::begin_last_round)?;

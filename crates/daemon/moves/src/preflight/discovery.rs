@@ -176,9 +176,9 @@ impl Preflight {
             }
         }
         process_set.retain(|member| !ended.contains(member));
-        // The sockets of a process with an obstacle are not known. Their other ends would seem to be left behind.
-        // Nor are those of latecomers. The freeze checks all of them.
         let process_set = &self.with_latecomers(process_set, scope);
+        // The sockets of a latecomer, or of a process with an obstacle, are not known. Their other ends would seem to be left
+        // behind. The freeze checks all sockets again.
         let knows_all_sockets = obstacles.is_empty() && (!scope.has_latecomers || process_set.len() == sources.len());
         obstacles.extend(self.torn_sessions(process_set));
         obstacles.extend(super::reapers::parted(self, process_set));
@@ -252,8 +252,8 @@ impl Preflight {
         process_set: &[(Pid, i32)],
         scope: &Scope<'a>,
     ) -> Surroundings<'a> {
-        let (purpose, file_root) = (scope.purpose, scope.file_root);
-        // In this order, no child that is forked meanwhile seems to stay.
+        let Scope { purpose, file_root, .. } = *scope;
+        // The census comes before the search for descendants. Otherwise a child that is forked in between would seem to stay.
         let all = census::all(&self.tasks.nest);
         let process_set = &self.with_latecomers(process_set, scope);
         let mut moving: BTreeSet<i32> = process_set.iter().map(|(_, host)| *host).collect();

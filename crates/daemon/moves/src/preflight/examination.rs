@@ -199,7 +199,7 @@ impl Preflight {
         let hidden = hidden_features(&self.tasks.config);
         let mut all = self.path_obstacles(sources.iter().map(|source| &source.plan), to);
         for source in sources.iter_mut() {
-            let aimed = source.unless_ended(|it| it.aim(machine, (&hidden, self.tasks.nest.init_pid()), notes));
+            let aimed = source.unless_ended(|source| source.aim(machine, (&hidden, self.tasks.nest.init_pid()), notes));
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);
             all.extend(source.sleeps_in_handler());
         }

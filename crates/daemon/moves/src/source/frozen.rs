@@ -170,9 +170,10 @@ impl FrozenMove {
         Ok((members, payload))
     }
 
-    /// Makes the stopped processes of an open tree all that it has now, and gives each new one a plan and an image.
+    /// Stops the latecomers of an open tree, and gives each a plan and an image. Withdraws the images of the processes that are gone.
     fn admit_latecomers(&mut self, context: &Context, outsiders: &Outsiders) -> Result<(), CaptureError> {
-        let (mover, process_set) = (&context.mover, &mut self.prepared.process_set);
+        let mover = &context.mover;
+        let process_set = &mut self.prepared.process_set;
         let machine = self.prepared.machine.as_ref().ok_or(CaptureError::Forked)?;
         let there = (context.plan.destination, machine);
         let count = process_set.admit_latecomers(&mut self.held.parts, there, outsiders)?;
@@ -190,8 +191,8 @@ impl FrozenMove {
         }
         let first = process_set.stopped.len() - count;
         let (planned, late) = process_set.stopped.split_at_mut(first);
-        let planned = planned.iter().map(|it| &it.source).collect();
-        Source::plan_pages(planned, late.iter_mut().map(|it| &mut it.source));
+        let planned = planned.iter().map(|frozen| &frozen.source).collect();
+        Source::plan_pages(planned, late.iter_mut().map(|frozen| &mut frozen.source));
         for Frozen { source, .. } in late {
             let image = context.new_image();
             context.serve(source, image, Vec::new())?;

@@ -29,8 +29,8 @@ use std::time::{Duration, Instant};
 /// A search that is so young serves the first attempt too. It takes a few calls for each process of the node.
 const FOUND_JUST_NOW: Duration = Duration::from_millis(10);
 
-/// For each attempt that may take the tree as it is in the freeze: the age below which a process gets no plan. The second plans
-/// all, because only a plan shows which code has to travel. The third spares itself more of those that end meanwhile.
+/// The age below which a process gets no plan, for each attempt at an open tree. The second attempt plans all processes, because
+/// only a plan shows which replaced code has to travel. The third avoids more of the processes that end during the preparation.
 const YOUNG: [Duration; 3] = [Duration::from_millis(500), Duration::ZERO, Duration::from_secs(3)];
 
 /// A move away from this node.
@@ -225,11 +225,11 @@ impl<'a> Outgoing<'a> {
         let mut frozen = FrozenMove::new(*prepared, &self.context);
         let captured = frozen.freeze(&self.context);
         self.progress.frozen = frozen.prepared.process_set.stopped_at();
-        let limit = self.progress.frozen.zip(outlasted(&self.context.request));
-        let late = limit.filter(|(since, (limit, _))| since.elapsed() > *limit);
-        match late.map_or(captured, |(_, (_, obstacle))| {
-            Err(CaptureError::Obstacles(vec![obstacle]))
-        }) {
+        let captured = match self.pause_limit() {
+            Some((deadline, error)) if Instant::now() > deadline => Err(error),
+            Some(_) | None => captured,
+        };
+        match captured {
             Ok((members, payload)) => {
                 self.members = members.iter().map(|member| member.pid).collect();
                 self.stage = Stage::Frozen(Box::new(frozen));
@@ -240,6 +240,13 @@ impl<'a> Outgoing<'a> {
                 SourceEvent::Failed(error.into())
             }
         }
+    }
+
+    /// When the freeze that has begun outlasts `--max-pause`, and the error for that.
+    fn pause_limit(&self) -> Option<(Instant, CaptureError)> {
+        let since = self.progress.frozen?;
+        let (limit, obstacle) = outlasted(&self.context.request)?;
+        Some((since + limit, CaptureError::Obstacles(vec![obstacle])))
     }
 
     /// Lets the processes continue here, unless they have left.
@@ -368,12 +375,8 @@ impl Work for Outgoing<'_> {
     }
 
     fn limit_of_freeze(&self) -> Option<(Instant, Reason)> {
-        let since = self
-            .progress
-            .frozen
-            .filter(|_| matches!(self.stage, Stage::Frozen(_)))?;
-        let (limit, obstacle) = outlasted(&self.context.request)?;
-        Some((since + limit, CaptureError::Obstacles(vec![obstacle]).into()))
+        let (deadline, error) = self.pause_limit()?;
+        matches!(self.stage, Stage::Frozen(_)).then(|| (deadline, error.into()))
     }
 
     fn is_followed(&self) -> bool {

@@ -65,7 +65,7 @@ pub(crate) struct ProcessSet {
     /// The PIDs in the nest and on the machine, parents first.
     pub(crate) members: Vec<(Pid, i32)>,
     pub(crate) met: Met,
-    /// What it has learned from the plans spares the latecomers a slow list of their mappings.
+    /// Knows the flags of mappings from the plans, so that the freeze need not read `smaps` for a latecomer.
     lister: Lister,
     /// It keeps the files open that they have lent.
     pub(crate) file_root: Option<Arc<Root>>,
@@ -226,9 +226,7 @@ impl ProcessSet {
                 Err((source, CaptureError::Gone))
                     if self.is_stopped_first && source.pid != self.root && has_ended(source.host) =>
                 {
-                    self.mover.tasks.job_control.release(source.pid);
-                    self.last_applied.remove(&source.pid);
-                    self.members.retain(|(pid, _)| *pid != source.pid);
+                    self.forget(*source);
                 }
                 Err((source, CaptureError::Gone | CaptureError::Changed(_))) if self.may_forget(&source) => {
                     self.forget(*source);
@@ -272,13 +270,17 @@ impl ProcessSet {
 
     /// Fails if a running tree keeps members that the freeze cannot take, so that it is not frozen in vain.
     pub(crate) fn await_same_members(&self) -> Result<(), CaptureError> {
-        let check = || match self.running.iter().skip(1).all(Source::has_memory) {
-            _ if self.is_open => self.refuse_large_forks(),
-            true if self.is_tree && !self.is_stopped_first => self.refuse_newcomers(),
-            true => Ok(()),
-            false => Err(CaptureError::Changed(
-                "one of its processes has ended or executed another program",
-            )),
+        let check = || {
+            if self.is_open {
+                return self.refuse_large_forks();
+            }
+            match self.running.iter().skip(1).all(Source::has_memory) {
+                true if self.is_tree && !self.is_stopped_first => self.refuse_newcomers(),
+                true => Ok(()),
+                false => Err(CaptureError::Changed(
+                    "one of its processes has ended or executed another program",
+                )),
+            }
         };
         let patience = newcomers::patience(self.began.elapsed());
         timers::retry(patience, newcomers::LOOK_EVERY, check, |found| {
@@ -294,15 +296,23 @@ impl ProcessSet {
 
     /// Like [`ProcessSet::refuse_newcomers`], for a tree with these [other children](ProcessSet::other_children).
     pub(crate) fn refuse_strays(&self, children: &[i32]) -> Result<(), CaptureError> {
+        match self.strays(children)?.is_empty() {
+            true => Ok(()),
+            false => Err(CaptureError::Forked),
+        }
+    }
+
+    /// The living processes of the tree that are no members. Without other `children` or orphans, the tree is not searched.
+    fn strays(&self, children: &[i32]) -> Result<Vec<(Pid, i32)>, CaptureError> {
         if children.is_empty() && !newcomers::have_other_orphan(&self.hosts(), self.mover.tasks.nest.init_pid()) {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        match self.newcomers() {
-            Ok(more) if more.is_empty() => Ok(()),
-            Ok(_) => Err(CaptureError::Forked),
-            // The root itself has ended.
-            Err(_) => Err(CaptureError::Gone),
-        }
+        // The search fails only if the root itself has ended.
+        self.newcomers().map_err(|_| CaptureError::Gone)
+    }
+
+    fn is_member(&self, pid: Pid) -> bool {
+        self.members.iter().any(|(member, _)| *member == pid)
     }
 
     fn hosts(&self) -> BTreeSet<i32> {

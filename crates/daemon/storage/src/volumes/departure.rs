@@ -258,8 +258,8 @@ impl Departure {
             .filter(|run| members.iter().all(|(pid, _)| pid != run));
         let staying = runs.find(|run| volumes.plain_runs(self.id).contains(run));
         // The new processes of a tree join it in the freeze.
-        let joins =
-            |host| is_tree && ProcDir::process(host).may_descend_from(|it| members.iter().any(|member| member.1 == it));
+        let is_member = |host| members.iter().any(|(_, member)| *member == host);
+        let joins = |host| is_tree && ProcDir::process(host).may_descend_from(is_member);
         let user = || {
             volumes
                 .plain_users(self.id, members)

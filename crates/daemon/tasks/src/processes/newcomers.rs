@@ -24,7 +24,7 @@ const WAIT_PER_PROCESS: Duration = Duration::from_millis(40);
 /// one `needs_plan` waits for them.
 pub fn await_workers(root: i32, needs_plan: impl Fn(i32) -> bool) {
     let all = descendants_of(root);
-    if !all.iter().any(|it| needs_plan(it.1)) {
+    if !all.iter().any(|(_, host)| needs_plan(*host)) {
         return;
     }
     let may_end = |host: &i32| is_younger(*host, SETTLED_AFTER) && !has_ended(*host);

@@ -333,14 +333,12 @@ fn connect_sender(sender: &Open<'_>, sockets: &Sockets<'_>, kit: &Kit<'_>) -> Re
     let connect = || -> io::Result<()> {
         let receiver = sockets.open.iter().find(|open| open.socket.inode == inode);
         let receiver = receiver.ok_or_else(|| io::Error::other("that one is relayed, or does not move"))?;
-        // The socket file has a hidden name until the commit.
-        let file;
-        let address = match receiver.socket.name.as_ref().map(|name| &name.address[..]) {
-            Some([0, name @ ..]) => SocketAddrUnix::new_abstract_name(name)?,
-            _ => {
-                file = file_of(made(receiver)?.as_fd())?;
-                SocketAddrUnix::new(proc_fd(&file))?
-            }
+        let (address, file) = present_address(receiver.socket, made(receiver)?)?;
+        let address = match &address[..] {
+            [0, name @ ..] => SocketAddrUnix::new_abstract_name(name)?,
+            path if file.is_some() => SocketAddrUnix::new(path)?,
+            // The daemon must not follow a path that the program has chosen.
+            _ => return Err(io::ErrorKind::NotFound.into()),
         };
         Ok(rustix::net::connect(made(sender)?, &address)?)
     };
@@ -349,6 +347,18 @@ fn connect_sender(sender: &Open<'_>, sockets: &Sockets<'_>, kit: &Kit<'_>) -> Re
         let hint = "move the process without the other end, or close the connection";
         RestoreError::Obstacles(vec![obstacle(sender.tracee.pid, "socket", "for datagrams", why, hint)])
     })
+}
+
+/// The address at which the daemon reaches a new named socket. Its file has a hidden name until the commit, so a path leads
+/// through the returned descriptor, and works only while that is open.
+fn present_address(socket: &UnixSocket, made: &OwnedFd) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
+    let name = socket.name.as_ref().ok_or(io::ErrorKind::InvalidData)?;
+    if name.file.is_none() {
+        return Ok((name.address.clone(), None));
+    }
+    let file = file_of(made.as_fd())?;
+    let path = proc_fd(&file).into_os_string().into_encoded_bytes();
+    Ok((path, Some(file)))
 }
 
 /// Fills a socket that is not connected. `near` is the new one.
@@ -360,18 +370,12 @@ fn send_datagrams(
     hosts: &BTreeMap<Pid, i32>,
     kit: &Kit<'_>,
 ) -> io::Result<()> {
-    let name = socket.name.as_ref().ok_or(io::ErrorKind::InvalidData)?;
-    // The socket file has a hidden name until the commit.
-    let file = name.file.as_ref().map(|_| file_of(near.as_fd())).transpose()?;
-    let path = file.as_ref().map(proc_fd);
-    let to = path
-        .as_ref()
-        .map_or(&name.address[..], |path| path.as_os_str().as_encoded_bytes());
+    let (to, _file) = present_address(socket, near)?;
     for some in socket.queue.chunk_by(|one, next| one.from == next.from) {
         let from = some[0].from.as_deref();
         let from = from.ok_or_else(|| io::Error::other("the source does not tell its sender"))?;
         let far = sender(tracee, from, sockets, kit)?;
-        send_all(some, near, (&far, Some(to)), false, hosts, kit)?;
+        send_all(some, near, (&far, Some(&to)), false, hosts, kit)?;
     }
     Ok(())
 }

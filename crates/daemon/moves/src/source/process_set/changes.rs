@@ -1,7 +1,8 @@
-//! Lets the members of an open tree change during its move. The plans are a head start, and no condition.
+//! Lets the members of a tree change during its move. Such a tree is *open*: the freeze takes the processes that the tree has
+//! then, whether or not they were planned.
 //!
-//! A planned process that ends is forgotten. A *latecomer* has no plan when the freeze begins. It is examined and stopped after
-//! the others, and its memory follows on demand. A process that executes another program is forgotten, and is a latecomer then.
+//! The move forgets a planned process that ends. A *latecomer* is a process without a plan. It is examined and stopped after the
+//! planned ones, and its memory follows on demand. A process that executes another program loses its plan, and is a latecomer.
 
 use super::{MAX_ROUNDS, ProcessSet};
 use crate::NEST_FILTERS;
@@ -17,7 +18,6 @@ use dunlin_process::memory::working_set::private_bytes;
 use dunlin_process::surroundings::is_younger;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::procfs::ProcDir;
-use dunlin_tasks::processes::newcomers;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -25,9 +25,9 @@ use std::time::{Duration, Instant};
 const MOST_FORKED_BYTES: u64 = 128 << 20;
 /// Under a limit of memory, they may have this part of the limit.
 const PART_OF_LIMIT: u64 = 8;
-/// A young child with more gets a plan, which keeps its pages shared.
+/// A young child with more private memory gets a plan, which keeps its pages shared with its parent.
 const SMALL_FORK_BYTES: u64 = 4 << 20;
-/// More young children are a server that grows. They would be in the freeze, and make it long.
+/// If more children are young, the server is growing. They would all lengthen the freeze, so they get plans.
 const MOST_UNPLANNED: usize = 32;
 /// How long a latecomer may be in a state that passes, such as between vfork(2) and execve(2).
 const SETTLES_WITHIN: Duration = Duration::from_millis(200);
@@ -35,39 +35,37 @@ const SETTLES_WITHIN: Duration = Duration::from_millis(200);
 const ENDS_WITHIN: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_micros(200);
 
-/// Whether no tree with this process is open. The destination forks a latecomer from its parent's blank, and could not rebuild
-/// it under a seccomp filter or in a PID namespace.
+/// Whether a process has a seccomp filter or a PID namespace, which keeps its tree from being open. A latecomer would inherit
+/// that from its parent's blank, and could not be rebuilt.
 pub(crate) fn is_restricted(host: i32) -> bool {
     let status = ProcDir::process(host).status();
-    status.is_ok_and(|it| it.inner_ids().is_some() || it.seccomp_filters > Some(NEST_FILTERS as u32))
+    status.is_ok_and(|status| status.inner_ids().is_some() || status.seccomp_filters > Some(NEST_FILTERS as u32))
 }
 
 /// The private memory of those processes that have executed no program, and so may share it with their parents.
 fn forked_bytes(hosts: &[i32]) -> u64 {
     let dirs = hosts.iter().map(|host| ProcDir::process(*host));
-    private_bytes(&Vec::from_iter(
-        dirs.filter(|dir| dir.stat().is_ok_and(|it| it.is_only_forked())),
-    ))
+    let forks = dirs.filter(|dir| dir.stat().is_ok_and(|stat| stat.is_only_forked()));
+    private_bytes(&Vec::from_iter(forks))
 }
 
 impl ProcessSet {
     /// Makes the tree open if it can be, and then plans no process that is younger than `young`. Most of those end before the
     /// freeze. A tree that has just started is planned whole.
     pub(crate) fn open(&mut self, young: Duration) -> Result<(), MoveOutcome> {
-        self.is_open = !self.members.iter().any(|it| is_restricted(it.1));
+        self.is_open = !self.members.iter().any(|(_, host)| is_restricted(*host));
         if !self.is_open || is_younger(self.members[0].1, young * 2) {
             return Ok(());
         }
-        let (mut late, mut parents_of_planned) = (BTreeSet::new(), BTreeSet::new());
+        let mut late = BTreeSet::new();
+        let mut parents_of_planned = BTreeSet::new();
+        // Children come first, because a planned process needs a planned parent.
         for &(pid, host) in self.members[1..].iter().rev() {
-            let is_small = || forked_bytes(&[host]) <= SMALL_FORK_BYTES;
-            match is_younger(host, young)
-                && !parents_of_planned.contains(&pid)
-                && self.has_parent_of(host)
-                && is_small()
-            {
-                true => drop(late.insert(host)),
-                false => parents_of_planned.extend(task(host).map(|task| task.parent)),
+            let may_be_late = is_younger(host, young) && !parents_of_planned.contains(&pid) && self.has_parent_of(host);
+            if may_be_late && forked_bytes(&[host]) <= SMALL_FORK_BYTES {
+                late.insert(host);
+            } else {
+                parents_of_planned.extend(task(host).map(|task| task.parent));
             }
         }
         if !late.is_empty() && late.len() <= MOST_UNPLANNED {
@@ -78,7 +76,7 @@ impl ProcessSet {
     }
 
     fn has_parent_of(&self, host: i32) -> bool {
-        task(host).is_some_and(|task| self.members.iter().any(|it| it.0 == task.parent))
+        task(host).is_some_and(|task| self.is_member(task.parent))
     }
 
     fn are_large_forks(&self, hosts: &[i32]) -> bool {
@@ -87,14 +85,14 @@ impl ProcessSet {
             return false;
         }
         let grouping = self.mover.tasks.nest.grouping_for_move(self.members[0].1);
-        let limit = grouping.ok().and_then(|it| it.quota?.limits.memory_bytes);
+        let limit = grouping.ok().and_then(|grouping| grouping.quota?.limits.memory_bytes);
         bytes > MOST_FORKED_BYTES.min(limit.unwrap_or(u64::MAX) / PART_OF_LIMIT)
     }
 
     /// Fails if the new processes share too much memory with their parents. The next attempt plans them, which keeps it shared.
     pub(super) fn refuse_large_forks(&self) -> Result<(), CaptureError> {
         let more = self.newcomers().map_err(|_| CaptureError::Gone)?;
-        match self.are_large_forks(&Vec::from_iter(more.iter().map(|it| it.1))) {
+        match self.are_large_forks(&Vec::from_iter(more.iter().map(|(_, host)| *host))) {
             true => Err(CaptureError::Forked),
             false => Ok(()),
         }
@@ -102,6 +100,9 @@ impl ProcessSet {
 
     /// Forgets the running members that have ended or executed another program.
     pub(crate) fn forget_ended(&mut self) -> Result<(), CaptureError> {
+        if !self.is_open {
+            return Ok(());
+        }
         let mut running = std::mem::take(&mut self.running);
         let ended = Vec::from_iter(running.extract_if(.., |source| self.may_forget(source)));
         self.running = running;
@@ -109,12 +110,12 @@ impl ProcessSet {
         self.refuse_bereaved()
     }
 
-    /// A process that lives on must be found again, as the child of a member.
+    /// Whether the move can do without the plan of this process. One that has executed another program must be the child of a
+    /// member, so that the freeze finds it again.
     pub(super) fn may_forget(&self, source: &Source) -> bool {
         self.is_open
             && source.pid != self.root
-            && (!source.has_memory() || has_ended(source.host))
-            && (self.has_parent_of(source.host) || has_ended(source.host))
+            && (has_ended(source.host) || !source.has_memory() && self.has_parent_of(source.host))
     }
 
     pub(super) fn forget(&mut self, source: Source) {
@@ -128,8 +129,7 @@ impl ProcessSet {
 
     /// Fails if a member has lost its parent, below which its blank is.
     fn refuse_bereaved(&self) -> Result<(), CaptureError> {
-        let is_member = |pid: &Pid| self.members.iter().any(|it| it.0 == *pid);
-        let lost = Vec::from_iter(self.gone.iter().filter(|pid| !is_member(pid)));
+        let lost = Vec::from_iter(self.gone.iter().filter(|pid| !self.is_member(**pid)));
         match self.plans().any(|plan| lost.contains(&&plan.image.lineage.ppid)) {
             true => Err(CaptureError::Changed("the parent of one of its processes has ended")),
             false => Ok(()),
@@ -145,11 +145,13 @@ impl ProcessSet {
         outsiders: &Outsiders,
     ) -> Result<usize, CaptureError> {
         self.refuse_bereaved()?;
-        let (planned, planned_gone) = (self.stopped.len(), self.gone.len());
+        let planned = self.stopped.len();
+        let planned_gone = self.gone.len();
         let deadline = Instant::now() + SETTLES_WITHIN;
         for _ in 0..MAX_ROUNDS {
             let more = self.latecomers()?;
             if more.is_empty() {
+                // The destination knows nothing of the latecomers that have gone again.
                 self.gone.truncate(planned_gone);
                 return Ok(self.stopped.len() - planned);
             }
@@ -173,13 +175,11 @@ impl ProcessSet {
         Err(CaptureError::Forked)
     }
 
-    /// The living processes of the tree that are no members. Those that are ending have closed all that they had, afterwards.
+    /// The living processes of the tree that are no members. Also waits until the children that are exiting have closed their
+    /// descriptors, which they would otherwise share with the captured processes.
     fn latecomers(&self) -> Result<Vec<(Pid, i32)>, CaptureError> {
         let others = self.other_children();
-        if others.is_empty() && !newcomers::have_other_orphan(&self.hosts(), self.mover.tasks.nest.init_pid()) {
-            return Ok(Vec::new());
-        }
-        let more = self.newcomers().map_err(|_| CaptureError::Gone)?;
+        let more = self.strays(&others)?;
         let is_ending = |host: &i32| has_ended(*host) && !is_zombie(*host);
         timers::wait_until(ENDS_WITHIN, POLL, || !others.iter().any(is_ending));
         Ok(more)
@@ -191,15 +191,16 @@ impl ProcessSet {
         there: (Slot, &Machine),
         outsiders: &Outsiders,
     ) -> Result<(), MoveOutcome> {
-        let (mover, known) = (self.mover.clone(), self.members.len());
+        let mover = self.mover.clone();
+        let known = self.members.len();
         self.asker.permit(&more).map_err(MoveOutcome::Refused)?;
         mover.preflight.reserve_latecomers(&more, self.by)?;
         mover.preflight.has_room_for(&[&self.members[..], &more].concat())?;
         self.members.extend(more);
         self.met.begin_for_more();
         self.examine_from(known, Purpose::Move(self.asker), outsiders.clone())?;
-        let is_member = |pid: Pid| self.members.iter().any(|it| it.0 == pid);
-        if !self.running.iter().all(|it| is_member(it.plan.image.lineage.ppid)) {
+        let has_parent = |source: &Source| self.is_member(source.plan.image.lineage.ppid);
+        if !self.running.iter().all(has_parent) {
             return Err(self.not_stopped(CaptureError::Forked));
         }
         mover
