@@ -154,9 +154,8 @@ impl<'a> Outgoing<'a> {
             .preflight
             .share_memory(&process_set.members, self.context.request.tree, may_split)?;
         process_set.is_stopped_first = stop_first;
-        let may_open = process_set.is_tree && !stop_first && self.context.request.mode != MoveMode::Precopy;
-        if let Some(young) = YOUNG.get(self.progress.history.attempts as usize).filter(|_| may_open) {
-            process_set.open(*young)?;
+        if let Some(young) = young_age(&self.context.request, self.progress.history).filter(|_| !stop_first) {
+            process_set.open(young)?;
         }
         process_set.look(match is_ahead {
             true => Purpose::PreCopyMove(process_set.asker),
@@ -268,6 +267,12 @@ impl<'a> Outgoing<'a> {
         self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context, driver)));
         steps::mark("making the image (not waited for)");
     }
+}
+
+/// The entry of [`YOUNG`] for the next attempt. `None` if that attempt must move exactly the processes that it plans.
+pub(super) fn young_age(request: &MoveRequest, history: &MoveHistory) -> Option<Duration> {
+    let may_open = request.tree && request.mode != MoveMode::Precopy;
+    YOUNG.get(history.attempts as usize).copied().filter(|_| may_open)
 }
 
 /// Fails an attempt that counts on keepers which cannot be made. The next attempt does without them.

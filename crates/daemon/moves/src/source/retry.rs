@@ -10,7 +10,7 @@ use crate::asker::Asker;
 use crate::attempts::Attempts;
 use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::source::Mover;
-use crate::source::outgoing::Outgoing;
+use crate::source::outgoing::{Outgoing, young_age};
 use crate::source::pause::is_too_long;
 use crate::source::process_set::is_restricted;
 use crate::source::progress::MoveHistory;
@@ -101,7 +101,8 @@ impl Mover {
             let carried = history.replaced.len();
             let is_ahead = request.tree && request.mode != MoveMode::Demand && !attempts.hold_still(&request);
             if is_ahead && let Ok((_, host)) = self.preflight.find(request.pid) {
-                newcomers::await_workers(host, is_restricted);
+                let may_open = young_age(&request, &history).is_some();
+                newcomers::await_workers(host, |worker| !may_open || is_restricted(worker));
             }
             // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
             let (still, began) = (attempts.hold_still(&request), Instant::now());
