@@ -89,10 +89,12 @@ fn new_and_moved_mappings_count_as_written() {
         short(tracker.collect(&moved).unwrap()),
         [(33, 1, false), (64, 16, false)]
     );
-    assert!(matches!(
-        tracker.collect(&both),
-        Err(DirtyError::Changed { start: BASE, .. })
-    ));
+    // A region that is gone does not keep the others from being tracked, and is never trusted.
+    assert_eq!(short(tracker.collect(&both).unwrap()), [(33, 1, false)]);
+    hand.map(BASE, 16 * PAGE).unwrap();
+    hand.poke(BASE, 1).unwrap();
+    assert_eq!(tracker.unwritten(&both).unwrap(), [(BASE + 33 * PAGE, 1)]);
+    assert_eq!(short(tracker.collect(&both).unwrap()), [(0, 1, true), (33, 1, false)]);
     // Regions that were left out in between count as new. A forked child is not tracked and does not disturb the
     // tracking.
     hand.fork(1).unwrap();

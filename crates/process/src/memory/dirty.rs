@@ -36,6 +36,15 @@ pub struct Content {
     pub written: bool,
 }
 
+fn append(all: &mut Vec<Content>, more: Content) {
+    match all.last_mut() {
+        Some(last) if last.written == more.written && last.start + last.pages * PAGE == more.start => {
+            last.pages += more.pages;
+        }
+        _ => all.push(more),
+    }
+}
+
 /// Why writes cannot be tracked. The program runs on as before.
 #[derive(Debug, thiserror::Error)]
 pub enum DirtyError {
@@ -45,8 +54,7 @@ pub enum DirtyError {
     /// Some pages of the program are still on another node.
     #[error("writes cannot be tracked at {0:#x}: its pages are still coming; hint: wait, or use `--mode demand`")]
     Draining(u64),
-    /// The program has ended, or its mappings have changed during the collection. The caller must list the mappings
-    /// again.
+    /// The program has ended, or its mappings have changed during the scan.
     #[error("writes cannot be tracked at {start:#x}: {errno}; hint: its mappings have changed")]
     Changed {
         /// The first address of the region.
@@ -88,6 +96,8 @@ impl DirtyTracker {
     ///
     /// A page that was reported earlier and is missing now was dropped, so it reads as zeros. In a new region, all
     /// pages count as written. What the program writes during a collection is reported by this one or the next.
+    ///
+    /// A region that the program has unmapped or is replacing is left out. It is new when it is listed again.
     pub fn collect(&mut self, regions: &[(u64, u64)]) -> Result<Vec<Content>, DirtyError> {
         let mut all = Vec::new();
         let now: BTreeSet<(u64, u64)> = regions.iter().copied().collect();
@@ -95,23 +105,20 @@ impl DirtyTracker {
         let new: Vec<(u64, u64)> = now.difference(&self.armed).copied().collect();
         if !new.is_empty() {
             let mappings = self.mappings();
-            new.iter()
-                .try_for_each(|&(start, pages)| self.arm(&mappings, start, pages))?;
+            for &(start, pages) in &new {
+                self.arm(&mappings, start, pages)?;
+            }
         }
         for &(start, pages) in &now {
-            let fresh = self.fresh.remove(&(start, pages));
-            let before = all.len();
-            match self.scan(start, pages, fresh, &mut all) {
-                Ok(()) => {}
-                // The range is the same, but another mapping is there now.
-                Err(EPERM) if new.binary_search(&(start, pages)).is_err() => {
-                    all.truncate(before);
-                    self.arm(&self.mappings(), start, pages)?;
-                    self.fresh.remove(&(start, pages));
-                    let again = self.scan(start, pages, true, &mut all);
-                    again.map_err(|errno| DirtyError::Changed { start, errno })?;
-                }
-                Err(errno) => return Err(DirtyError::Changed { start, errno }),
+            let mut found = self.scan(start, pages);
+            // The range is the same, but another mapping is there now.
+            if found == Err(EPERM) {
+                self.arm(&self.mappings(), start, pages)?;
+                found = self.scan(start, pages);
+            }
+            match found {
+                Ok(content) => content.into_iter().for_each(|more| append(&mut all, more)),
+                Err(_) => drop(self.armed.remove(&(start, pages))),
             }
         }
         Ok(all)
@@ -158,7 +165,7 @@ impl DirtyTracker {
         maps::parse(&ProcDir::process(self.host).bytes("maps").unwrap_or_default()).unwrap_or_default()
     }
 
-    /// The region may have grown since it was listed, and its mapping must not be split.
+    /// The region may have grown since it was listed, and its mapping must not be split. One that is gone stays unprotected.
     fn arm(&mut self, mappings: &[Mapping], start: u64, pages: u64) -> Result<(), DirtyError> {
         let (from, to) = maps::uncut(mappings, (start, start + pages * PAGE));
         match self.uffd.register(from, to - from, Watch::WRITE_PROTECT) {
@@ -170,36 +177,33 @@ impl DirtyTracker {
                 Ok(())
             }
             Err(error) if error.errno() == EBUSY => Err(DirtyError::Draining(start)),
-            Err(error) => Err(DirtyError::Changed {
-                start,
-                errno: error.errno(),
-            }),
+            Err(_) => {
+                self.armed.remove(&(start, pages));
+                Ok(())
+            }
         }
     }
 
-    fn scan(&self, start: u64, pages: u64, fresh: bool, all: &mut Vec<Content>) -> Result<(), Errno> {
+    fn scan(&mut self, start: u64, pages: u64) -> Result<Vec<Content>, Errno> {
+        if !self.armed.contains(&(start, pages)) {
+            return Err(EPERM);
+        }
+        // The region may have lost its tracking and regained it, so do not trust the recorded writes.
+        let is_fresh = self.fresh.remove(&(start, pages));
         let query = Query {
             report: Kinds::WRITTEN,
             protect: true,
             ..Query::CONTENT
         };
-        for range in pagemap::scan(&self.pagemap, start, start + pages * PAGE, query) {
-            let range = range?;
-            let pages = (range.end - range.start) / PAGE;
-            // The region may have lost its tracking and regained it, so do not trust the recorded writes.
-            let written = fresh || range.kinds.contains(Kinds::WRITTEN);
-            match all.last_mut() {
-                Some(last) if last.written == written && last.start + last.pages * PAGE == range.start => {
-                    last.pages += pages;
-                }
-                _ => all.push(Content {
-                    start: range.start,
-                    pages,
-                    written,
-                }),
-            }
-        }
-        Ok(())
+        let ranges = pagemap::scan(&self.pagemap, start, start + pages * PAGE, query);
+        let content = ranges.map(|range| {
+            range.map(|range| Content {
+                start: range.start,
+                pages: (range.end - range.start) / PAGE,
+                written: is_fresh || range.kinds.contains(Kinds::WRITTEN),
+            })
+        });
+        content.collect()
     }
 
     /// Ends the tracking, even if another process also has the userfaultfd.
