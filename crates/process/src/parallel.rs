@@ -10,6 +10,8 @@ use std::thread::Builder;
 const MAX_THREADS: usize = 8;
 /// The start of a thread costs about as much as the work on one process, or on this many small files of /proc.
 const SMALL_PER_THREAD: usize = 16;
+/// The same for descriptors.
+const LEAST_PER_PART: usize = 64;
 
 /// Calls `work` for each item, and returns the results in their order. A single item starts no thread.
 pub fn map<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
@@ -22,6 +24,19 @@ pub fn map_small<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -
         Vec::from_iter(part.iter().map(&work))
     });
     parts.into_iter().flatten().collect()
+}
+
+/// Calls `work` for consecutive parts of a long list of descriptors, or for a short list as a whole.
+pub fn map_parts<T: Send, R: Send, E: Send>(
+    all: &mut [T],
+    work: impl Fn(&mut [T]) -> Result<R, E> + Sync,
+) -> Result<Vec<R>, E> {
+    let parts = (all.len() / LEAST_PER_PART).clamp(1, MAX_THREADS);
+    if parts == 1 {
+        return Ok(vec![work(all)?]);
+    }
+    let length = all.len().div_ceil(parts);
+    map(all.chunks_mut(length), work).into_iter().collect()
 }
 
 /// Like [`map`], but the calling thread runs `own` before it takes items. That may trace.

@@ -230,7 +230,7 @@ fn read(dir: &ProcDir, mut numbers: Vec<i32>, earlier: &[Glimpse], infos: &[File
         return Ok(Vec::new());
     }
     let table = dir.descriptors()?;
-    let parts = in_two(&mut numbers, |part| -> io::Result<Vec<Glimpse>> {
+    let parts = crate::parallel::map_parts(&mut numbers, |part| -> io::Result<Vec<Glimpse>> {
         let mut buffer = Vec::new();
         let each = part
             .iter()
@@ -238,20 +238,6 @@ fn read(dir: &ProcDir, mut numbers: Vec<i32>, earlier: &[Glimpse], infos: &[File
         each.flatten().map(|it| it?.with_served_locks(dir)).collect()
     })?;
     Ok(parts.into_iter().flatten().collect())
-}
-
-/// Runs `work` on the two halves of a long list in parallel, or on a short list as a whole. The results are in the
-/// order of the list.
-pub fn in_two<T: Send, R: Send, E: Send>(
-    all: &mut [T],
-    work: impl Fn(&mut [T]) -> Result<R, E> + Sync,
-) -> Result<Vec<R>, E> {
-    const FEW: usize = 128;
-    if all.len() < FEW {
-        return Ok(vec![work(all)?]);
-    }
-    let (one, other) = all.split_at_mut(all.len() / 2);
-    crate::parallel::map([one, other], work).into_iter().collect()
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ use crate::datapath::{Datapath, Undecided};
 use crate::sockets::error::{ArriveError, about};
 use crate::sockets::{endpoints, what};
 use dunlin_process::descriptors::Common;
-use dunlin_process::descriptors::glimpse::in_two;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
+use dunlin_process::parallel::map_parts;
 use dunlin_sys::namespace::in_network;
 use dunlin_sys::sockdiag::SockDiag;
 use dunlin_sys::socket::options;
@@ -164,11 +164,16 @@ impl Arriving {
         // Nothing holds packets over loopback, and the timers of a send queue run in repair. So both ends of a connection must
         // exist before either has that queue, or the kernel would answer with a reset. They get it one right after the other.
         others.sort_by_key(|(made, _)| made.loopback_ports());
-        in_two(&mut others, |part| {
+        map_parts(&mut others, |part| {
             part.iter()
                 .try_for_each(|(made, new)| made.connect(new, ways).map_err(about(&made.socket)))
         })?;
-        in_two(&mut others, become_all)?;
+        let are_ends = |one: &Made, other: &Made| {
+            one.loopback_ports()
+                .is_some_and(|it| other.loopback_ports() == Some(it))
+        };
+        let mut ends = Vec::from_iter(others.chunk_by_mut(|(one, _), (other, _)| are_ends(one, other)));
+        map_parts(&mut ends, |part| part.iter_mut().try_for_each(|both| become_all(both)))?;
         reuse_ports(&self.made, false)
     }
 
@@ -232,7 +237,7 @@ impl Arriving {
                 1..FEW => steer(),
                 _ => drop(scope.spawn(steer)),
             }
-            let Ok(_) = in_two(&mut all, speak);
+            let Ok(_) = map_parts(&mut all, speak);
         });
         self.finished = all;
     }

@@ -16,11 +16,11 @@ use crate::sockets::error::{LeaveError, kernel};
 use crate::sockets::taken::{Taken, look_at};
 use closer::Closer;
 use dunlin_peers::timers;
-use dunlin_process::descriptors::glimpse::in_two;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
 use dunlin_process::descriptors::{DescriptionKind, Files};
 use dunlin_process::halts::Queues;
 use dunlin_process::obstacle;
+use dunlin_process::parallel::map_parts;
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_sys::foothold::Table;
@@ -213,8 +213,8 @@ impl Leaving {
         self.hold_more(datapath, by, news)?;
         self.take_callers(datapath, by)?;
         let taken = &mut self.taken;
-        in_two(taken, |part| part.iter_mut().try_for_each(Taken::enter_repair))?;
-        let mut frozen = in_two(taken, |part| {
+        map_parts(taken, |part| part.iter_mut().try_for_each(Taken::enter_repair))?;
+        let mut frozen = map_parts(taken, |part| {
             let each = part.iter_mut().map(|taken| taken.capture(None));
             each.collect::<Result<Vec<_>, _>>()
         })?
@@ -284,7 +284,7 @@ impl Leaving {
                 wanted.push((*owner, key, number, flags, self.planned.get(&key), fd, looked));
             }
         }
-        let looked = in_two(&mut wanted, |part| -> Result<Vec<_>, LeaveError> {
+        let looked = map_parts(&mut wanted, |part| -> Result<Vec<_>, LeaveError> {
             let each = part.iter_mut().map(|(owner, key, number, flags, seen, fd, looked)| {
                 let looked = match looked.take() {
                     Some(looked) => looked,
