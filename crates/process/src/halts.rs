@@ -18,6 +18,8 @@ use tracer::{Halt, Knowledge};
 
 /// How long a process is halted before it gets a turn. The shortest freeze is longer.
 const SLICE: Duration = Duration::from_millis(2);
+/// A slice grows with the time that its halt took to begin, up to this.
+const LONGEST_SLICE: Duration = Duration::from_millis(50);
 /// Stopping a thread takes about so long. A slice grows by that, or a halt of many threads would do little else.
 const SLICE_PER_THREAD: Duration = Duration::from_micros(50);
 
@@ -75,7 +77,8 @@ impl Halts {
 
     /// The same if a process has been halted for a slice. It then runs for as long, before this returns.
     pub fn give_turn(&self) {
-        let slice_of = |halt: &Halt| SLICE + SLICE_PER_THREAD * halt.threads;
+        // Where each halt waits for a CPU, short slices would leave no time for the work.
+        let slice_of = |halt: &Halt| (SLICE + SLICE_PER_THREAD * halt.threads).max(halt.cost.min(LONGEST_SLICE));
         let lasting = self.lasting.borrow();
         let used = lasting.iter().find(|halt| halt.since.elapsed() > slice_of(halt));
         let turn = used.map(slice_of);

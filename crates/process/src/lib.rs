@@ -36,6 +36,7 @@ pub mod semaphores;
 pub mod settings;
 pub mod space;
 pub mod steps;
+pub mod stops;
 pub mod surroundings;
 pub mod terminal;
 pub mod tracee;

@@ -4,6 +4,7 @@
 //! Nobody waits until the threads have stopped. An interrupted thread runs no further instruction of its program, and a close(2)
 //! that it has begun has not returned for that program yet.
 
+use crate::stops::Stopwatch;
 use crate::tracee::pause::Pause;
 use crate::tracee::sleep::Sleeps;
 use crate::tracee::stop::STOP_PATIENCE;
@@ -38,6 +39,8 @@ pub(super) struct Halt {
     /// The PID on this machine.
     pub host: i32,
     pub since: Instant,
+    /// How long it took to begin.
+    pub cost: Duration,
     /// How many threads it has interrupted.
     pub threads: u32,
     /// The halt lasts until this is dropped.
@@ -48,6 +51,7 @@ pub(super) struct Halt {
 impl Halt {
     /// Returns when no thread of the process can begin another call.
     pub fn begin(host: i32, mut known: Knowledge) -> io::Result<Halt> {
+        let asked = Instant::now();
         let caller = rustix::thread::gettid().as_raw_nonzero().get();
         let (lease, leased) = channel();
         let (report, reported) = channel();
@@ -59,6 +63,7 @@ impl Halt {
             {
                 let _claim = waker::claim(host);
                 let threads = interrupt_all(host, &mut known);
+                let _stopwatch = Stopwatch::start(host, Instant::now());
                 let _ = report.send(threads.len() as u32);
                 hold(threads, &leased, &mut known);
             }
@@ -68,6 +73,7 @@ impl Halt {
         Ok(Halt {
             host,
             since: Instant::now(),
+            cost: asked.elapsed(),
             threads,
             lease: Some(lease),
             tracer,

@@ -12,6 +12,7 @@ use super::stop::{STOP_PATIENCE, await_stop};
 use super::{ended, restart, waker, writes};
 use crate::error::CaptureError;
 use crate::obstacle::obstacle;
+use crate::stops::Stopwatch;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::{FootholdError, syscall_instruction};
 use dunlin_sys::procfs::ProcDir;
@@ -33,6 +34,8 @@ pub struct Pause {
     is_repeated: bool,
     /// Whether it will repeat a call with a timeout, for that reason or because of [`restart`].
     is_timed: bool,
+    /// Whoever has stopped a thread for [`Pause::of_stopped`] counts that stop.
+    _stopwatch: Option<Stopwatch>,
     _claim: waker::Claim,
 }
 
@@ -89,10 +92,13 @@ impl Pause {
         let mut sleeps = Sleeps::default();
         sleeps.look(host, host);
         let running = Running::seize(host, Options::default())?;
+        let stopwatch = Stopwatch::start(host, Instant::now());
         running.interrupt()?;
         release();
         let (thread, stop) = await_stop(pid, running, Instant::now() + STOP_PATIENCE)?;
-        Pause::settle(thread, stop, refuge, &mut sleeps)
+        let mut pause = Pause::settle(thread, stop, refuge, &mut sleeps)?;
+        pause._stopwatch = Some(stopwatch);
+        Ok(pause)
     }
 
     /// Takes over a thread that the caller has stopped, after `sleeps` has looked at it. It has no refuge, so it must make no calls.
@@ -127,6 +133,7 @@ impl Pause {
             refuge,
             is_repeated: repeated.is_some(),
             is_timed: repeated.or(restart::again(&registers)).is_some() && sleep.is_some(),
+            _stopwatch: None,
             _claim: waker::claim(host),
         })
     }
