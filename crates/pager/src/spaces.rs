@@ -16,6 +16,7 @@ mod family;
 mod link;
 mod needs;
 mod space;
+mod stalls;
 mod stats;
 mod stock;
 mod store;
@@ -193,6 +194,8 @@ pub struct Progress {
     pub fault_us: Quantiles,
     /// The sum of those waits.
     pub waited: Duration,
+    /// The longest time in which such waits have followed each other.
+    pub longest_stall: Duration,
     /// The time since the beginning, up to the end of the work.
     pub elapsed: Duration,
     /// Whether this pager has claimed every image that the address space needs.

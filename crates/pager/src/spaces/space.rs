@@ -216,7 +216,7 @@ impl Space {
     /// Wakes the threads that wait for a page, which has arrived.
     pub(super) fn arrived(&mut self, page: u64) {
         if let Some(since) = self.waiting.get(&page) {
-            self.shared.waits.record(since.elapsed());
+            self.shared.end_wait(*since);
             self.shared.faulted.fetch_add(1, Ordering::Relaxed);
         }
         self.wake(page);
@@ -277,7 +277,7 @@ impl Space {
             let Installed { bytes, stopped } = self.uffd.zero(page, pages * PAGE)?;
             if bytes >= PAGE {
                 if let Some(since) = self.waiting.remove(&page).filter(|_| is_shared) {
-                    self.shared.waits.record(since.elapsed());
+                    self.shared.end_wait(since);
                     self.filled = first..page + bytes;
                 }
                 self.shared.zeroed.fetch_add(bytes / PAGE, Ordering::Relaxed);
@@ -399,7 +399,7 @@ impl Space {
         let end = address + pages * PAGE;
         let mut faulted = 0;
         while let Some((&page, since)) = self.waiting.range(address..end).next() {
-            self.shared.waits.record(since.elapsed());
+            self.shared.end_wait(*since);
             self.waiting.remove(&page);
             faulted += 1;
         }

@@ -1,5 +1,6 @@
 //! The figures of one address space, which any thread may read while the pager works.
 
+use super::stalls::Stalls;
 use super::{Finish, Progress, SpaceId};
 use crate::latency::Histogram;
 use dunlin_proto::ids::ImageId;
@@ -17,7 +18,8 @@ pub(super) struct Shared {
     pub(super) faulted: AtomicU64,
     pub(super) pushed: AtomicU64,
     pub(super) zeroed: AtomicU64,
-    pub(super) waits: Histogram,
+    waits: Histogram,
+    stalls: Mutex<Stalls>,
     status: Mutex<Status>,
     changed: Condvar,
 }
@@ -42,6 +44,7 @@ impl Shared {
             pushed: AtomicU64::new(0),
             zeroed: AtomicU64::new(0),
             waits: Histogram::default(),
+            stalls: Mutex::default(),
             status: Mutex::new(Status {
                 pid,
                 away: away.clone(),
@@ -49,6 +52,13 @@ impl Shared {
             }),
             changed: Condvar::new(),
         }
+    }
+
+    /// A thread has got the page for which it has waited since then.
+    pub(super) fn end_wait(&self, since: Instant) {
+        let now = Instant::now();
+        self.waits.record(now - since);
+        lock(&self.stalls).add(since..now);
     }
 
     pub(super) fn status(&self) -> MutexGuard<'_, Status> {
@@ -122,6 +132,7 @@ impl Shared {
             bytes_per_second: ((faulted + pushed) * 4096) as f64 / took.as_secs_f64().max(1e-6),
             fault_us: self.waits.quantiles_us(),
             waited: self.waits.sum(),
+            longest_stall: lock(&self.stalls).longest(),
             elapsed: took,
             attached: status.attached,
             finished: status.finished.map(|(how, _)| how),
