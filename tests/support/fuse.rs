@@ -1,6 +1,7 @@
 //! Kills a daemon at a chosen step of a move.
 
 use super::chance::kill_steps;
+use super::until;
 use dunlin_lab::Lab;
 use dunlin_proto::control::{Reply, Request};
 use dunlin_proto::ids::Pid;
@@ -89,6 +90,26 @@ pub fn kill_in_moves_with(
         await_keepers(lab, stride);
         steps += stride;
     }
+}
+
+/// Calls `cut` when the daemon of a node has made so many steps of `work`, or after that. `cut` switches the node off and on. Returns
+/// once the cluster is well again, with whether `work` has succeeded before the cut.
+pub fn cut_power_in(lab: &Lab, node: &str, steps: u64, cut: impl FnOnce(), work: impl FnOnce() -> bool + Send) -> bool {
+    lab.signal_daemon(node, 9);
+    lab.start_daemon_with_fuse(node, steps);
+    let daemon = lab.daemon(node);
+    let is_dead = || daemon.is_none_or(|daemon| daemon.is_ending());
+    let is_over = std::thread::scope(|scope| {
+        let working = scope.spawn(work);
+        until("the step is reached", || is_dead() || working.is_finished());
+        let has_survived = !is_dead();
+        cut();
+        working.join().unwrap() && has_survived
+    });
+    until("all is well", || {
+        lab.dunlin(&["--node", "n3", "status"]).status.success()
+    });
+    is_over
 }
 
 /// A killed daemon leaves keepers, which go only when its successor has lived for 5 s. Each one adds steps to the start of a

@@ -5,7 +5,7 @@ use super::{DATA, listed, shell, until_on};
 use crate::support::chance::kill_steps;
 use crate::support::commands::start;
 use crate::support::disks::Disks;
-use crate::support::fuse::kill_in_moves;
+use crate::support::fuse::{cut_power_in, kill_in_moves};
 use crate::support::outside::PYTHON;
 use crate::support::{Workshop, program, until};
 use dunlin_lab::{Lab, Options};
@@ -89,25 +89,12 @@ fn power_cut(name: &str, of_source: bool, stride: u64) {
         let when = format!("{cut} lost power at step {steps} of a move from {at} to {to}");
         println!("{when}");
         let pid = keeper.start(&at);
-        lab.signal_daemon(cut, 9);
-        lab.start_daemon_with_fuse(cut, steps);
-        let daemon = lab.daemon(cut);
-        let is_dead = || daemon.is_none_or(|it| it.is_ending());
-        let is_over = std::thread::scope(|scope| {
-            let moving = scope.spawn(|| {
-                lab.dunlin(&["--node", "n3", "move", &pid.to_string(), to])
-                    .status
-                    .success()
-            });
-            until("the step is reached", || is_dead() || moving.is_finished());
-            let has_survived = !is_dead();
+        let cycle = || {
             disks.cut_power(cut);
             disks.restore_power(cut);
-            moving.join().unwrap() && has_survived
-        });
-        until("all is well", || {
-            lab.dunlin(&["--node", "n3", "status"]).status.success()
-        });
+        };
+        let words = ["--node", "n3", "move", &pid.to_string(), to];
+        let is_over = cut_power_in(&lab, cut, steps, cycle, || lab.dunlin(&words).status.success());
         until("the volume is ready", || listed(&lab)["state"] == "ready");
         if let Some(row) = lab.process(pid) {
             keeper.until_it_writes();
