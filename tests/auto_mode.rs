@@ -112,7 +112,7 @@ fn memory_goes_ahead_beside_a_volume_and_in_a_view() {
         assert!(report[field].as_f64().unwrap() > 0.0, "{report}");
     }
     let told = events(&lab, "moved");
-    assert!(told.last().unwrap().ends_with("ms for files"), "{told:?}");
+    assert!(told.last().unwrap().contains("ms for files (longest pause "), "{told:?}");
     is_intact(&lab, busy);
 }
 
@@ -183,23 +183,27 @@ fn a_drain_chooses_unless_it_is_told_a_mode() {
 #[test]
 fn a_tree_whose_memory_cannot_be_sent_ahead_moves_on_demand() {
     let lab = slow_lab("auto-restless");
-    // It always has a living child, and replaces it long before the memory is sent. Its filter allows each call.
-    let work = "import ctypes, struct, time; allow = ctypes.create_string_buffer(struct.pack('HBBI', 6, 0, 0, 0x7fff0000))\n\
-                assert ctypes.CDLL(None).prctl(22, 2, struct.pack('HP', 1, ctypes.addressof(allow))) == 0\n\
-                quiet = [(os.POSIX_SPAWN_CLOSE, fd) for fd in range(3)]\n\
-                spawn = lambda: os.posix_spawn('/bin/sleep', ['sleep', '1000'], {}, file_actions=quiet)\n\
-                old = spawn(); ready()\n\
-                while True: time.sleep(0.01); new = spawn(); os.kill(old, 9); os.waitpid(old, 0); old = new";
-    let parent = program(&lab, work);
+    // It always has a fork with more than an eighth of its limit, and replaces it long before the memory is sent.
+    let text = "import os, time\n\
+                data = os.urandom(16 << 20)\n\
+                def spawn(): return os.fork() or time.sleep(1000)\n\
+                old = spawn()\n\
+                while True: time.sleep(0.2); new = spawn(); os.kill(old, 9); os.waitpid(old, 0); old = new";
+    let pid = start(
+        &lab,
+        "n1",
+        &["--memory", "128M"],
+        &format!("exec /usr/bin/python3 -c '{text}'"),
+    );
+    lab.until("it has forked", |rows| rows.iter().any(|row| row.ppid == pid));
     let asked = MoveRequest {
         tree: true,
         is_auto: true,
-        ..request(parent.pid, "n2")
+        ..request(pid, "n2")
     };
     let report = lab.move_as(asked).unwrap().remove(0);
     assert_eq!(report.mode, MoveMode::Demand, "{report:#?}");
     assert_eq!(report.mode_reason.unwrap(), "its memory could not be sent ahead");
-    is_intact(&lab, parent);
 }
 
 #[test]

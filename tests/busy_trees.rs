@@ -1,8 +1,9 @@
 //! A tree that forks, executes and exits all the time moves at its first attempt, with its memory ahead.
 
 use crate::support::agent::Agent;
-use crate::support::commands::start;
-use crate::support::fuse::kill_in_moves_with;
+use crate::support::chance::kill_steps;
+use crate::support::commands::{must, start};
+use crate::support::fuse::{cut_power_in, kill_in_moves_with};
 use crate::support::{Workshop, spec_in, until, until_it_says};
 use dunlin_lab::harness::request;
 use dunlin_lab::{Lab, Options};
@@ -48,6 +49,30 @@ fn workers_that_fork_for_each_job_move_with_their_memory_ahead() {
 }
 
 #[test]
+fn workers_that_fork_for_each_job_move_with_all_memory_before_the_commit() {
+    let (lab, workshop) = (
+        Lab::up("busy-precopy", &Options::default()),
+        Workshop::new("busy-precopy"),
+    );
+    let churn = workshop.compile("churn.c");
+    let parent = lab.node("n1").run_detached(&[churn.to_str().unwrap(), "6", "20"]);
+    until_it_says(&lab, parent, "up");
+    let attempts = ["n2", "n3", "n1"].map(|to| {
+        let asked = MoveRequest {
+            tree: true,
+            mode: MoveMode::Precopy,
+            ..request(parent, to)
+        };
+        let reports = lab.move_as(asked).unwrap();
+        assert_eq!(reports[0].mode, MoveMode::Precopy);
+        reports[0].attempts
+    });
+    lab.kill(parent, 15);
+    assert_eq!(lab.wait(parent), ExitStatus::Code(0), "{}", lab.node("n1").logs(parent));
+    are_mostly_first(&attempts);
+}
+
+#[test]
 fn a_parallel_build_moves_and_gives_the_same_objects() {
     let (lab, workshop) = (Lab::up("busy-make", &Options::default()), Workshop::new("busy-make"));
     workshop.file(
@@ -70,14 +95,35 @@ fn a_parallel_build_moves_and_gives_the_same_objects() {
     are_mostly_first(&attempts);
 }
 
-/// Its links are so slow that a test can act while memory goes ahead.
-fn slow_lab(name: &str) -> Lab {
-    let options = Options {
+/// The links are so slow that a test can act while memory goes ahead.
+pub fn slow_links() -> Options {
+    Options {
         nodes: 2,
         rate_bits: Some(50_000_000),
         ..Options::default()
-    };
-    Lab::up(name, &options)
+    }
+}
+
+fn slow_lab(name: &str) -> Lab {
+    Lab::up(name, &slow_links())
+}
+
+/// Moves a tree with at least 12 MiB to another node, and calls `change` while that memory goes ahead.
+pub fn move_while<T>(lab: &Lab, root: Pid, to: &str, change: impl FnOnce() -> T) -> (Vec<MoveReport>, T) {
+    let before = lab.received_bytes(to);
+    std::thread::scope(|scope| {
+        let moved = scope.spawn(|| move_ahead(lab, root, to));
+        lab.until_received(to, before + (2 << 20));
+        let changed = change();
+        (moved.join().unwrap(), changed)
+    })
+}
+
+pub fn until_it_gets_a_plan(child: &mut Agent) {
+    let age = "time.clock_gettime(time.CLOCK_BOOTTIME) - int(open('/proc/self/stat').read().split()[21]) / 100";
+    until("the child is old enough", || {
+        child.ask(&format!("{age} > 0.6")) == "True"
+    });
 }
 
 #[test]
@@ -88,18 +134,11 @@ fn members_end_execute_and_begin_while_memory_goes_ahead() {
     let [mut ending, mut executing] = ["ending", "executing"].map(|name| parent.fork(name));
     parent.ask("data = os.urandom(12 << 20)");
     let digest = parent.ask("hashlib.sha256(data).hexdigest()");
-    let age = "time.clock_gettime(time.CLOCK_BOOTTIME) - int(open('/proc/self/stat').read().split()[21]) / 100";
-    until("the children are old enough for plans", || {
-        executing.ask(&format!("{age} > 0.6")) == "True"
-    });
-    let (root, before) = (parent.pid, lab.received_bytes("n2"));
-    let (reports, mut late) = std::thread::scope(|scope| {
-        let moved = scope.spawn(|| move_ahead(&lab, root, "n2"));
-        lab.until_received("n2", before + (4 << 20));
+    until_it_gets_a_plan(&mut executing);
+    let (reports, mut late) = move_while(&lab, parent.pid, "n2", || {
         ending.send("os.write(log, b'one ') and os._exit(7)");
         executing.send("os.dup2(there[0], 0); os.dup2(log, 1); os.execlp('head', 'head', '-c', '6')");
-        let late = parent.fork("late");
-        (moved.join().unwrap(), late)
+        parent.fork("late")
     });
     let moved = Vec::from_iter(reports.iter().map(|report| report.pid));
     assert_eq!(moved, [parent.pid, executing.pid, late.pid]);
@@ -125,17 +164,13 @@ fn members_end_while_their_tree_returns_home() {
     lab.move_tree(parent.pid, "n2");
     parent.ask("data = os.urandom(12 << 20)");
     let status = |pid: Pid| format!("os.waitstatus_to_exitcode(os.waitpid({pid}, 0)[1])");
-    let (root, before) = (parent.pid, lab.received_bytes("n1"));
-    let reports = std::thread::scope(|scope| {
-        let moved = scope.spawn(|| move_ahead(&lab, root, "n1"));
-        lab.until_received("n1", before + (4 << 20));
+    let (reports, ()) = move_while(&lab, parent.pid, "n1", || {
         for (child, code) in [(&mut reaped, 5), (&mut unreaped, 6), (&mut grandchild, 7)] {
             child.send(&format!("os._exit({code})"));
         }
         middle.send(&format!("os._exit({} + 1)", status(grandchild.pid)));
         assert_eq!(parent.ask(&status(reaped.pid)), "5");
         assert_eq!(parent.ask(&status(middle.pid)), "8");
-        moved.join().unwrap()
     });
     // On a busy machine, the ends may come before the home has made the blanks. That costs an attempt.
     assert!(reports.len() == 1 && reports[0].attempts <= 2, "{reports:#?}");
@@ -216,6 +251,20 @@ fn a_freeze_that_outlasts_its_limit_is_aborted() {
     assert_eq!(lab.process(program.pid).unwrap().node, "n1");
 }
 
+#[test]
+fn the_report_counts_the_earlier_stops_and_the_waits_for_pages() {
+    let (lab, workshop) = (slow_lab("busy-pause"), Workshop::new("busy-pause"));
+    let mut program = Agent::start_detached(&lab, &workshop, "program");
+    program.ask("import threading; data = os.urandom(2 << 20)");
+    program.ask("threading.Thread(target=lambda: any(not data[::4096] for _ in iter(int, 1))).start()");
+    let report = lab.move_process(program.pid, "n2");
+    assert!(report.stopped_ms > report.freeze_ms, "{report:#?}");
+    assert!(
+        report.pages_faulted > 0 && report.pause_ms > report.freeze_ms,
+        "{report:#?}"
+    );
+}
+
 /// The children live for 150 to 600 ms. So each move has latecomers, and in many a planned process ends.
 fn killed_at_every_step(name: &str, of_source: bool, stride: u64) {
     let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
@@ -245,4 +294,56 @@ fn a_source_killed_at_any_step_leaves_one_forking_tree() {
 #[test]
 fn a_destination_killed_at_any_step_leaves_one_forking_tree() {
     killed_at_every_step("busy-destination", false, 397);
+}
+
+/// The tree lives on one node afterwards, or has died with the node that had it.
+fn cut_off_at_every_step(name: &str, of_source: bool, stride: u64) {
+    let (lab, workshop) = (Lab::up(name, &Options::default()), Workshop::new(name));
+    let churn = workshop.compile("churn.c");
+    let cut = if of_source { "n1" } else { "n2" };
+    let (first, stride) = kill_steps(stride);
+    for steps in (first..).step_by(stride as usize) {
+        println!("{cut} loses power at step {steps}");
+        let parent = lab.node("n1").run_detached(&[churn.to_str().unwrap(), "4", "150"]);
+        until_it_says(&lab, parent, "up");
+        let words = [
+            "--node",
+            "n3",
+            "move",
+            &parent.to_string(),
+            "n2",
+            "--tree",
+            "--mode",
+            "hybrid",
+        ];
+        let cycle = || {
+            ["off", "on"]
+                .into_iter()
+                .for_each(|verb| drop(must(&lab, &["lab", verb, cut])))
+        };
+        let is_over = cut_power_in(&lab, cut, steps, cycle, || lab.dunlin(&words).status.success());
+        let earlier = BTreeSet::from_iter(lab.ps().iter().map(|row| row.pid));
+        lab.until("it is gone, or forks on one node", |rows| {
+            let nodes = BTreeSet::from_iter(rows.iter().map(|row| &row.node));
+            let workers = rows.iter().filter(|row| row.ppid == parent).count();
+            rows.is_empty() || nodes.len() == 1 && workers == 4 && rows.iter().any(|row| !earlier.contains(&row.pid))
+        });
+        if lab.process(parent).is_some() {
+            lab.kill(parent, 15);
+            lab.until("it has ended", |rows| rows.is_empty());
+        }
+        if is_over {
+            break;
+        }
+    }
+}
+
+#[test]
+fn a_power_cut_of_the_source_at_any_step_leaves_no_second_forking_tree() {
+    cut_off_at_every_step("busy-source-off", true, 397);
+}
+
+#[test]
+fn a_power_cut_of_the_destination_at_any_step_leaves_no_second_forking_tree() {
+    cut_off_at_every_step("busy-target-off", false, 397);
 }

@@ -37,6 +37,7 @@ mod huge_pages;
 mod inputs;
 mod keeperless;
 mod kills;
+mod latecomers;
 mod leaks;
 mod lending;
 mod life;

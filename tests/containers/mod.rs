@@ -1,5 +1,6 @@
 //! Containers: docs/reference/containers.md.
 
+mod busy;
 mod commands;
 mod enclosed;
 mod escapes;

@@ -68,6 +68,7 @@ use std::os::unix::fs::FileExt;
 
 /// The descriptor that has the program's file, by which the kernel names the process. No other descriptor is open then.
 const EXE: i32 = 3;
+const SIGCHLD: i32 = 17;
 /// glibc would map a larger block apart from its heap.
 const SPARE_BYTES: usize = 120 << 10;
 
@@ -224,6 +225,13 @@ impl Blank {
         Ok(blank)
     }
 
+    /// Gives the blank the users, capabilities and filters that its process has taken since the plan. Call this before
+    /// [`Blank::load_descriptors`], which opens files with those rights.
+    pub fn load_rights(&mut self, essence: &Essence, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
+        kit.options = self.tracee.options;
+        traits::changed::follow_rights(self, essence, kit)
+    }
+
     /// Updates the descriptors of all processes of a move to the state in the freeze, and connects them with each
     /// other. Call this before [`Blank::load_all`].
     pub fn load_descriptors<'a>(
@@ -291,8 +299,8 @@ impl Blank {
     fn correct(&mut self, essence: &Essence, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
         kit.options = self.tracee.options;
         self.image.lineage.inner.clone_from(&essence.lineage.inner);
-        if essence.traits != self.image.traits || essence.seccomp != self.image.seccomp {
-            traits::correct(self, essence, kit)?;
+        if essence.traits != self.image.traits {
+            traits::changed::correct(self, essence, kit)?;
         }
         steps::mark("correcting traits");
         for run in &essence.file_pages {
@@ -328,7 +336,7 @@ impl Blank {
         signals::set_actions(self, Some(&self.image.signals.actions), &essence.signals.actions)?;
         steps::mark("signal actions");
         threads::make(self, essence.threads.iter().map(|t| t.tid), kit)?;
-        threads::end_others(self, &essence.threads)?;
+        threads::end_others(self, essence.threads.iter().map(|thread| thread.tid))?;
         steps::mark("threads that came or went");
         traits::thread::set_all(self, essence, kit)?;
         protection::apply(&self.tracee, &essence.keyed)?;
@@ -413,7 +421,6 @@ impl Blank {
         const P_PID: u64 = 1;
         /// WSTOPPED, WCONTINUED, WNOHANG.
         const HEAR: u64 = 2 | 8 | 1;
-        const SIGCHLD: i32 = 17;
         let mut script = Script::new(&self.tracee.foothold.arena);
         let mut any = reaped;
         for child in essence.lineage.children.iter().filter(|child| child.ended.is_none()) {
@@ -435,6 +442,13 @@ impl Blank {
             let told: Vec<Vec<u8>> = essence.signals.pending.iter().filter(tells).cloned().collect();
             add_pending(&mut script, essence.lineage.inner.own(self.tracee.pid), None, &told);
         }
+        self.tracee.run(self.tracee.host, script, "waiting for children")
+    }
+
+    /// Discards the SIGCHLD of a child that the process has never had. Call this before [`Blank::load_all`].
+    pub fn discard_child_signal(&self) -> Result<(), RestoreError> {
+        let mut script = Script::new(&self.tracee.foothold.arena);
+        add_take(&mut script, SIGCHLD);
         self.tracee.run(self.tracee.host, script, "waiting for children")
     }
 

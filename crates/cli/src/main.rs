@@ -362,9 +362,9 @@ pub struct MoveArgs {
     /// Return when this is reached
     #[arg(long, value_enum, default_value_t = Until::Drained)]
     wait: Until,
-    /// As JSON: {pid, from, to, mode, mode_reason, freeze_ms, page_wait_ms, file_wait_ms, essence_bytes, attempts,
-    /// prepare_ms, resumed_ms, drained_ms, pages_faulted, pages_pushed, faults_avoided_ratio, fault_us {p50, p99}}, with
-    /// --tree an array of them; if refused, as of can-move
+    /// As JSON: {pid, from, to, mode, mode_reason, freeze_ms, pause_ms, stopped_ms, page_wait_ms, file_wait_ms,
+    /// essence_bytes, attempts, prepare_ms, resumed_ms, drained_ms, pages_faulted, pages_pushed, faults_avoided_ratio,
+    /// fault_us {p50, p99}}, with --tree an array of them; if refused, as of can-move
     #[arg(long)]
     json: bool,
     /// Hold both copies and compare them in full, with their volumes (for tests: stops the program for as long as that takes).

@@ -28,6 +28,8 @@ pub struct JsonReport<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     mode_reason: Option<&'a str>,
     freeze_ms: f64,
+    pause_ms: f64,
+    stopped_ms: f64,
     page_wait_ms: Option<f64>,
     file_wait_ms: Option<f64>,
     essence_bytes: u64,
@@ -301,6 +303,8 @@ pub fn json_report(r: &MoveReport) -> JsonReport<'_> {
         mode: r.mode.to_string(),
         mode_reason: r.mode_reason.as_deref(),
         freeze_ms: r.freeze_ms,
+        pause_ms: r.pause_ms,
+        stopped_ms: r.stopped_ms,
         page_wait_ms: r.page_wait_ms,
         file_wait_ms: r.file_wait_ms,
         essence_bytes: r.essence_bytes,

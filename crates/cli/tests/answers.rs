@@ -68,6 +68,8 @@ fn report(pid: i32) -> MoveReport {
         mode: MoveMode::Hybrid,
         mode_reason: None,
         freeze_ms: 0.5,
+        pause_ms: 1.25,
+        stopped_ms: 0.75,
         page_wait_ms: Some(1.5),
         file_wait_ms: None,
         essence_bytes: 8192,
@@ -316,7 +318,7 @@ fn move_shows_exactly_the_promised_fields() {
     let expected = json!({
         "pid": 129, "from": "n1", "to": "n2", "mode": "hybrid", "freeze_ms": 0.5, "essence_bytes": 8192,
         "prepare_ms": 3.0, "resumed_ms": 4.0, "drained_ms": null, "pages_faulted": 3, "pages_pushed": 97,
-        "page_wait_ms": 1.5, "file_wait_ms": null, "attempts": 1,
+        "page_wait_ms": 1.5, "file_wait_ms": null, "attempts": 1, "pause_ms": 1.25, "stopped_ms": 0.75,
         "faults_avoided_ratio": 0.97, "fault_us": {"p50": 20.0, "p99": 100.0},
         "phases_us": [{"side": "source", "step": "stop", "us": 12.5}],
     });

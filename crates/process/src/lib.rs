@@ -38,6 +38,7 @@ pub mod space;
 pub mod steps;
 pub mod stops;
 pub mod surroundings;
+pub mod suspects;
 pub mod terminal;
 pub mod tracee;
 pub mod traits;

@@ -109,6 +109,8 @@ pub struct Surroundings<'a> {
     pub mappings: space::Findings,
     /// Lists those mappings.
     pub lister: Lister,
+    /// Tells which obstacles of running processes count.
+    pub suspects: crate::suspects::Suspects,
     /// Keeps processes that run from closing the descriptors of which we have copies.
     pub halts: Halts,
     holders: OnceCell<Holders>,
@@ -161,6 +163,7 @@ impl<'a> Surroundings<'a> {
             files,
             mappings: Default::default(),
             lister: Lister::default(),
+            suspects: Default::default(),
             halts: Halts::default(),
             holders: OnceCell::new(),
             open_fifos: RefCell::default(),

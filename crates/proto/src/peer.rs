@@ -157,6 +157,9 @@ pub struct PostCopy {
     /// The sum of those waits.
     #[serde(default)]
     pub waited_ms: Option<f64>,
+    /// The longest time in which they have followed each other.
+    #[serde(default)]
+    pub stall_ms: f64,
     /// The pager has nothing left to do for this process.
     pub finished: bool,
     /// The number of pages that `verify` compared with the original before the process ran; `None` without `verify`.

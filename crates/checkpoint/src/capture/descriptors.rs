@@ -111,7 +111,8 @@ pub fn read(
                         locks: locks(&glimpse.info),
                     }),
                     Err(obstacle) => {
-                        obstacles.push(*obstacle);
+                        let counts = before.is_some() || owner.around.suspects.counts(owner.host, &glimpse.link);
+                        obstacles.extend(counts.then_some(*obstacle));
                         continue;
                     }
                 }

@@ -20,6 +20,7 @@ use crate::capture::threads::FrozenThread;
 use crate::capture::{Memory, Source};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Essence;
+use dunlin_process::stops::Stopwatch;
 use dunlin_process::tracee::pending::{bring_back, set_aside};
 use dunlin_process::tracee::trap::Trap;
 use dunlin_process::tracee::{ended, parked, restart, sleep, waker};
@@ -74,10 +75,12 @@ impl Frozen {
             source,
             mut threads,
             trap,
+            since,
             _claim,
             ..
         } = self;
         let host = source.host;
+        let _stopwatch = Stopwatch::start(host, since);
         threads.iter_mut().for_each(|t| t.thread.expect_release());
         let leader = threads.first().ok_or(CaptureError::Gone)?;
         bring_back(&leader.thread, source.pid, &source.foothold)?;

@@ -103,17 +103,22 @@ pub(super) fn make_objects(blanks: &[Blank], essences: &[&Essence], common: &Com
 
 pub(super) fn enter_all(tracee: &Tracee, traits: &Traits, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
     let pid = tracee.pid;
-    // This fails for a blank that has inherited another one, which it can never leave.
-    of(Pid(1), "user", kit)
-        .and_then(|nests| join(tracee, "user", nests, kit))
-        .map_err(refused(pid, "user"))?;
+    // The child of a blank may have inherited the user namespace of its process. It can never leave another one.
+    let own = traits.users.last().and_then(|users| kit.common.namespace(users.id));
+    let is_inside = own.is_some_and(|own| is_in(tracee, "user", own).unwrap_or(false));
+    if !is_inside {
+        let nests = of(Pid(1), "user", kit);
+        nests
+            .and_then(|nests| join(tracee, "user", nests, kit))
+            .map_err(refused(pid, "user"))?;
+    }
     for kind in CarriedKind::ALL {
         enter(tracee, kind, traits, kit).map_err(refused(pid, kind.name()))?;
     }
     of(traits.for_children.init.unwrap_or(pid), "pid", kit)
         .and_then(|theirs| join(tracee, "pid_for_children", theirs, kit))
         .map_err(refused(pid, "PID"))?;
-    match traits.clock_owners.iter().any(|it| traits.is_within(*it)) {
+    match !is_inside && traits.clock_owners.iter().any(|it| traits.is_within(*it)) {
         true => Ok(()),
         false => unshare_clocks(tracee, traits).map_err(refused(pid, "time")),
     }
@@ -134,7 +139,7 @@ fn enter(tracee: &Tracee, kind: CarriedKind, traits: &Traits, kit: &mut Kit<'_>)
         None => of(Pid(1), kind.entry(), kit)?,
         Some((_, Some(made))) => made.try_clone()?,
         // It waits until the blank is in its owner.
-        Some((_, None)) if traits.cgroup_owner().is_some() => return Ok(()),
+        Some((_, None)) if traits.cgroup_owner().is_some() && !tracee.has_own_users() => return Ok(()),
         Some((id, None)) => {
             unshare(tracee, kind.flag())?;
             kit.common.namespaces.insert(id, of(tracee.pid, kind.entry(), kit)?);
@@ -154,8 +159,13 @@ pub(super) fn unshare(tracee: &Tracee, kind: LinkNameSpaceType) -> io::Result<()
     script.run(&tracee.leader).map(drop).map_err(io::Error::other)
 }
 
+fn is_in(tracee: &Tracee, entry: &str, namespace: &File) -> io::Result<bool> {
+    let present = fs::metadata(ProcDir::process(tracee.host).path(&format!("ns/{entry}")))?;
+    Ok(namespace.metadata()?.ino() == present.ino())
+}
+
 fn join(tracee: &Tracee, entry: &str, wanted: File, kit: &Kit<'_>) -> io::Result<()> {
-    if wanted.metadata()?.ino() == fs::metadata(ProcDir::process(tracee.host).path(&format!("ns/{entry}")))?.ino() {
+    if is_in(tracee, entry, &wanted)? {
         return Ok(());
     }
     kit.install(

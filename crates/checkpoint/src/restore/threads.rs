@@ -81,9 +81,9 @@ pub fn make(blank: &mut Blank, tids: impl Iterator<Item = Pid>, kit: &mut Kit<'_
     Ok(())
 }
 
-/// Ends the threads that have ended on the source since the plan.
-pub fn end_others(blank: &mut Blank, wanted: &[ThreadImage]) -> Result<(), RestoreError> {
-    let wanted = BTreeSet::from_iter(wanted.iter().map(|thread| thread.tid));
+/// Ends all threads but these.
+pub fn end_others(blank: &mut Blank, wanted: impl IntoIterator<Item = Pid>) -> Result<(), RestoreError> {
+    let wanted = BTreeSet::from_iter(wanted);
     let gone: Vec<(Pid, i32)> = blank
         .threads
         .iter()

@@ -5,17 +5,18 @@
 
 mod access;
 mod attributes;
+pub(super) mod changed;
 mod credentials;
 pub(super) mod thread;
 mod users;
 
 use crate::restore::Blank;
-use credentials::{add_credentials, add_outer_credentials};
+use credentials::{add_credentials, add_inner_credentials, add_outer_credentials};
 use dunlin_process::confinement::tasks::RLIMIT_NPROC;
 use dunlin_process::descriptors::Kit;
 use dunlin_process::descriptors::file::missing;
 use dunlin_process::error::{During, RestoreError};
-use dunlin_process::image::{Essence, Traits};
+use dunlin_process::image::Traits;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::tracee::install::Wanted;
 use dunlin_sys::nr;
@@ -36,7 +37,12 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
     attributes::set_login(blank, traits.login_uid, kit)?;
     attributes::set_profile(blank, traits.profile.as_deref(), kit)?;
     set_directories(blank, traits, kit)?;
-    let users = users::lend_all(blank, traits, kit)?;
+    // The child of a blank has inherited its user namespace.
+    let is_inside = !traits.users.is_empty() && blank.tracee.has_own_users();
+    let users = match is_inside {
+        true => Vec::new(),
+        false => users::lend_all(blank, traits, kit)?,
+    };
     // Filters come before the credentials: without no_new_privs they need CAP_SYS_ADMIN. They are suspended for now.
     let mut script = Script::new(&blank.tracee.foothold.arena);
     if traits.no_new_privs {
@@ -54,7 +60,7 @@ pub fn set(blank: &Blank, traits: &Traits, seccomp: &[Vec<u8>], kit: &mut Kit<'_
         .during(blank.tracee.pid, "reading its status")?
         .capabilities[1];
     if users.is_empty() {
-        add_credentials(&mut script, traits, permitted);
+        add_inner_credentials(&mut script, traits, permitted);
     } else {
         add_outer_credentials(&mut script, traits, permitted);
         blank.tracee.run(blank.tracee.host, script, "setting its IDs")?;
@@ -106,41 +112,6 @@ fn set_from_outside(blank: &Blank, traits: &Traits) -> Result<(), RestoreError> 
         std::fs::write(dir.path("autogroup"), nice.to_string())
             .during(blank.tracee.pid, "setting its autogroup's nice value")?;
     }
-    Ok(())
-}
-
-/// Corrects what the program has changed between the plan and the freeze.
-pub fn correct(blank: &mut Blank, essence: &Essence, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    let (old, new) = (blank.image.traits.clone(), &essence.traits);
-    let same_credentials = old.uids == new.uids
-        && old.gids == new.gids
-        && old.groups == new.groups
-        && old.capabilities == new.capabilities
-        && old.securebits == new.securebits
-        && old.no_new_privs == new.no_new_privs
-        && old.login_uid == new.login_uid
-        && old.profile == new.profile
-        && old.root == new.root;
-    if !same_credentials || essence.seccomp != blank.image.seccomp {
-        return Err(RestoreError::Unsound {
-            pid: blank.tracee.pid,
-            why: "its credentials changed while the move was prepared; try again",
-        });
-    }
-    let mut script = Script::new(&blank.tracee.foothold.arena);
-    add_free_traits(&mut script, new);
-    if new.dumpable <= 1 {
-        script.call("prctl", nr::PRCTL, &[PR_SET_DUMPABLE, u64::from(new.dumpable), 0, 0, 0]);
-    }
-    let limits = limits_meanwhile(blank, new)?;
-    add_limits(blank, &mut script, &limits)?;
-    blank.tracee.run(blank.tracee.host, script, "correcting traits")?;
-    verify_limits(blank, &limits)?;
-    set_from_outside(blank, new)?;
-    if old.cwd != new.cwd {
-        set_directories(blank, new, kit)?;
-    }
-    blank.image.traits = new.clone();
     Ok(())
 }
 

@@ -76,7 +76,7 @@ fn run(target: &Target, task: Task, news: &Sender<News>) -> Result<News, Failed>
             })?;
             Ok(News::Said(match last {
                 Reply::Moved(reports) => {
-                    let longest = reports.iter().map(|report| report.freeze_ms).fold(0.0, f64::max);
+                    let longest = reports.iter().map(|report| report.pause_ms).fold(0.0, f64::max);
                     let mode = reports.first().map(|report| report.mode).unwrap_or_default();
                     format!("process {pid} runs on {to}; it was stopped for {longest:.1} ms ({mode})")
                 }

@@ -16,6 +16,8 @@ pub(super) enum ArrivalError {
     Restore(#[from] RestoreError),
     #[error("a move of {0} processes; from 1 to {MAX_MEMBERS} can be taken")]
     Count(usize),
+    #[error("its new processes need {0} MiB, and the destination has not so much memory left")]
+    NoRoom(u64),
     /// What the source has sent does not fit together.
     #[error("{0}")]
     Protocol(&'static str),

@@ -63,7 +63,7 @@ pub struct Prepared<P = Plan> {
 pub struct MemberChanges {
     /// Those that have ended, or executed another program.
     pub gone: Vec<Pid>,
-    /// The number of processes without a plan. Each is the child of a member.
+    /// The number of processes without a plan. Each is the child of a member, or an orphan in the session of one.
     pub latecomers: u32,
 }
 
@@ -99,6 +99,9 @@ pub struct FrozenProcess {
     pub last_applied: LastApplied,
     /// If its pages were sent ahead: which of them are out of date.
     pub ahead: Option<PreCopied>,
+    /// Whether all pages must have come before it may run.
+    #[serde(default)]
+    pub all_first: bool,
     /// The state of the namespace of which it is PID 1.
     #[serde(default)]
     pub pid_settings: Option<PidSettings>,
@@ -110,7 +113,7 @@ pub struct FrozenProcess {
 impl FrozenProcess {
     /// Whether all its pages must come before it may run.
     pub fn needs_all_pages(&self) -> bool {
-        self.digest.is_some() || self.ahead.as_ref().is_some_and(|ahead| ahead.all_first)
+        self.digest.is_some() || self.all_first
     }
 }
 
@@ -119,8 +122,6 @@ impl FrozenProcess {
 pub struct PreCopied {
     /// Ranges (first address, number of pages) whose pages may have been written after they were fetched.
     pub stale: Vec<(u64, u64)>,
-    /// Whether all pages must have come before it may run.
-    pub all_first: bool,
     /// What has changed in some of the stale pages.
     #[serde(default)]
     pub edits: Vec<dunlin_process::memory::edits::PageEdit>,

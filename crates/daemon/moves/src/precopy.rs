@@ -110,8 +110,6 @@ pub(crate) struct Rounds<'a> {
     pub(crate) to: Slot,
     /// Whether written pages are sent again only once.
     pub(crate) is_once: bool,
-    /// Whether the move goes on without a process that has ended, unless that is the first.
-    pub(crate) is_open: bool,
     /// Gets the number of pages that are left of a long round.
     pub(crate) tell: &'a dyn Fn(u64),
 }
@@ -181,11 +179,10 @@ impl Rounds<'_> {
                 .flatten()
         };
         let (began, mut told) = (Instant::now(), Instant::now());
-        let needed = if self.is_open { 1 } else { sources.len() };
+        // The move goes on without a process that has ended, unless that is the first.
         let is_gone = |pid: &Pid| {
-            sources[needed..]
-                .iter()
-                .any(|source| source.pid == *pid && !source.has_memory())
+            let mut others = sources.iter().skip(1);
+            others.any(|source| source.pid == *pid && !source.has_memory())
         };
         while let [first, others @ ..] = pending {
             match left(first) {
@@ -195,7 +192,7 @@ impl Rounds<'_> {
                 Some(_) | None => return false,
             }
             if told.elapsed() > Duration::from_millis(200) {
-                if !sources[..needed].iter().all(Source::has_memory) {
+                if !sources.first().is_none_or(Source::has_memory) {
                     return false;
                 }
                 (self.tell)(pending.iter().map_while(left).sum());

@@ -30,7 +30,7 @@ fn limit_of(traits: &Traits) -> Option<u64> {
 fn fits(user: u32, limit: u64, more: u64) -> bool {
     let fits = |tasks: u64| tasks.saturating_add(more) <= limit;
     // Counting the user's tasks takes long, and most limits are above the number of all tasks.
-    all_tasks().is_some_and(fits) || fits(tasks_of(user))
+    fits(0) && (all_tasks().is_some_and(fits) || fits(tasks_of(user)))
 }
 
 /// Whether a process may make so many more tasks on this machine.

@@ -100,6 +100,16 @@ impl UserNamespace {
         Ok(file)
     }
 
+    /// The number by which its members know a user of the machine.
+    pub fn user_inside(&self, id: u32) -> Option<u32> {
+        self.inside(0, id)
+    }
+
+    /// The same for a group.
+    pub fn group_inside(&self, id: u32) -> Option<u32> {
+        self.inside(1, id)
+    }
+
     fn inside(&self, map: usize, id: u32) -> Option<u32> {
         self.maps[map]
             .iter()

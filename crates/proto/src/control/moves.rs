@@ -157,6 +157,13 @@ pub struct MoveReport {
     pub left_behind: Vec<Pid>,
     /// The time from the stop of the first thread until all threads run again, by the source's clock.
     pub freeze_ms: f64,
+    /// The longest time for which the move has held the process up: the freeze and the waits for pages that follow each other
+    /// after it, or an earlier stop.
+    #[serde(default)]
+    pub pause_ms: f64,
+    /// The sum of the freeze and all earlier stops: those of examinations, and the freezes of failed attempts.
+    #[serde(default)]
+    pub stopped_ms: f64,
     /// How long its threads have waited for pages between the resume and this report, in sum. `None` if that is not known.
     #[serde(default)]
     pub page_wait_ms: Option<f64>,
@@ -196,6 +203,8 @@ pub struct Waits {
     pub page_ms: f64,
     /// For the files of other nodes.
     pub file_ms: Option<f64>,
+    /// See [`MoveReport::pause_ms`].
+    pub pause_ms: f64,
 }
 
 impl Waits {
@@ -204,6 +213,7 @@ impl Waits {
         Some(Waits {
             page_ms: reports.iter().filter_map(|it| it.page_wait_ms).reduce(f64::max)?,
             file_ms: reports.iter().filter_map(|it| it.file_wait_ms).reduce(f64::max),
+            pause_ms: reports.iter().map(|report| report.pause_ms).reduce(f64::max)?,
         })
     }
 }
@@ -213,7 +223,8 @@ impl fmt::Display for Waits {
         write!(to, "waited {:.1} ms for pages", self.page_ms)?;
         self.file_ms
             .iter()
-            .try_for_each(|ms| write!(to, " and {ms:.1} ms for files"))
+            .try_for_each(|ms| write!(to, " and {ms:.1} ms for files"))?;
+        write!(to, " (longest pause {:.1} ms)", self.pause_ms)
     }
 }
 

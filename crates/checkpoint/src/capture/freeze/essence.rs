@@ -12,6 +12,7 @@ use crate::capture::traits::Tunables;
 use crate::capture::{Run, Source, demanded, mapped, mapped_descriptions, read_traits, relatives, shared};
 use crate::identities::held;
 use dunlin_process::confinement::landlock;
+use dunlin_process::confinement::tasks::cannot_execute;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Essence;
@@ -195,6 +196,9 @@ impl Frozen {
         }
         if traits.protection_keys != self.source.plan.image.traits.protection_keys {
             return Err(CaptureError::Changed("it has taken or freed a protection key"));
+        }
+        if traits.uids != planned.uids {
+            obstacles.extend(cannot_execute(pid, &traits, dir.stat()?.flags));
         }
         let keyed = protection::read(pid, dir, traits.protection_keys, &self.source.listing, &mut obstacles)?;
         steps::mark("traits");

@@ -22,16 +22,9 @@ pub(super) fn add_credentials(script: &mut Script<'_>, traits: &Traits, has: u64
     if traits.users.is_empty() {
         add_ids(script, traits);
     }
-    let header = script.bytes(&[0x2008_0522u32.to_le_bytes(), [0; 4]].concat());
-    let sets = |sets: [u64; 3]| -> Vec<u8> {
-        let halves = |shift: u32| sets.map(|set| ((set >> shift) as u32).to_le_bytes());
-        [halves(0), halves(32)].concat().concat()
-    };
     // A change from root to another user clears the effective set. But the secure bits need CAP_SETPCAP, so raise the
     // set again for now.
-    let all = script.bytes(&sets([has, has, inheritable]));
-    script.attempt("capset", nr::CAPSET, &[header.address, all.address]);
-    let data = script.bytes(&sets([effective, permitted, inheritable]));
+    add_capabilities(script, [has, has, inheritable]);
     script.attempt(
         "prctl",
         nr::PRCTL,
@@ -40,13 +33,31 @@ pub(super) fn add_credentials(script: &mut Script<'_>, traits: &Traits, has: u64
     // Any process may change this bit, and it was changed above.
     let keeps = u64::from(traits.securebits & KEEP_CAPS != 0);
     script.attempt("prctl", nr::PRCTL, &[PR_SET_KEEPCAPS, keeps, 0, 0, 0]);
-    script.attempt("capset", nr::CAPSET, &[header.address, data.address]);
+    add_capabilities(script, [effective, permitted, inheritable]);
     // The task may have more ambient capabilities than the process had.
     script.attempt("prctl", nr::PRCTL, &[PR_CAP_AMBIENT, PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0]);
     for capability in (0..64).filter(|c| ambient & (1 << c) != 0) {
         const RAISE: u64 = 2;
         script.attempt("prctl", nr::PRCTL, &[PR_CAP_AMBIENT, RAISE, capability, 0, 0]);
     }
+}
+
+/// The same for a blank that is in the user namespace of its process already. It takes the IDs by which that namespace knows them.
+pub(super) fn add_inner_credentials(script: &mut Script<'_>, traits: &Traits, has: u64) {
+    /// An ID without a map can only have been inherited. The calls leave it as it is.
+    const UNCHANGED: u32 = u32::MAX;
+    let Some(namespace) = traits.users.last() else {
+        return add_credentials(script, traits, has);
+    };
+    let group = |id: u32| namespace.group_inside(id).unwrap_or(UNCHANGED);
+    let inside = Traits {
+        uids: traits.uids.map(|id| namespace.user_inside(id).unwrap_or(UNCHANGED)),
+        gids: traits.gids.map(group),
+        groups: traits.groups.iter().copied().map(group).collect(),
+        users: Vec::new(),
+        ..traits.clone()
+    };
+    add_credentials(script, &inside, has);
 }
 
 /// The same for a blank that is about to enter a user namespace. It takes its IDs outside, so they need no map.
@@ -58,6 +69,14 @@ pub(super) fn add_outer_credentials(script: &mut Script<'_>, traits: &Traits, ha
         ..traits.clone()
     };
     add_credentials(script, &outside, has);
+}
+
+/// Sets the effective, permitted and inheritable capabilities.
+pub(super) fn add_capabilities(script: &mut Script<'_>, sets: [u64; 3]) {
+    let header = script.bytes(&[0x2008_0522u32.to_le_bytes(), [0; 4]].concat());
+    let halves = |shift: u32| sets.map(|set| ((set >> shift) as u32).to_le_bytes());
+    let data = script.bytes(&[halves(0), halves(32)].concat().concat());
+    script.attempt("capset", nr::CAPSET, &[header.address, data.address]);
 }
 
 fn add_ids(script: &mut Script<'_>, traits: &Traits) {

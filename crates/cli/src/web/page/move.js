@@ -211,7 +211,7 @@ function tellOutcome(subject, to, { reports, failure }) {
     say([`Only a part of ${subject.label} runs on ${to}`, rest, failure].filter(Boolean).join('\n'), true);
     return;
   }
-  const stopped = Math.max(...reports.map((report) => report.freeze_ms));
+  const stopped = Math.max(...reports.map((report) => report.pause_ms));
   const moved = `${subject.label} runs on ${to}; it was stopped for ${stopped.toFixed(1)} ms (${reports[0].mode})`;
   say([moved, rest].filter(Boolean).join('\n'));
 }

@@ -88,7 +88,7 @@ pub(super) fn page_map(
 /// Waits for all pages, if the process must not run before they have come.
 pub(super) fn await_all(space: &SpaceHandle, process: &FrozenProcess) -> Result<(), ArrivalError> {
     const PATIENCE: Duration = Duration::from_secs(240);
-    if process.ahead.as_ref().is_none_or(|ahead| !ahead.all_first) {
+    if !process.all_first {
         return Ok(());
     }
     match space.wait_finished(PATIENCE) {

@@ -4,7 +4,7 @@
 //! dies.
 
 use crate::destination::Destination;
-use crate::destination::changes::Latecomer;
+use crate::destination::changes::{Changes, FormerMember, Latecomer};
 use crate::destination::memory::{await_all, page_map, stop_filling};
 use crate::destination::preparation::{PreparedArrival, PreparedProcess};
 use crate::destination::site::{Site, with_kit};
@@ -21,7 +21,7 @@ use dunlin_cluster::relocation::Limits;
 use dunlin_network::datapath::private::Belongings;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_process::descriptors::socket::FrozenSocket;
-use dunlin_process::image::Plan;
+use dunlin_process::image::{Child, Plan};
 use dunlin_process::steps;
 use dunlin_proto::ids::{ImageId, MoveId};
 use dunlin_proto::relocation::Member;
@@ -57,6 +57,7 @@ struct Freeze {
     /// The processes that have blanks.
     all: Vec<Loading>,
     latecomers: Vec<(Latecomer, FrozenProcess)>,
+    former: Vec<FormerMember>,
     /// Whether the processes are not those of the plans.
     has_changes: bool,
     sockets: Vec<FrozenSocket>,
@@ -78,6 +79,7 @@ impl RebuiltArrival {
         let Freeze {
             mut all,
             latecomers,
+            former,
             has_changes,
             sockets,
             network,
@@ -93,10 +95,15 @@ impl RebuiltArrival {
         let late = latecomers
             .iter()
             .map(|(latecomer, frozen)| (&latecomer.prepared.plan, &frozen.essence));
+        let processes = Vec::from_iter(planned.chain(late));
+        site.end_former(
+            &former,
+            &Vec::from_iter(processes.iter().map(|(_, essence)| &essence.lineage)),
+        )?;
         let mut sent = Sent {
             file_root: site.file_root.as_ref(),
             first: all.first().map(|(_, frozen)| frozen),
-            processes: planned.chain(late).collect(),
+            processes,
             sockets,
             network,
         };
@@ -106,6 +113,11 @@ impl RebuiltArrival {
         if has_changes {
             site.add_latecomers(&mut all, latecomers)?;
         }
+        // A child may have kept the rights that its parent has given up. So the parent loses them after the forks.
+        with_kit(&site.destination, site.file_root.as_ref(), &mut site.common, |kit| {
+            let mut each = site.blanks.iter_mut().zip(&all);
+            each.try_for_each(|(blank, (_, frozen))| blank.load_rights(&frozen.essence, kit))
+        })?;
         site.add_watched_children(&all)?;
         site.load(&mut all)?;
         site.parts.iter_mut().try_for_each(|part| part.loaded(&site.blanks))?;
@@ -167,9 +179,9 @@ impl Site {
             has_changes,
         } = payload::decode(payload)?;
         state.set_patience(Limits::of(self.blanks.len()).parked);
-        let unplanned = match has_changes {
+        let changes = match has_changes {
             true => self.read_changes(state, &mut processes)?,
-            false => Vec::new(),
+            false => Changes::default(),
         };
         let mut all: Vec<Loading> = Vec::with_capacity(processes.len());
         for (blank, process) in self.blanks.iter().zip(processes) {
@@ -181,13 +193,14 @@ impl Site {
             all.push((process, frozen));
         }
         let mut latecomers = Vec::new();
-        for latecomer in unplanned {
+        for latecomer in changes.latecomers {
             let frozen = read_essence(state, &latecomer.prepared.plan)?;
             latecomers.push((latecomer, frozen));
         }
         Ok(Freeze {
             all,
             latecomers,
+            former: changes.former,
             has_changes,
             sockets: (0..sockets).map(|_| state.read()).collect::<Result<_, _>>()?,
             network: has_network.then(|| state.read()).transpose()?,
@@ -228,12 +241,13 @@ impl Site {
             let staying = lineage.children.iter().filter(|child| !child.along);
             for child in staying.filter(|child| watched.contains(&child.pid)) {
                 if self.destination.tasks.nest.host_pid(child.pid)?.is_none() {
-                    self.fork(
-                        lineage.pid,
-                        [child.pid, child.pgid, child.sid],
-                        &child.comm,
-                        &lineage.inner,
-                    )?;
+                    let running = Child {
+                        continued: false,
+                        ended: None,
+                        stop: None,
+                        ..child.clone()
+                    };
+                    self.fork(lineage.pid, &running, &lineage.inner)?;
                 }
             }
         }

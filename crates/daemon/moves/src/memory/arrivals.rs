@@ -180,6 +180,7 @@ impl Arrivals {
             bytes_per_second: progress.bytes_per_second as u64,
             fault_us: progress.fault_us,
             waited_ms: Some(progress.waited.as_secs_f64() * 1e3),
+            stall_ms: progress.longest_stall.as_secs_f64() * 1e3,
             finished: has_moved,
             verified_pages: arrival.verified_pages,
             steps: arrival.steps,

@@ -20,6 +20,7 @@ use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::memory::listing::Lister;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_process::surroundings::{Surroundings, is_younger};
+use dunlin_process::suspects::Suspects;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{LAST_OWN_PID, MoveId, Pid};
 use dunlin_proto::relocation::MAX_MEMBERS;
@@ -58,12 +59,22 @@ pub(crate) struct Scope<'a> {
     pub(crate) has_latecomers: bool,
     pub(crate) outsiders: Outsiders,
     pub(crate) lister: Lister,
+    pub(crate) suspects: Suspects,
 }
 
 /// How long the health check of a container may take to give way. It is an obstacle after that.
 const CHECK_ENDS_WITHIN: Duration = Duration::from_secs(10);
 /// Running processes are not examined at one moment, so a short connection between two can show only one end.
 const CONNECTION_ENDS_WITHIN: Duration = Duration::from_millis(200);
+
+/// Whether a member is the child of another, and the parent of none.
+fn is_leaf((pid, host): (Pid, i32), members: &[(Pid, i32)]) -> bool {
+    let parent_of = |host: i32| task(host).map(|task| task.parent);
+    let parent = parent_of(host);
+    members[1..].contains(&(pid, host))
+        && members.iter().any(|(other, _)| parent == Some(*other))
+        && members.iter().all(|(_, other)| parent_of(*other) != Some(pid))
+}
 
 impl Preflight {
     /// The processes that a move covers, if the asker may move all of them. They come with their PIDs on the machine,
@@ -120,7 +131,7 @@ impl Preflight {
     }
 
     /// Examines the members of a process set from index `from` on. Children that have ended meanwhile are removed from the
-    /// process set.
+    /// process set. So are those that change under the examination, if the freeze finds them again as latecomers.
     pub(crate) fn prepare_sources(
         &self,
         process_set: &mut Vec<(Pid, i32)>,
@@ -153,6 +164,11 @@ impl Preflight {
             match prepared {
                 Ok(source) => sources.push(source),
                 Err(_) if is_gone && root != Some(*member) => ended.push(*member),
+                Err(CaptureError::Gone | CaptureError::Changed(_))
+                    if scope.has_latecomers && from == 0 && is_leaf(*member, process_set) =>
+                {
+                    ended.push(*member);
+                }
                 Err(CaptureError::Obstacles(more)) if is_drain && self.may_end_soon(*member) => {
                     obstacles.extend(more.into_iter().map(passing));
                 }
@@ -294,6 +310,7 @@ impl Preflight {
         let inside = self.datapath.inside_of(&moving);
         let mut around = Surroundings::new(identify, moving, staying, others, inside, Box::new(view), files);
         around.lister = scope.lister.clone();
+        around.suspects = scope.suspects.clone();
         around
     }
 

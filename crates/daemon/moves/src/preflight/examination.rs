@@ -16,6 +16,7 @@ use dunlin_process::files::Replaced;
 use dunlin_process::hint;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::machine::Machine;
+use dunlin_process::suspects::Suspects;
 use dunlin_proto::control::{Failure, FailureKind, Obstacle};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::Reason;
@@ -38,6 +39,7 @@ struct Findings {
     notes: Notes,
     /// The files that the plans carry, and those that the next ones can.
     replaced: Replaced,
+    suspects: Suspects,
 }
 
 impl Preflight {
@@ -57,11 +59,13 @@ impl Preflight {
         let tree = tree || self.needs_tree(pid);
         let mut attempts = Attempts::to_examine(tree);
         let mut replaced = Replaced::new();
+        let mut suspects = Suspects::default();
         loop {
             let preflight = self.clone();
             let known = replaced.len();
             let mut found = Findings {
                 replaced,
+                suspects: suspects.clone(),
                 ..Findings::default()
             };
             // Use a new thread, because ptrace(2) binds a process to a thread.
@@ -73,6 +77,9 @@ impl Preflight {
             *notes = found.notes;
             notes.extend((known > 0).then_some(KEEPS_CODE));
             replaced = found.replaced;
+            if tree {
+                suspects = suspects.for_next_look();
+            }
             if attempts.carries(replaced.len() > known) {
                 continue;
             }
@@ -117,7 +124,11 @@ impl Preflight {
         process_set: &mut Vec<(Pid, i32)>,
         to: Option<Slot>,
         terms @ (asker, is_tree): (Asker, bool),
-        Findings { notes, replaced }: &mut Findings,
+        Findings {
+            notes,
+            replaced,
+            suspects,
+        }: &mut Findings,
     ) -> Result<(), MoveOutcome> {
         let root = self.files.root_of(process_set, asker, replaced);
         let scope = Scope {
@@ -126,6 +137,7 @@ impl Preflight {
             has_latecomers: is_tree,
             outsiders: Default::default(),
             lister: Default::default(),
+            suspects: suspects.clone(),
         };
         let mut sources = self.prepare_sources(process_set, 0, &mut Met::default(), &scope)?;
         let plans = sources.iter().map(|source| &source.plan);

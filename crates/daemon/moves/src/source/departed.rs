@@ -1,7 +1,7 @@
 //! A move after its commit: the processes belong to the destination, and their images stay here.
 //!
-//! An image is served until the state machine says that no node needs it any more. It has a keeper, unless the move was
-//! made without keepers: then all its pages were fetched before the commit. If the kernel refuses a keeper, the old copy stays
+//! An image is served until the state machine says that no node needs it any more. It has a keeper, unless its process could
+//! make none: then all its pages were fetched before the commit. If the kernel refuses a keeper, the old copy stays
 //! parked in its place.
 
 use crate::memory::keepers::Spent;
@@ -135,7 +135,7 @@ impl DepartedMove {
             mover.tasks.exits.left(pid);
             tracing::debug!(%pid, stopped = process.is_stopped(), pending = ?process.pending(), "leaving");
             let task = (pid, process.source.host, process.is_stopped());
-            let left = process.into_image(is_keeperless);
+            let left = process.into_image(parked.is_keeperless);
             let remember = |number| this.held.keep_record(pid, number);
             match mover.leave_behind(task, || left, &needed, remember) {
                 Ok(Keeping::Nobody) => {}

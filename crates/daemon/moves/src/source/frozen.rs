@@ -57,14 +57,14 @@ impl FrozenMove {
     /// Stops the processes, captures their state and parks them. After an error, the caller must [thaw](Self::thaw)
     /// them.
     pub(crate) fn freeze(&mut self, context: &Context) -> Result<(Vec<Member>, Vec<u8>), CaptureError> {
-        self.prepared.process_set.forget_ended()?;
+        self.prepared.process_set.forget_ended();
         // Look up as much as possible before the processes are stopped.
         let (mover, process_set) = (&context.mover, &self.prepared.process_set);
         let outlook = Outlook {
             examined: process_set.examined().collect(),
             file_root: process_set.file_root.as_ref(),
             are_running: !process_set.is_stopped_first,
-            is_complete: &|| process_set.refuse_newcomers().is_ok(),
+            is_complete: &|| process_set.is_complete(),
         };
         let mut wanted = 0;
         for part in &mut self.held.parts {
@@ -77,17 +77,21 @@ impl FrozenMove {
         let mut scope = Scope {
             purpose: Purpose::Move(self.prepared.process_set.asker),
             file_root: file_root.as_deref(),
-            has_latecomers: self.prepared.process_set.is_open,
+            has_latecomers: self.prepared.process_set.is_open(),
             outsiders: Outsiders::default(),
             lister: Default::default(),
+            suspects: Default::default(),
         };
+        if context.request.mode != MoveMode::Demand {
+            self.prepared.process_set.await_large_forks()?;
+        }
         let mut around = self.prepared.process_set.between_children(|| {
             let around = mover
                 .preflight
                 .surroundings(&identify, &self.prepared.process_set.members, &scope);
             around.look();
             around
-        })?;
+        });
         Source::await_readers(&self.prepared.process_set.running);
         let mut obstacles = mover.preflight.unheard_groups(&self.prepared.process_set.members);
         for (pid, _) in &self.prepared.process_set.members {
@@ -98,13 +102,13 @@ impl FrozenMove {
             return Err(CaptureError::Obstacles(obstacles));
         }
         let process_set = &mut self.prepared.process_set;
-        if !process_set.is_open {
+        if !process_set.is_open() {
             process_set.met.begin();
         }
         Source::expect_freeze(&mut process_set.running);
         process_set.hold(&mut self.held.parts)?;
         process_set.stop()?;
-        if process_set.is_open {
+        if process_set.is_open() {
             self.admit_latecomers(context, &scope.outsiders)?;
             let members = &self.prepared.process_set.members;
             if BTreeSet::from_iter(&around.moving) != members.iter().map(|(_, host)| host).collect() {
@@ -126,12 +130,9 @@ impl FrozenMove {
                 what: "passing on what it did to its children",
                 source: error.into(),
             })?;
-        // Do this for all processes before any is captured: a child that was forked since the plan shares descriptions
-        // with the others.
-        match process_set.is_tree {
-            true => process_set.refuse_strays(&others)?,
-            // New ones stay on this node with everything that they share.
-            false => others.iter().for_each(|child| around.meet(*child)),
+        if !process_set.is_tree {
+            // A child that was forked since the plan stays on this node, with everything that it shares.
+            others.iter().for_each(|child| around.meet(*child));
         }
         if !process_set.is_keeperless && process_set.lacks_tasks() {
             return Err(CaptureError::Changed("it has come near its limit of tasks"));
@@ -170,7 +171,7 @@ impl FrozenMove {
         Ok((members, payload))
     }
 
-    /// Stops the latecomers of an open tree, and gives each a plan and an image. Withdraws the images of the processes that are gone.
+    /// Stops the latecomers of a tree, and gives each a plan and an image. Withdraws the images of the processes that are gone.
     fn admit_latecomers(&mut self, context: &Context, outsiders: &Outsiders) -> Result<(), CaptureError> {
         let mover = &context.mover;
         let process_set = &mut self.prepared.process_set;
@@ -183,11 +184,6 @@ impl FrozenMove {
         mover.keepers.withdraw_images(context.plan.move_id, &images);
         if count == 0 {
             return Ok(());
-        }
-        if process_set.no_keeper().is_some() {
-            return Err(CaptureError::Changed(
-                "it has got a process that can leave no memory behind",
-            ));
         }
         let first = process_set.stopped.len() - count;
         let (planned, late) = process_set.stopped.split_at_mut(first);
@@ -244,14 +240,10 @@ impl FrozenMove {
     ) -> Result<(Member, FrozenProcess), CaptureError> {
         let (pid, mover) = (frozen.source.pid, &context.mover);
         let process_set = &mut self.prepared.process_set;
-        let image = &frozen.source.plan.image;
-        // A change of its user or its filters is found by the destination.
-        if !process_set.is_keeperless
-            && essence.traits.limits != image.traits.limits
-            && no_keeper(&essence.traits, &essence.seccomp, process_set.members.len()).is_some()
-        {
-            return Err(CaptureError::Changed("it has lowered its limit of processes"));
+        if no_keeper(&essence.traits, &essence.seccomp, process_set.members.len()).is_some() {
+            process_set.unkept.insert(pid);
         }
+        let all_first = context.request.mode == MoveMode::Precopy || process_set.lacks_keeper(pid);
         essence
             .lineage
             .children
@@ -275,7 +267,6 @@ impl FrozenMove {
         let mut ahead = stale.map(|stale| PreCopied {
             stale,
             edits: frozen.source.take_edits(),
-            all_first: context.request.mode == MoveMode::Precopy,
         });
         if let Some(image) = self.held.images.get(&pid).copied() {
             let regions = demanded(&frozen.source.plan);
@@ -318,6 +309,7 @@ impl FrozenMove {
             tmpfs_changes: Default::default(),
             last_applied: self.prepared.process_set.take_last_applied(pid),
             ahead,
+            all_first,
         };
         Ok((member, process))
     }
@@ -400,7 +392,7 @@ impl FrozenMove {
             pending: frozen.pending().to_vec(),
             locks: Some(frozen.source.plan.image.files.locks_to_hand_over()),
             adjusted: frozen.adjusted.clone(),
-            is_keeperless: self.prepared.process_set.is_keeperless,
+            is_keeperless: self.prepared.process_set.lacks_keeper(pid),
         }
     }
 

@@ -29,9 +29,9 @@ use std::time::{Duration, Instant};
 /// A search that is so young serves the first attempt too. It takes a few calls for each process of the node.
 const FOUND_JUST_NOW: Duration = Duration::from_millis(10);
 
-/// The age below which a process gets no plan, for each attempt at an open tree. The second attempt plans all processes, because
-/// only a plan shows which replaced code has to travel. The third avoids more of the processes that end during the preparation.
-const YOUNG: [Duration; 3] = [Duration::from_millis(500), Duration::ZERO, Duration::from_secs(3)];
+/// The age below which a process of a tree gets no plan. Each second attempt plans all processes: only a plan shows which replaced
+/// code has to travel, and gives a process rights that its parent lacks.
+const YOUNG: [Duration; 2] = [Duration::from_millis(500), Duration::ZERO];
 
 /// A move away from this node.
 pub(crate) struct Outgoing<'a> {
@@ -154,13 +154,17 @@ impl<'a> Outgoing<'a> {
             .preflight
             .share_memory(&process_set.members, self.context.request.tree, may_split)?;
         process_set.is_stopped_first = stop_first;
-        if let Some(young) = young_age(&self.context.request, self.progress.history).filter(|_| !stop_first) {
-            process_set.open(young)?;
-        }
-        process_set.look(match is_ahead {
+        process_set.leave_out_young(YOUNG[self.progress.history.attempts as usize % YOUNG.len()])?;
+        let purpose = match is_ahead {
             true => Purpose::PreCopyMove(process_set.asker),
             false => Purpose::Move(process_set.asker),
-        })?;
+        };
+        let suspects = &mut self.progress.history.suspects;
+        let looked = process_set.look(purpose, suspects.clone());
+        if process_set.is_tree {
+            *suspects = suspects.for_next_look();
+        }
+        looked?;
         let is_for_speed = self.context.request.is_auto && !self.progress.history.is_for_forks;
         if is_ahead && is_for_speed && process_set.examined().any(|source| source.reads_directly()) {
             self.context.request.mode = MoveMode::Demand;
@@ -264,15 +268,11 @@ impl<'a> Outgoing<'a> {
             Stage::Frozen(frozen) => *frozen,
             other => return self.stage = other,
         };
+        let members = frozen.prepared.process_set.members.clone();
         self.stage = Stage::Departed(Box::new(DepartedMove::leave(frozen, &self.context, driver)));
+        self.progress.count_stops(&members);
         steps::mark("making the image (not waited for)");
     }
-}
-
-/// The entry of [`YOUNG`] for the next attempt. `None` if that attempt must move exactly the processes that it plans.
-pub(super) fn young_age(request: &MoveRequest, history: &MoveHistory) -> Option<Duration> {
-    let may_open = request.tree && request.mode != MoveMode::Precopy;
-    YOUNG.get(history.attempts as usize).copied().filter(|_| may_open)
 }
 
 /// Fails an attempt that counts on keepers which cannot be made. The next attempt does without them.

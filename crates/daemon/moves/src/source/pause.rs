@@ -47,14 +47,21 @@ fn memory_bytes(processes: &[ProcDir]) -> u64 {
 }
 
 impl Mover {
-    /// The freeze of a move with default options. `None` if the process is gone.
+    /// The pause of a move with default options. `None` if the process is gone.
     pub fn forecast(&self, pid: Pid, to: Option<Slot>, tree: bool, asker: Asker) -> Option<PauseForecast> {
         let members = self.preflight.process_set(pid, tree, asker).ok()?;
         let processes = dirs(&members);
         let other = to.filter(|to| *to != self.here);
         let link = other.and_then(|to| Some((to, self.speeds.to(&self.tasks.peers, to)?)));
         let is_ahead = is_large(memory_bytes(&processes), link.map(|(_, speed)| speed)) && !reads_directly(&members);
-        Some(self.forecaster.freeze(&Extent::of(&processes, is_ahead), link))
+        let extent = Extent::of(&processes, is_ahead);
+        let mut forecast = self.forecaster.freeze(&extent, link);
+        // The plan of a drain cannot watch each of its programs.
+        let watched = link.filter(|_| !is_ahead && !matches!(asker, Asker::Drain { .. }));
+        let on_demand = |(_, speed)| wait_for(pages_used(&processes), memory_bytes(&processes), speed);
+        let stall = self.forecaster.stall(&extent, other).or_else(|| watched.map(on_demand));
+        forecast.add("waits for pages", stall.unwrap_or_default());
+        Some(forecast)
     }
 
     /// The obstacle that the pause of this move would be longer than the request allows.

@@ -94,7 +94,8 @@ impl PreparedMove {
     /// plans.
     pub(crate) fn open(&mut self, context: &Context) -> Result<Vec<u8>, CaptureError> {
         let (mover, plan) = (&context.mover, &context.plan);
-        self.process_set.forget_ended()?;
+        self.process_set.forget_ended();
+        self.process_set.follow_adoptions()?;
         // The destination gets no plans of them.
         self.process_set.gone.clear();
         let (set, sources) = (&self.process_set, Vec::from_iter(self.process_set.examined()));
@@ -183,8 +184,7 @@ impl PreparedMove {
 
     /// Sends memory ahead of the freeze. Returns the number of pages of the last round, if there was one.
     pub(crate) fn send_ahead(&mut self, context: &Context, reporter: &Reporter) -> Result<Option<u64>, CaptureError> {
-        self.process_set.forget_ended()?;
-        let is_open = self.process_set.is_open;
+        self.process_set.forget_ended();
         let (request, running) = (&context.request, &mut self.process_set.running);
         if request.mode == MoveMode::Demand {
             self.send_opened(context);
@@ -195,7 +195,6 @@ impl PreparedMove {
             by: context.plan.move_id,
             to: context.plan.destination,
             is_once: request.mode == MoveMode::Hybrid && !request.is_auto,
-            is_open,
             tell: &|pages| drop(reporter.send(Report::ahead(request.pid, pages))),
         };
         let offer = self
@@ -209,8 +208,8 @@ impl PreparedMove {
         let mut ahead = running.iter_mut().filter(|source| source.is_sent_ahead());
         ahead.try_for_each(|source| source.unless_ended(Source::relist))?;
         let last = rounds.catch_up(running)?.or(last);
-        self.process_set.await_same_members()?;
-        self.process_set.forget_ended()?;
+        self.process_set.await_large_forks()?;
+        self.process_set.forget_ended();
         self.send_opened(context);
         Ok(last)
     }

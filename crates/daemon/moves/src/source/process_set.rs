@@ -2,13 +2,11 @@
 //!
 //! None of them is parked yet. So if this daemon dies, all of them continue.
 //!
-//! A tree may change during its move. Most trees are *open*, and the freeze takes them as they are then ([`changes`]). Any
-//! other attempt fails if its members change, and [`retry`](crate::source::retry) at last stops the tree before it is examined
-//! ([`ProcessSet::stop_first`]). The freeze then includes the whole preparation of the destination.
+//! A tree may change during its move, and the freeze takes it as it is then ([`changes`]). If that keeps failing,
+//! [`retry`](crate::source::retry) stops the tree before it is examined ([`ProcessSet::stop_first`]). The freeze then includes
+//! the whole preparation of the destination.
 
 mod changes;
-
-pub(super) use changes::is_restricted;
 
 use crate::asker::Asker;
 use crate::outcome::MoveOutcome;
@@ -20,13 +18,14 @@ use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_nest::tasks::{has_ended, is_inner_init};
 use dunlin_peers::failure::{failure, nest_failure};
-use dunlin_peers::timers;
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::Replaced;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::memory::listing::Lister;
+use dunlin_process::memory::working_set::private_bytes;
+use dunlin_process::suspects::Suspects;
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_storage::roots::Root;
@@ -40,8 +39,10 @@ use std::time::Instant;
 
 /// How often to look for new children while a tree is stopped. A tree that still has new ones is a fork bomb.
 const MAX_ROUNDS: usize = 64;
-/// How many moments without new children a freeze waits for.
+/// How many moments without young children the freeze of one process waits for.
 const MAX_LOOKS: usize = 4;
+/// If the children that cannot make keepers have more memory, all memory of the tree goes ahead.
+const MOST_UNKEPT_BYTES: u64 = 8 << 20;
 
 /// The processes of one move.
 pub(crate) struct ProcessSet {
@@ -52,12 +53,12 @@ pub(crate) struct ProcessSet {
     pub(crate) asker: Asker,
     /// Whether the processes are stopped before their plans are sent.
     pub(crate) is_stopped_first: bool,
-    /// Whether members may come and go until the freeze.
-    pub(crate) is_open: bool,
     /// The planned processes that are no members any more.
     pub(crate) gone: Vec<Pid>,
     /// Whether they leave no keepers. Only a move in `precopy` mode may set this.
     pub(crate) is_keeperless: bool,
+    /// The members that cannot make keepers, while the others do.
+    pub(crate) unkept: BTreeSet<Pid>,
     /// Whether the look and the freeze each wait for a moment without young children.
     pub(crate) avoids_children: bool,
     /// Whether members with [`queues`] are stopped last.
@@ -95,9 +96,9 @@ impl ProcessSet {
             is_tree,
             asker,
             is_stopped_first: false,
-            is_open: false,
             gone: Vec::new(),
             is_keeperless: false,
+            unkept: BTreeSet::new(),
             avoids_children: false,
             empties_queues: false,
             members,
@@ -111,23 +112,38 @@ impl ProcessSet {
         }
     }
 
-    /// Examines all members while they run.
-    pub(crate) fn look(&mut self, purpose: Purpose) -> Result<(), MoveOutcome> {
-        self.fence_relatives()?;
-        self.await_children();
-        self.examine_from(0, purpose, Outsiders::default())
+    /// Whether members may come and go until the freeze.
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_tree && !self.is_stopped_first
     }
 
-    fn examine_from(&mut self, first: usize, purpose: Purpose, outsiders: Outsiders) -> Result<(), MoveOutcome> {
+    /// Examines all members while they run.
+    pub(crate) fn look(&mut self, purpose: Purpose, suspects: Suspects) -> Result<(), MoveOutcome> {
+        self.fence_relatives()?;
+        self.await_children();
+        self.examine_from(0, purpose, Outsiders::default(), suspects)
+    }
+
+    fn examine_from(
+        &mut self,
+        first: usize,
+        purpose: Purpose,
+        outsiders: Outsiders,
+        suspects: Suspects,
+    ) -> Result<(), MoveOutcome> {
         let scope = Scope {
             purpose,
             file_root: self.file_root.as_deref(),
-            has_latecomers: self.is_open || self.is_stopped_first,
+            has_latecomers: self.is_tree,
             outsiders,
             lister: self.lister.clone(),
+            suspects,
         };
+        let expected = self.members[first..].to_vec();
         let preflight = &self.mover.preflight;
         self.running = preflight.prepare_sources(&mut self.members, first, &mut self.met, &scope)?;
+        let ended = expected.iter().filter(|member| !self.members.contains(member));
+        self.gone.extend(ended.map(|(pid, _)| *pid));
         Ok(())
     }
 
@@ -136,24 +152,19 @@ impl ProcessSet {
         !self.avoids_children || newcomers::await_gap(&self.members)
     }
 
-    /// Repeats the last `look` before the freeze until it begins and ends without a young child, or a new process of the
-    /// tree. On a busy machine, it can take longer than the gap between two children.
-    pub(crate) fn between_children<T>(&self, look: impl Fn() -> T) -> Result<T, CaptureError> {
-        if self.is_open {
-            return self.await_same_members().map(|()| look());
-        }
+    /// Repeats the last `look` before the freeze until it begins and ends without a young child that is in the way. On a busy
+    /// machine, it can take longer than the gap between two children.
+    pub(crate) fn between_children<T>(&self, look: impl Fn() -> T) -> T {
         for _ in 1..MAX_LOOKS {
-            self.await_same_members()?;
             if self.await_children() {
                 let found = look();
-                let is_hindered = self.avoids_children && newcomers::has_young_child(&self.members);
-                if !is_hindered && (!self.is_tree || self.is_stopped_first || self.refuse_newcomers().is_ok()) {
-                    return Ok(found);
+                if !self.avoids_children || !newcomers::has_young_child(&self.members) {
+                    return found;
                 }
             }
         }
         self.await_children();
-        Ok(look())
+        look()
     }
 
     fn fence_relatives(&self) -> Result<(), MoveOutcome> {
@@ -167,7 +178,7 @@ impl ProcessSet {
         for _ in 0..MAX_ROUNDS {
             let stopped = self.hold(parts).and_then(|()| self.stop());
             stopped.map_err(|error| self.not_stopped(error))?;
-            let more = self.newcomers()?;
+            let more = self.latecomers().map_err(|error| self.not_stopped(error))?;
             if more.is_empty() {
                 return Ok(());
             }
@@ -179,7 +190,7 @@ impl ProcessSet {
                 true => Purpose::PreCopyMove(self.asker),
                 false => Purpose::Move(self.asker),
             };
-            self.examine_from(known, purpose, Outsiders::default())?;
+            self.examine_from(known, purpose, Outsiders::default(), Suspects::none())?;
         }
         Err(self.not_stopped(CaptureError::Forked))
     }
@@ -259,47 +270,18 @@ impl ProcessSet {
         self.last_applied.remove(&pid).unwrap_or_default()
     }
 
-    /// Fails if the tree has forked since it was examined, because a tree moves as a whole. The next attempt includes
-    /// the new processes.
-    pub(crate) fn refuse_newcomers(&self) -> Result<(), CaptureError> {
+    /// Whether the running members have no living child that is none of them.
+    pub(crate) fn is_complete(&self) -> bool {
         let children = |host: &i32| ProcDir::process(*host).children().unwrap_or_default();
         let hosts = self.hosts();
-        let others = hosts.iter().flat_map(children).filter(|it| !hosts.contains(it));
-        self.refuse_strays(&Vec::from_iter(others))
-    }
-
-    /// Fails if a running tree keeps members that the freeze cannot take, so that it is not frozen in vain.
-    pub(crate) fn await_same_members(&self) -> Result<(), CaptureError> {
-        let check = || {
-            if self.is_open {
-                return self.refuse_large_forks();
-            }
-            match self.running.iter().skip(1).all(Source::has_memory) {
-                true if self.is_tree && !self.is_stopped_first => self.refuse_newcomers(),
-                true => Ok(()),
-                false => Err(CaptureError::Changed(
-                    "one of its processes has ended or executed another program",
-                )),
-            }
-        };
-        let patience = newcomers::patience(self.began.elapsed());
-        timers::retry(patience, newcomers::LOOK_EVERY, check, |found| {
-            matches!(found, Err(CaptureError::Forked))
-        })
+        let others = hosts.iter().flat_map(children).filter(|child| !hosts.contains(child));
+        self.strays(&Vec::from_iter(others)).is_ok_and(|more| more.is_empty())
     }
 
     /// The children of stopped members that are no members, by their PIDs on the machine.
     pub(crate) fn other_children(&self) -> Vec<i32> {
         let (hosts, all) = (self.hosts(), self.stopped.iter().flat_map(Frozen::children));
         all.copied().filter(|child| !hosts.contains(child)).collect()
-    }
-
-    /// Like [`ProcessSet::refuse_newcomers`], for a tree with these [other children](ProcessSet::other_children).
-    pub(crate) fn refuse_strays(&self, children: &[i32]) -> Result<(), CaptureError> {
-        match self.strays(children)?.is_empty() {
-            true => Ok(()),
-            false => Err(CaptureError::Forked),
-        }
     }
 
     /// The living processes of the tree that are no members. Without other `children` or orphans, the tree is not searched.
@@ -335,18 +317,28 @@ impl ProcessSet {
         self.examined().map(|source| &source.plan)
     }
 
-    /// Why a member cannot make a keeper, if one cannot.
+    /// Why the members cannot make keepers, unless that is true only of some small children. Their memory goes in the freeze.
     pub(crate) fn no_keeper(&self) -> Option<String> {
-        self.examined()
-            .find_map(|source| {
-                let image = &source.plan.image;
-                let why = no_keeper(&image.traits, &image.seccomp, self.members.len())?;
+        let why_not = |source: &Source| {
+            let image = &source.plan.image;
+            no_keeper(&image.traits, &image.seccomp, self.members.len())
+        };
+        let unkept = Vec::from_iter(self.examined().filter_map(|source| Some((source, why_not(source)?))));
+        let dirs = unkept.iter().map(|(source, _)| ProcDir::process(source.host));
+        let bytes = private_bytes(&Vec::from_iter(dirs));
+        match unkept.first() {
+            Some((source, why)) if source.pid == self.root || bytes > MOST_UNKEPT_BYTES => {
                 Some(format!("process {} cannot leave memory behind: {why}", source.pid))
-            })
-            .or_else(|| {
-                self.lacks_tasks()
-                    .then(|| "it cannot leave memory behind: it is near its limit of tasks (pids.max)".into())
-            })
+            }
+            _ => self
+                .lacks_tasks()
+                .then(|| "it cannot leave memory behind: it is near its limit of tasks (pids.max)".into()),
+        }
+    }
+
+    /// Whether a member leaves no keeper. All its pages then go before the commit.
+    pub(crate) fn lacks_keeper(&self, pid: Pid) -> bool {
+        self.is_keeperless || self.unkept.contains(&pid)
     }
 
     /// Whether the limit of a container has no room for a keeper beside each process.

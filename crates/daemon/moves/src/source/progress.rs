@@ -13,6 +13,8 @@ use dunlin_peers::failure::failure;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::Replaced;
 use dunlin_process::obstacle::obstacle;
+use dunlin_process::stops::{self, Stops};
+use dunlin_process::suspects::Suspects;
 use dunlin_proto::control::{
     Failure, FailureKind, MoveMode, MovePhase, MoveProgress, MoveReport, Quantiles, Step, Waits,
 };
@@ -20,6 +22,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_proto::peer::PostCopy;
 use dunlin_storage::roots::waits::GetFileWaits;
 use dunlin_tasks::processes::forecast::Extent;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// How long a destination may be silent after the commit until the one who asked for the move gets an answer.
@@ -48,6 +51,8 @@ pub(crate) struct MoveHistory {
     pub(super) found: Option<(Instant, Vec<(Pid, i32)>)>,
     /// The files that earlier attempts have found in another version on the destination.
     pub(super) replaced: Replaced,
+    /// The descriptors whose obstacles count in the next look.
+    pub(super) suspects: Suspects,
     /// The process, as events name it.
     program: Program,
 }
@@ -62,6 +67,7 @@ impl MoveHistory {
             tie: None,
             found: None,
             replaced: Replaced::new(),
+            suspects: Suspects::default(),
             pre_copies: 0,
             attempts: 0,
             is_keeperless: false,
@@ -77,6 +83,8 @@ pub(super) struct Progress<'a> {
     pub(super) reporter: &'a Reporter,
     /// When the freeze began.
     pub(super) frozen: Option<Instant>,
+    /// How the move had stopped each process before that.
+    earlier_stops: BTreeMap<Pid, Stops>,
     /// When the processes ran on the destination.
     pub(super) resumed: Option<Instant>,
     /// When the last page had been fetched.
@@ -100,6 +108,7 @@ impl<'a> Progress<'a> {
             history,
             reporter,
             frozen: None,
+            earlier_stops: BTreeMap::new(),
             resumed: None,
             drained: None,
             essence_bytes: 0,
@@ -132,6 +141,13 @@ impl<'a> Progress<'a> {
             .mover
             .check_pause(request, (&processes, &extent), (left, of_parts), false);
         checked.map_err(CaptureError::Obstacles)
+    }
+
+    /// Counts the stops of these processes between the request and the freeze.
+    pub(super) fn count_stops(&mut self, members: &[(Pid, i32)]) {
+        let mut all = stops::within(self.history.asked..self.frozen.unwrap_or_else(Instant::now));
+        let of_member = |(pid, host): &(Pid, i32)| Some((*pid, all.remove(host)?));
+        self.earlier_stops = members.iter().filter_map(of_member).collect();
     }
 
     /// Fails if a shutdown would move these processes too late.
@@ -196,24 +212,37 @@ impl<'a> Progress<'a> {
         }
     }
 
-    /// Reports that the processes have moved, once. If their pages follow later, the log tells of the waits.
+    /// Reports that the processes have moved, once. If their pages follow later, an event tells of long waits.
     pub(super) fn report_moved(&mut self, context: &Context, members: &[Pid]) {
+        /// A pause of so many freezes is worth an event.
+        const STALLED_FROM: f64 = 1.5;
         let (mut reports, events) = (self.reports(context, members), &context.mover.tasks.events);
         let (program, to) = (self.history.program.clone(), context.request.to.clone());
         let waits = self.drained.and_then(|_| Waits::longest(&reports));
+        let freeze_ms = reports.first().map_or(0.0, |first| first.freeze_ms);
+        let freeze = Duration::from_secs_f64(freeze_ms / 1e3);
+        if let Some((extent, waits)) = self.extent.zip(waits) {
+            let pause = Duration::from_secs_f64(waits.pause_ms / 1e3);
+            let forecaster = &context.mover.forecaster;
+            forecaster.learn(&extent, context.plan.destination, freeze, pause.saturating_sub(freeze));
+        }
         if std::mem::replace(&mut self.is_reported, true) {
-            if let Some(waits) = waits {
-                tracing::info!("{program} has {waits} after its move to {to}");
+            match waits {
+                Some(waits) if waits.pause_ms > freeze_ms * STALLED_FROM => {
+                    events.record(&What::Stalled(program, to, waits))
+                }
+                Some(waits) => tracing::info!("{program} has {waits} after its move to {to}"),
+                None => {}
             }
             return;
         }
-        if let [first, others @ ..] = &reports[..] {
-            let freeze = Duration::from_secs_f64(first.freeze_ms / 1e3);
-            if let Some(extent) = &self.extent {
-                context.mover.forecaster.learn(extent, context.plan.destination, freeze);
-            }
-            events.record(&What::Moved(program, to, others.len(), freeze, waits));
-        }
+        events.record(&What::Moved(
+            program,
+            to,
+            reports.len().saturating_sub(1),
+            freeze,
+            waits,
+        ));
         let is_drain = context.mover.tasks.intake.is_closed();
         if let Some(asked) = reports
             .iter_mut()
@@ -260,6 +289,9 @@ impl<'a> Progress<'a> {
         let (faulted, pushed) = post_copy.map_or((0, 0), |d| (d.pages_faulted, d.pages_pushed));
         let all = faulted + pushed;
         let told_after_ms = post_copy.map_or(0.0, |d| d.told_after_us / 1e3);
+        let freeze_ms = (millis(self.frozen, self.resumed) - told_after_ms).max(0.0);
+        let stall_ms = post_copy.map_or(0.0, |figures| figures.stall_ms);
+        let earlier = self.earlier_stops.get(&pid).copied().unwrap_or_default();
         let mut steps = self.steps.clone();
         steps.extend(post_copy.into_iter().flat_map(|d| d.steps.iter().cloned()));
         MoveReport {
@@ -274,7 +306,9 @@ impl<'a> Progress<'a> {
                 .filter(|_| pid == self.history.program.pid)
                 .map(String::from),
             left_behind: Vec::new(),
-            freeze_ms: (millis(self.frozen, self.resumed) - told_after_ms).max(0.0),
+            freeze_ms,
+            pause_ms: (freeze_ms + stall_ms).max(earlier.longest.as_secs_f64() * 1e3),
+            stopped_ms: freeze_ms + earlier.sum.as_secs_f64() * 1e3,
             page_wait_ms: post_copy.and_then(|d| d.waited_ms),
             file_wait_ms: None,
             essence_bytes: self.essence_bytes,

@@ -10,25 +10,21 @@ use crate::asker::Asker;
 use crate::attempts::Attempts;
 use crate::outcome::{MoveOutcome, Report, Reporter};
 use crate::source::Mover;
-use crate::source::outgoing::{Outgoing, young_age};
+use crate::source::outgoing::Outgoing;
 use crate::source::pause::is_too_long;
-use crate::source::process_set::is_restricted;
 use crate::source::progress::MoveHistory;
 use dunlin_peers::failure::failure;
 use dunlin_process::hint;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use dunlin_sys::ptrace::as_tracer;
 use dunlin_sys::stall::{Subject, Task};
-use dunlin_tasks::processes::{newcomers, program};
+use dunlin_tasks::processes::program;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 /// The number of attempts in which `--mode auto` sends memory ahead. Each may send all of it. A tree gets one more.
 const PRE_COPIES: u32 = 2;
-/// A tree gets so many while each takes less than this time. Its shared memory and its volumes are not sent again, and a
-/// short attempt is likely to fall between two changes of its members.
-const SHORT_PRE_COPIES: (u32, Duration) = (5, Duration::from_secs(3));
 /// A move touches all files, memory and pipes of its processes. A drain must not wait for one that stalls.
 const MOVE: Task = Task::per_call("move attempts", Duration::from_secs(20));
 
@@ -99,13 +95,8 @@ impl Mover {
         loop {
             let (sent_before, was_keeperless) = (history.pre_copies, history.is_keeperless);
             let carried = history.replaced.len();
-            let is_ahead = request.tree && request.mode != MoveMode::Demand && !attempts.hold_still(&request);
-            if is_ahead && let Ok((_, host)) = self.preflight.find(request.pid) {
-                let may_open = young_age(&request, &history).is_some();
-                newcomers::await_workers(host, |worker| !may_open || is_restricted(worker));
-            }
             // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
-            let (still, began) = (attempts.hold_still(&request), Instant::now());
+            let still = attempts.hold_still(&request);
             let attempt = as_tracer(&format!("move-{}", request.pid), || {
                 self.admit(&request, asker, still)?;
                 Outgoing::run(self.clone(), request.clone(), &mut history, still, asker, sender)
@@ -135,10 +126,8 @@ impl Mover {
             let next = attempts.next(&outcome);
             let has_sent = history.pre_copies > sent_before;
             if (has_sent || next.is_none()) && may_succeed_on_demand(&request, &outcome, has_sent) {
-                let is_short = request.tree && began.elapsed() < SHORT_PRE_COPIES.1;
-                let usual = PRE_COPIES + u32::from(request.tree);
-                tracing::debug!(pid = %request.pid, ?outcome, "a pre-copy has failed");
-                if !has_sent || history.pre_copies >= if is_short { SHORT_PRE_COPIES.0 } else { usual } {
+                tracing::info!(pid = %request.pid, ?outcome, "a pre-copy has failed");
+                if !has_sent || history.pre_copies >= PRE_COPIES + u32::from(request.tree) {
                     tracing::info!(pid = %request.pid, ?outcome, "memory cannot be sent ahead");
                     request.mode = MoveMode::Demand;
                     history.mode_reason = Some("its memory could not be sent ahead".into());

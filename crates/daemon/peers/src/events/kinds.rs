@@ -36,6 +36,8 @@ pub enum What {
     /// A process has moved from this node to that one, with so many others, and this freeze. It has the waits if all
     /// pages have followed.
     Moved(Program, String, usize, Duration, Option<Waits>),
+    /// The last page of a move to that node has arrived, and the pause was much longer than the freeze that `Moved` has told.
+    Stalled(Program, String, Waits),
     /// The first process of a detached run has ended here.
     Exited(Program, ExitStatus),
     /// A run, which this node may not know, has reached its limit of so many bytes. The kernel has killed so many processes.
@@ -129,6 +131,7 @@ impl What {
             What::DrainedDead(node) => ("dead", false, Some(node), None),
             What::Off(node) => ("off", false, Some(node), None),
             What::Moved(program, node, ..) => ("moved", false, Some(node), Some(program)),
+            What::Stalled(program, node, _) => ("stalled", false, Some(node), Some(program)),
             What::Exited(program, _) => ("exited", false, None, Some(program)),
             What::OutOfMemory(program, ..) => ("out-of-memory", false, None, program.as_ref()),
             What::CannotBorrow(program, _) => ("cannot-borrow", true, None, Some(program)),
@@ -210,6 +213,7 @@ impl fmt::Display for What {
                 )?;
                 waits.iter().try_for_each(|waits| write!(f, ", {waits}"))
             }
+            What::Stalled(program, node, waits) => write!(f, "{program} has {waits} after its move to {node}"),
             What::Exited(program, ExitStatus::Code(code)) => write!(f, "{program} has exited with {code}"),
             What::Exited(program, ExitStatus::Signal { signal, .. }) => {
                 write!(f, "{program} was killed by signal {signal}")

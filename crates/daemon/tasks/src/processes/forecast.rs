@@ -78,6 +78,10 @@ impl Extent {
         ]
     }
 
+    fn is_sent_ahead(&self) -> bool {
+        self.tracked_bytes > 0
+    }
+
     fn units(&self) -> f64 {
         self.work().iter().map(|(_, units)| units).sum()
     }
@@ -92,7 +96,10 @@ struct Measured {
     at: Instant,
     to: Slot,
     units: f64,
+    is_sent_ahead: bool,
     freeze: Duration,
+    /// How much longer the pause was.
+    stall: Duration,
 }
 
 /// Knows the latest freezes of this node.
@@ -100,23 +107,47 @@ struct Measured {
 pub struct Forecaster(Mutex<VecDeque<Measured>>);
 
 impl Forecaster {
-    /// Notes a move whose freeze has waited for no pages.
-    pub fn learn(&self, extent: &Extent, to: Slot, freeze: Duration) {
-        let (mut all, at, units) = (lock(&self.0), Instant::now(), extent.units());
-        all.push_front(Measured { at, to, units, freeze });
+    /// Notes a move whose freeze has waited for no pages, and the waits for pages after it.
+    pub fn learn(&self, extent: &Extent, to: Slot, freeze: Duration, stall: Duration) {
+        let mut all = lock(&self.0);
+        all.push_front(Measured {
+            at: Instant::now(),
+            to,
+            units: extent.units(),
+            is_sent_ahead: extent.is_sent_ahead(),
+            freeze,
+            stall,
+        });
         all.truncate(REMEMBERED.0);
+    }
+
+    /// A figure of each of the latest similar moves that has one.
+    fn similar(
+        &self,
+        extent: &Extent,
+        to: Option<Slot>,
+        figure: impl Fn(&Measured) -> Option<Duration>,
+    ) -> Vec<Duration> {
+        let units = extent.units();
+        let is_similar = |earlier: &&Measured| {
+            earlier.at.elapsed() < REMEMBERED.1
+                && to.is_none_or(|to| to == earlier.to)
+                && (1.0 / SIMILAR..SIMILAR).contains(&(earlier.units / units))
+        };
+        let all = lock(&self.0);
+        all.iter().filter(is_similar).filter_map(figure).take(LATEST).collect()
+    }
+
+    /// The waits for pages after a freeze, if similar moves have sent their memory in the same way.
+    pub fn stall(&self, extent: &Extent, to: Option<Slot>) -> Option<Duration> {
+        let stall_of = |earlier: &Measured| (earlier.is_sent_ahead == extent.is_sent_ahead()).then_some(earlier.stall);
+        median(self.similar(extent, to, stall_of))
     }
 
     /// The freeze of a move over this link, or to any node.
     pub fn freeze(&self, extent: &Extent, link: Option<(Slot, Speed)>) -> PauseForecast {
-        let units = extent.units();
-        let is_similar = |it: &&Measured| {
-            it.at.elapsed() < REMEMBERED.1
-                && link.is_none_or(|(to, _)| to == it.to)
-                && (1.0 / SIMILAR..SIMILAR).contains(&(it.units / units))
-        };
-        let unit_of = |it: &Measured| it.freeze.div_f64(it.units);
-        let earlier = Vec::from_iter(lock(&self.0).iter().filter(is_similar).take(LATEST).map(unit_of));
+        let unit_of = |earlier: &Measured| Some(earlier.freeze.div_f64(earlier.units));
+        let earlier = self.similar(extent, link.map(|(to, _)| to), unit_of);
         let mut forecast = PauseForecast {
             parts: Vec::new(),
             earlier_moves: earlier.len() as u32,
@@ -170,7 +201,8 @@ mod tests {
         };
         let forecaster = Forecaster::default();
         for (processes, to, ms) in [(50, 2, 80), (50, 2, 900), (50, 2, 70), (50, 3, 5000), (1, 2, 3000)] {
-            forecaster.learn(&tree(processes), Slot(to), Duration::from_millis(ms));
+            let freeze = Duration::from_millis(ms);
+            forecaster.learn(&tree(processes), Slot(to), freeze, freeze / 10);
         }
         let speed = Speed {
             round_trip: Duration::from_secs(100),
@@ -180,5 +212,7 @@ mod tests {
         assert_eq!((of(50).pause_ms().round(), of(50).earlier_moves), (80.0, 3));
         assert!((110.0..121.0).contains(&of(75).pause_ms()));
         assert_eq!((&*of(500).parts[0].0, of(500).earlier_moves), ("the link", 0));
+        let stall = |processes| forecaster.stall(&tree(processes), Some(Slot(2)));
+        assert_eq!((stall(50), stall(500)), (Some(Duration::from_millis(8)), None));
     }
 }

@@ -7,6 +7,7 @@
 //! - [`relatives`] first makes the surrogates of parents and leaders that a new surrogate needs.
 //! - [`children`] makes the surrogates of an arriving process's children.
 //! - [`forked`] gives them the memory that the processes of a tree share.
+//! - [`grandchildren`] makes those of a tree's new orphans.
 //! - [`namespaces`] clears the surrogates that a container has left behind.
 //! - [`orphans`] gives a subreaper the children that it has got on other nodes.
 //! - [`sentries`] lets a terminal's signals reach a group that has no surrogate here.
@@ -16,6 +17,7 @@ mod children;
 mod core_flag;
 mod end;
 mod forked;
+mod grandchildren;
 mod make;
 mod namespaces;
 mod orphans;

@@ -123,6 +123,9 @@ impl Surrogates {
                 make(child.pid, group)
             };
             self.reap_left_over((maker, maker_pid), child.pid)?;
+            if child.ended.is_some() && self.is_zombie_of(maker, child.pid)? {
+                continue;
+            }
             if let Some(host) = self.find(child.pid)? {
                 if task(host).is_some_and(|task| task.parent != maker_pid) {
                     self.replace(host, &relative, || make(&mut led))?;
@@ -198,6 +201,14 @@ impl Surrogates {
         Ok(reaped)
     }
 
+    /// Whether the surrogate of a child has been ended below this blank already, with the status of its process.
+    fn is_zombie_of(&self, blank: i32, child: Pid) -> io::Result<bool> {
+        let host = self.nest.host_pid(child)?.filter(|_| self.hidden.shows_end(child));
+        let host = host.filter(|host| task(*host).is_some_and(|task| task.parent_host == blank));
+        host.inspect(|host| settle_end(*host));
+        Ok(host.is_some())
+    }
+
     /// Reaps a task that was ending when the surrogate of its parent became a blank. The program would take it for its
     /// child, and find that dead.
     fn reap_left_over(&self, (blank, pid): (i32, Pid), child: Pid) -> io::Result<()> {
@@ -215,7 +226,7 @@ impl Surrogates {
     }
 
     /// Kills a child that the program of a stopped process does not know, and reaps it.
-    fn reap(&self, parent: i32, child: Pid) -> io::Result<()> {
+    pub(super) fn reap(&self, parent: i32, child: Pid) -> io::Result<()> {
         const P_PID: u64 = 1;
         /// WEXITED, __WALL.
         const END: u64 = 4 | 0x4000_0000;

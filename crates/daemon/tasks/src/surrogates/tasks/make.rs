@@ -227,8 +227,7 @@ impl Surrogates {
         }
         // The entry of an earlier task with this PID may still be there.
         self.hidden.set_stopped(pid, false);
-        let below_stack = (thread.registers()?.rsp - 2048) & !15;
-        let place = place.unwrap_or(below_stack);
+        let place = place.unwrap_or(below_stack(thread)?);
         let became = separate(&child, pid, at, options.group).and_then(|()| match options.is_fork {
             true => self.begin_fork(child, pid),
             false => self.execute(child, pid, at, place, &dir, title::name(comm)),
@@ -283,6 +282,11 @@ impl Surrogates {
         dunlin_peers::failure::log("naming a surrogate", title::complete(&thread, comm));
         thread.detach(0).map_err(other)
     }
+}
+
+/// An address below the stack of a stopped thread, whose memory may be overwritten.
+pub(super) fn below_stack(thread: &Stopped) -> io::Result<u64> {
+    Ok((thread.registers()?.rsp - 2048) & !15)
 }
 
 /// Puts a new task into its process group, and closes the descriptors that it has inherited.
