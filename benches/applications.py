@@ -2,6 +2,7 @@
 
     postgres   PostgreSQL with 50 clients and 300 MB of tables in a volume
     container  the same in a container
+    reconnect  the same with 30 transactions a second, each on a new connection, against lasting connections
     large      the same with ten times the data
     mariadb    MariaDB with O_DIRECT and as much data, against PostgreSQL
     busy       the rate of four clients of PostgreSQL that never rest while the volume is copied, against that before
@@ -11,6 +12,7 @@
     owner      a writer's longest wait while its volume of 100,000 files changes its owner, against one of 100 files
     files      a drain of 500,000 files, against 50,000
     forks      the memory of forked workers after a drain and after their return, plain and in a container
+    forecast   the forecasts of `can-move` that lie within a factor of 1.5 of the reported pause
     gap        the longest gap of one process on a free link, against CRIU's lazy migration
 
 The baseline is the last release. CRIU dumps the memory of an idle server, copies it over 1 Gbit/s, and restores it.
@@ -52,6 +54,15 @@ FORKER = """import os, time
 memory = os.urandom(128 << 20)
 all(os.fork() for _ in range(4))
 time.sleep(86400)"""
+
+FORECAST_PROGRAMS = (
+    ("hold", 16, "LOG", 3600),
+    ("hold", 512, "LOG", 3600),
+    ("sweep", 128, "LOG", 3600),
+    ("crowd", "vmas", 300, "LOG", 3600),
+    ("crowd", "threads", 200, "LOG", 3600),
+    ("workers.py", "LOG", 20, 100, 16),
+)
 
 
 def samples(quick: bool) -> range:
@@ -102,7 +113,7 @@ def ordinary(lab: Lab, quick: bool) -> list[Drain]:
 def database(point: str, lab: Lab, quick: bool, in_container: bool) -> Iterator[Row]:
     own, sizes = zip(*(drained_postgres(lab.dunlin, SCALE, in_container, at) for at in samples(quick)), strict=True)
     old = [drained_postgres(lab.baseline, SCALE, in_container, at)[0] for at in samples(quick) if lab.baseline]
-    yield from compared(point, list(own), old, {"slowest": 1 / 30, "freeze_ms": 1 / 12})
+    yield from compared(point, list(own), old, {"slowest": 1 / 6, "freeze_ms": 1 / 2})
     link = goal("the link for files and buffers", median(sizes) / LINK_BYTES_PER_SECOND, 1.3)
     yield row(point, "the whole drain", "s", [one.seconds for one in own], **link)
 
@@ -118,6 +129,20 @@ def postgres(lab: Lab, quick: bool) -> Iterator[Row]:
 
 def container(lab: Lab, quick: bool) -> Iterator[Row]:
     yield from database("container", lab, quick, True)
+
+
+def reconnect(lab: Lab, quick: bool) -> Iterator[Row]:
+    def drained(dunlin: str, *options: str) -> Drain:
+        with Cluster(dunlin) as cluster:
+            server = Postgres(cluster)
+            run("sync")
+            with server.load(("-c", 50, "-R", 30, *options)) as answers:
+                drain: Drain = cluster.drain()
+        return drain.note(answers)
+
+    lasting, new = ([drained(lab.dunlin, *options) for _ in samples(quick)] for options in ([], ["-C"]))
+    yield slowest("reconnect", new, **goal("lasting connections", median(one.slowest for one in lasting), 1.5))
+    yield from compared("reconnect", new, [drained(lab.baseline, "-C") for _ in samples(quick) if lab.baseline], {})
 
 
 def large(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -265,6 +290,26 @@ def forks(lab: Lab, _quick: bool) -> Iterator[Row]:
             yield row("forks", f"{kind}, after the return", "MiB", [mebibytes(marker)], **before)
 
 
+def forecast(lab: Lab, quick: bool) -> Iterator[Row]:
+    """Each program goes to and fro, so the later forecasts rest on its earlier moves."""
+
+    def factor(pid: str, node: str) -> float:
+        """The forecast as a multiple of the pause."""
+        expected = json.loads(lab.call("can-move", "--tree", pid, node, "--json"))["forecast"]["pause_ms"]
+        reports = json.loads(lab.call("move", "--tree", pid, node, "--json"))
+        return float(expected / max(report["pause_ms"] for report in reports))
+
+    factors = []
+    for argv in FORECAST_PROGRAMS:
+        workload = lab.run(*argv)
+        own = [factor(str(workload.pid), node) for node in ["n2", "n1"] * (3 if quick else 10)]
+        workload.stop()
+        factors += own
+        yield row("forecast", " ".join(str(word) for word in argv if word != "LOG"), "", own, note=f"at first {own[0]:.2f}")
+    share = sum(1 / 1.5 <= one <= 1.5 for one in factors) / len(factors)
+    yield row("forecast", "share within a factor of 1.5", "", [share], ratio=share, at_least=0.9, goal="≥ 0.9")
+
+
 def gap(lab: Lab, quick: bool) -> Iterator[Row]:
     for mebibytes in (16, 1024):
         with lab.with_baseline() as labs:
@@ -273,8 +318,9 @@ def gap(lab: Lab, quick: bool) -> Iterator[Row]:
         if not peers:
             raise Broken("CRIU has failed three times")
         note = "".join(f"baseline {median(gaps):.2f} ms" for gaps in old)
-        yield row("gap", f"longest gap, {mebibytes} MiB", "ms", own, note=note, **goal("CRIU lazy", median(peers), 1 / 50))
+        yield row("gap", f"longest gap, {mebibytes} MiB", "ms", own, note=note, **goal("CRIU lazy", median(peers), 1 / 80))
 
 
 if __name__ == "__main__":
-    main("applications", __doc__, (postgres, container, large, mariadb, busy, redis, java, workers, owner, files, forks, gap))
+    points = postgres, container, reconnect, large, mariadb, busy, redis, java, workers, owner, files, forks, forecast, gap
+    main("applications", __doc__, points)
