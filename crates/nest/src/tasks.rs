@@ -1,10 +1,12 @@
 //! Looks up tasks of the nest in the machine's `/proc`.
 
 use dunlin_proto::ids::Pid;
+use dunlin_sys::bpf::fields::is_alone_in_session;
 use dunlin_sys::namespace;
 use dunlin_sys::procfs::ProcDir;
 use rustix::fs::{Dir, Mode, OFlags, openat};
 use rustix::io::Errno;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsFd;
 
@@ -41,28 +43,25 @@ pub fn task(host: i32) -> Option<Task> {
 
 /// The children of a process, each by its PID in the nest and on this machine.
 pub fn children_of(host: i32) -> Vec<(Pid, i32)> {
-    children_that(host, |_| true)
+    with_nest_pids(ProcDir::process(host).children().unwrap_or_default().into_iter())
 }
 
 /// The members of the session that a process leads whose parents have ended. All PIDs are as in [`children_of`].
 pub fn orphans_of(leader: i32, init: i32) -> Vec<(Pid, i32)> {
-    let is_member = |host| dunlin_sys::inspect::session(host).is_ok_and(|session| session == leader);
-    match is_member(leader) {
-        true => children_that(init, |child| child != leader && is_member(child)),
-        false => Vec::new(),
+    with_nest_pids(orphans(&[leader].into(), init).into_iter())
+}
+
+/// The children of init in the sessions that these processes lead, but for those themselves. All are PIDs on this machine.
+pub fn orphans(leaders: &BTreeSet<i32>, init: i32) -> Vec<i32> {
+    let session = |host| dunlin_sys::inspect::session(host).ok();
+    // Each run is a child of init, so the search grows with the node.
+    let may_have_some = |leader: &i32| session(*leader) == Some(*leader) && !is_alone_in_session(*leader);
+    if !leaders.iter().any(may_have_some) {
+        return Vec::new();
     }
-}
-
-/// The children of init, each with the leader of its session. All are PIDs on this machine.
-pub fn orphans(init: i32) -> Vec<(i32, i32)> {
-    let all = ProcDir::process(init).children().unwrap_or_default().into_iter();
-    all.filter_map(|child| Some((child, dunlin_sys::inspect::session(child).ok()?)))
-        .collect()
-}
-
-fn children_that(host: i32, is_wanted: impl Fn(i32) -> bool) -> Vec<(Pid, i32)> {
-    let all = ProcDir::process(host).children().unwrap_or_default().into_iter();
-    with_nest_pids(all.filter(|child| is_wanted(*child)))
+    let mut all = ProcDir::process(init).children().unwrap_or_default();
+    all.retain(|child| !leaders.contains(child) && session(*child).is_some_and(|leader| leaders.contains(&leader)));
+    all
 }
 
 fn with_nest_pids(all: impl Iterator<Item = i32>) -> Vec<(Pid, i32)> {

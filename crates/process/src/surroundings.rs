@@ -27,13 +27,14 @@ use descriptors::numbered_files;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::{Pid, RunId, SegmentId, Slot};
+use dunlin_sys::holders::{self, Descriptor};
 use dunlin_sys::inspect;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::fdinfo::Lock;
 use dunlin_sys::procfs::status::Status;
 use dunlin_sys::socket::{in_network, unix};
 use mappings::{Unread, search};
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags, statx};
 use std::cell::{OnceCell, RefCell};
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -58,7 +59,7 @@ type Holders = Vec<(u64, u64, Pid, i32, i32)>;
 struct Mappers {
     /// One process for each device and inode.
     known: HashMap<(u64, u64), Pid>,
-    unread: Option<Unread>,
+    unread: Vec<Unread>,
 }
 
 /// What must be asked of the PID namespace in which the processes live.
@@ -443,20 +444,36 @@ impl<'a> Surroundings<'a> {
     }
 
     /// A process that stays and shares a mapping of this file or memory, which has this device and inode.
-    /// Fails if none is found, but one could not be read.
+    /// Fails if none is found, but one that may map it could not be read.
     pub fn maps_outside(&self, device: u64, inode: u64) -> Result<Option<Pid>, Unread> {
         let file = (device, inode);
         let newcomers = self.newcomers.borrow();
+        let mut unread = Vec::new();
         for (host, files) in newcomers.keys().zip(search(newcomers.keys().copied(), shared::of)) {
-            if files?.contains(&file) {
-                return Ok(Some(nest_pid(*host)));
+            match files {
+                Ok(files) if files.contains(&file) => return Ok(Some(nest_pid(*host))),
+                Ok(_) => {}
+                Err(process) => unread.push(process),
             }
         }
         let mapped = self.mapped.get_or_init(|| self.staying_mappers());
-        match (mapped.known.get(&file), mapped.unread) {
-            (None, Some(unread)) => Err(unread),
-            (found, _) => Ok(found.copied()),
+        if let Some(mapper) = mapped.known.get(&file) {
+            return Ok(Some(*mapper));
         }
+        unread.extend(&mapped.unread);
+        Unread::that_may_map(&unread, || self.open_moving(file)).map_or(Ok(None), Err)
+    }
+
+    /// Opens, with O_PATH, a file or memory that a moving process has mapped or open.
+    fn open_moving(&self, file: (u64, u64)) -> Option<OwnedFd> {
+        self.moving.iter().find_map(|host| {
+            let of_descriptor = || {
+                let link = holders::descriptors_of([*host], file).next()?.link();
+                let opened = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+                (Descriptor::own(&opened)?.file == file).then_some(opened)
+            };
+            shared::open_path(*host, file).or_else(of_descriptor)
+        })
     }
 
     fn staying_mappers(&self) -> Mappers {
@@ -468,7 +485,7 @@ impl<'a> Surroundings<'a> {
                 Ok(files) => mappers
                     .known
                     .extend(files.into_iter().filter(counts).map(|file| (file, pid))),
-                Err(unread) => mappers.unread = Some(unread),
+                Err(unread) => mappers.unread.push(unread),
             }
         }
         mappers

@@ -45,6 +45,14 @@ enum member {
   FOLIO_REFERENCES,
   FOLIO_MAPPINGS,
   FOLIO_PINS,
+  MAPPING_AREAS_LOCK,
+  AREA_NODE,
+  AREA_SPACE,
+  SPACE_OWNER,
+  TASK_PROCESS,
+  INODE_PRIVATE,
+  PID_TASKS,
+  TASK_LINKS,
 };
 
 /* As Field in fields.rs. */
@@ -107,6 +115,46 @@ int file_field(__u64 *arguments)
     return NUMBER(POINTER(inode, INODE_SUPER), SUPER_MAGIC);
   }
   return 0;
+}
+
+#define PIDTYPE_SID 3
+
+/* Takes a pidfd. Returns the PID of the only process in the session with that number, or 0. */
+SEC("raw_tp/only_member")
+int only_member(__u64 *arguments)
+{
+  __u64 file = file_of(arguments[0]), pid = POINTER(POINTER(file, FILE_INODE), INODE_PRIVATE);
+  /* Before Linux 6.9, a pidfd has no inode of its own. */
+  if (!pid)
+    pid = POINTER(file, FILE_PRIVATE);
+  /* A struct hlist_head is one pointer. A struct hlist_node has two, and the first leads to the next node. */
+  __u64 link = read(pid + OFFSET(PID_TASKS) + 8 * PIDTYPE_SID, 8);
+  if (!link || read(link, 8))
+    return 0;
+  return NUMBER(link - 16 * PIDTYPE_SID - OFFSET(TASK_LINKS), TASK_PROCESS);
+}
+
+#define MAX_DEPTH 48
+#define WRITER_LOCKED 1
+#define TREE_CHANGES 0xffffffff
+
+/* The mappings of a file form a red-black tree. Takes the turns from its root, lowest bit first, below a final 1.
+ * Returns 0 if there is no mapping, and else the PID of its process plus 1. */
+SEC("raw_tp/mapper_at")
+int mapper_at(__u64 *arguments)
+{
+  __u64 mapping = POINTER(file_of(arguments[0]), FILE_MAPPING), turns = arguments[1];
+  __u64 node = POINTER(mapping, MAPPING_AREAS);
+  /* The two children follow the parent in a struct rb_node. */
+#pragma nounroll
+  for (int depth = 0; depth < MAX_DEPTH && turns > 1; depth++, turns >>= 1)
+    node = read(node + 8 + 8 * (turns & 1), 8);
+  if (POINTER(mapping, MAPPING_AREAS_LOCK) & WRITER_LOCKED)
+    return TREE_CHANGES;
+  if (!node)
+    return 0;
+  __u64 owner = POINTER(POINTER(node - OFFSET(AREA_NODE), AREA_SPACE), SPACE_OWNER);
+  return NUMBER(owner, TASK_PROCESS) + 1;
 }
 
 /* An XArray has 64 slots in a node. An entry that ends with the bits 10 is a node, or else names a sibling slot. */

@@ -11,7 +11,8 @@ mod tests;
 
 pub use crate::bpf::fields::LockedMapping;
 pub use counts::{
-    Others, count, description_tag, descriptions, is_mapped, locked_mappings, mapped_descriptions, prepare, references,
+    Others, count, description_tag, descriptions, is_mapped, locked_mappings, mapped_descriptions, mappers, prepare,
+    references,
 };
 pub use proc::{Descriptor, descriptors, descriptors_of, identify, mapping, shares_descriptors};
 pub use table::{FuseHandle, TableEntry, table};

@@ -13,6 +13,7 @@ use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, Metadata};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -153,6 +154,18 @@ pub fn of(host: i32) -> Vec<(u64, u64)> {
     // The first System V segment has the id 0.
     let shared = all.iter().filter(|m| m.shared && (m.has_file() || system_v::is(m)));
     shared.map(|m| (device_of(m), m.inode)).collect()
+}
+
+/// Opens, with O_PATH, one of the files that [`of`] lists for a process. The process may run.
+pub(crate) fn open_path(host: i32, file: (u64, u64)) -> Option<OwnedFd> {
+    let dir = ProcDir::process(host);
+    let text = dir.bytes("maps").ok()?;
+    let all = maps::parse(&text).ok()?;
+    let mapping = all.iter().find(|mapping| (device_of(mapping), mapping.inode) == file)?;
+    let link = dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
+    let opened = rustix::fs::open(link, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    let (_, inode) = dunlin_sys::holders::Descriptor::own(&opened)?.file;
+    (inode == mapping.inode).then_some(opened)
 }
 
 fn device_of(mapping: &maps::Mapping) -> u64 {

@@ -8,6 +8,7 @@ use super::{Instruction, call, load_for};
 use aya_obj::Object;
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::net::{AddressFamily, sockopt};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
@@ -23,7 +24,7 @@ const ITERATOR: u32 = 28;
 /// The constant that stands for the first member's offset in a program.
 pub(crate) const FIRST_MEMBER: i32 = 0x7d11_0000;
 /// In the order of `enum member`. A second name is that of older kernels.
-const MEMBERS: [&str; 41] = [
+const MEMBERS: [&str; 49] = [
     "task_struct.files",
     "files_struct.fdt",
     "fdtable.fd",
@@ -65,6 +66,14 @@ const MEMBERS: [&str; 41] = [
     "folio._refcount",
     "folio._mapcount",
     "folio._pincount",
+    "address_space.i_mmap_rwsem.count",
+    "vm_area_struct.shared.rb",
+    "vm_area_struct.vm_mm",
+    "mm_struct.owner",
+    "task_struct.tgid",
+    "inode.i_private",
+    "pid.tasks",
+    "task_struct.pid_links",
 ];
 
 /// What [`read`] tells of a file, as `enum field`.
@@ -113,6 +122,8 @@ struct Readers {
     next_watch: io::Result<OwnedFd>,
     multicast_device: io::Result<OwnedFd>,
     file_field: io::Result<OwnedFd>,
+    only_member: io::Result<OwnedFd>,
+    mapper_at: io::Result<OwnedFd>,
     unpinned_pages: io::Result<OwnedFd>,
     raw_mappings: io::Result<OwnedFd>,
     locked_mappings: io::Result<OwnedFd>,
@@ -167,6 +178,8 @@ impl Readers {
             next_watch: program("next_watch", RAW_TRACEPOINT, (0, 0)),
             multicast_device: program("multicast_device", RAW_TRACEPOINT, (0, 0)),
             file_field: program("file_field", RAW_TRACEPOINT, (0, 0)),
+            only_member: program("only_member", RAW_TRACEPOINT, (0, 0)),
+            mapper_at: program("mapper_at", RAW_TRACEPOINT, (0, 0)),
             unpinned_pages: program("unpinned_pages", RAW_TRACEPOINT, (0, 0)),
             raw_mappings: iterator("raw_mappings", "bpf_iter_task_vma"),
             locked_mappings: iterator("locked_mappings", "bpf_iter_task_vma"),
@@ -236,6 +249,41 @@ pub(crate) fn read(file: BorrowedFd<'_>, field: Field) -> io::Result<u32> {
         0
     };
     Ok(run(&readers.file_field, file, [field as u64, 0, 0])?.wrapping_add(unstored))
+}
+
+/// Whether a process is known to lead a session that has no other member. Only the leader's own PID counts as a yes, so a
+/// kernel with other structures gives `false`.
+pub fn is_alone_in_session(leader: i32) -> bool {
+    let only_member = || {
+        let process = pidfd_open(Pid::from_raw(leader)?, PidfdFlags::empty()).ok()?;
+        run(&READERS.as_ref().ok()?.only_member, process.as_fd(), [0; 3]).ok()
+    };
+    only_member() == Some(leader as u32)
+}
+
+/// The process of each mapping of a file, in the order of the kernel's tree. It is read without its lock, so one may be missing.
+/// Fails with `WouldBlock` if the tree is seen to change.
+pub(crate) fn mappers(file: BorrowedFd<'_>) -> io::Result<Vec<i32>> {
+    const MAX_MAPPINGS: usize = 1 << 16;
+    const MAX_DEPTH: u32 = 48;
+    const TREE_CHANGES: u32 = u32::MAX;
+    let program = &loaded(&READERS)?.mapper_at;
+    let mut processes = Vec::new();
+    let mut places = vec![(0, 0u64)];
+    while let Some((depth, turns)) = places.pop() {
+        if depth == MAX_DEPTH || processes.len() == MAX_MAPPINGS {
+            return Err(io::Error::other("the file has too many mappings"));
+        }
+        match run(program, file, [1 << depth | turns, 0, 0])? {
+            0 => {}
+            TREE_CHANGES => return Err(io::ErrorKind::WouldBlock.into()),
+            found => {
+                processes.push(found as i32 - 1);
+                places.extend([(depth + 1, turns), (depth + 1, 1 << depth | turns)]);
+            }
+        }
+    }
+    Ok(processes)
 }
 
 /// How many of these pages of a file come before the first with `bias` references beside its mappings. At most 32.

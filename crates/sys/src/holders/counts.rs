@@ -14,6 +14,10 @@ use std::sync::LazyLock;
 
 static COUNTS: LazyLock<io::Result<()>> = LazyLock::new(|| thrice(try_counts));
 static LOCKS: LazyLock<io::Result<()>> = LazyLock::new(|| thrice(try_locks));
+static MAPPERS: LazyLock<io::Result<()>> = LazyLock::new(|| thrice(try_mappers));
+
+/// How often the mappings of a file are listed until two lists in a row are equal.
+const MAX_LISTINGS: usize = 16;
 
 /// What holds a file beside some known descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,6 +120,22 @@ pub fn is_mapped(file: BorrowedFd<'_>) -> Option<bool> {
     }
 }
 
+/// The processes that map a file, by their PIDs on this machine. This asks the file, so it waits for no process.
+/// Of several processes with one address space, only one is named.
+pub fn mappers(file: BorrowedFd<'_>) -> Option<BTreeSet<i32>> {
+    is_mapped(file)?;
+    MAPPERS.as_ref().ok()?;
+    let mut last = None;
+    for _ in 0..MAX_LISTINGS {
+        let listed = fields::mappers(file).ok();
+        if listed.is_some() && listed == last {
+            return listed.map(BTreeSet::from_iter);
+        }
+        last = listed;
+    }
+    None
+}
+
 fn read(file: BorrowedFd<'_>, field: Field) -> Option<u32> {
     COUNTS.as_ref().ok()?;
     fields::read(file, field).ok()
@@ -187,5 +207,16 @@ fn try_locks() -> io::Result<()> {
     match fields::locked_mappings(std::process::id() as i32)?.contains(&right) {
         true => Ok(()),
         false => Err(io::Error::other("the lock of a mapping is not found")),
+    }
+}
+
+fn try_mappers() -> io::Result<()> {
+    const MAPPINGS: usize = 5;
+    let file = memfd_create("dunlin: trial", MemfdFlags::CLOEXEC)?;
+    let map = |_| Mapped::new(file.as_fd(), crate::PAGE_BYTES);
+    let _mapped = (0..MAPPINGS).map(map).collect::<io::Result<Vec<_>>>()?;
+    match fields::mappers(file.as_fd())? == [std::process::id() as i32; MAPPINGS] {
+        true => Ok(()),
+        false => Err(io::Error::other("the mappings of a file are not found")),
     }
 }

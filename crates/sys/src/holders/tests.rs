@@ -55,6 +55,25 @@ fn mappers(file: &File, exempt: &[i32]) -> Option<Vec<i32>> {
 }
 
 #[test]
+fn a_leader_is_alone_until_its_session_has_another_member() {
+    let file = read_only_file();
+    let is_alone = |then| crate::bpf::fields::is_alone_in_session(Other::start(&file, "O_RDONLY", then).pid());
+    assert!(is_alone("os.setsid()"));
+    assert!(!is_alone("os.setsid(); os.fork() or os._exit(len(os.read(0, 1)))"));
+    assert!(!is_alone("pass"));
+}
+
+#[test]
+fn a_file_names_the_processes_that_map_it() {
+    let file = read_only_file();
+    let _opener = Other::start(&file, "O_RDWR", "pass");
+    assert_eq!(counts::mappers(file.as_fd()), Some([].into()));
+    let others = [(); 4].map(|()| Other::start(&file, "O_RDWR", MAPPED));
+    let pids = others.iter().map(Other::pid).collect();
+    assert_eq!(counts::mappers(file.as_fd()), Some(pids));
+}
+
+#[test]
 fn a_holder_is_found_and_named_if_proc_shows_it() {
     let file = read_only_file();
     for (then, is_shown) in [("pass", true), (MAPPED, true), (IN_FLIGHT, false)] {

@@ -15,6 +15,7 @@ use dunlin_pager::segments::{Faults, Window, new_label};
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::{Memory, Place};
 use dunlin_process::memory::space;
+use dunlin_process::surroundings::mappings::Unread;
 use dunlin_process::tracee::injection::{Injection, refused};
 use dunlin_process::tracee::pause::Pause;
 use dunlin_process::tracee::shim;
@@ -147,11 +148,19 @@ impl Programs {
     ) -> Result<(), CaptureError> {
         let mut done = BTreeSet::new();
         let has_it = |host| !self.places_of(host, record.memory).is_empty();
+        let open = || {
+            self.engine
+                .with_memory(record.segment, |memory| memory.file().try_clone())?
+                .ok()
+        };
         for _ in 0..MAX_ROUNDS {
             let (mut left, mut more) = (self.all(), Vec::new());
             left.retain(|(_, host)| !done.contains(host));
             for ((pid, host), places) in self.search(left) {
-                let places = places.map_err(|unread| CaptureError::Obstacles(vec![unread.obstacle(pid)]))?;
+                let places = places.or_else(|unread| match Unread::that_may_map(&[unread], open) {
+                    Some(unread) => Err(CaptureError::Obstacles(vec![unread.obstacle(pid)])),
+                    None => Ok(Vec::new()),
+                })?;
                 if places
                     .iter()
                     .any(|place| place.is_shared && place.memory == record.memory)

@@ -128,7 +128,7 @@ impl Programs {
             let staying: BTreeSet<Pid> = staying.map(|other| other.pid).collect();
             let (name, mut obstacles) = (self.shm.name_of(memory), Vec::new());
             if self.table.shared(memory).is_none() {
-                if let Some(unread) = unread {
+                if let Some(unread) = Unread::that_may_map(&unread, || self.shm.open_mapped(host, &place).ok()) {
                     return Some(Candidate {
                         memory,
                         staying,
@@ -177,7 +177,7 @@ impl Programs {
     pub fn may_offer(&self, opened: &Opened, name: &Name) -> Result<(), String> {
         let (memory, file) = (opened.memory, &opened.file);
         let (all, unread) = self.holdings();
-        if let Some(unread) = unread {
+        if let Some(unread) = Unread::that_may_map(&unread, || Some(file)) {
             return Err(unread.to_string());
         }
         let find = |one: &Holdings| one.mapping(memory, Some(name));
@@ -187,20 +187,19 @@ impl Programs {
             .map_or(Ok(()), Err)
     }
 
-    /// The holdings of the programs that can be read, and one that cannot.
-    fn holdings(&self) -> (Vec<Holdings>, Option<Unread>) {
-        let (mut all, mut unread) = (Vec::new(), None);
+    /// The holdings of all programs, and those whose mappings are missing there.
+    fn holdings(&self) -> (Vec<Holdings>, Vec<Unread>) {
+        let mut all = Vec::new();
+        let mut unread = Vec::new();
         for ((pid, host), places) in self.search(self.all()) {
-            match places {
-                Ok(places) => all.push(Holdings {
-                    pid,
-                    host,
-                    places,
-                    files: OnceCell::new(),
-                    direct: OnceCell::new(),
-                }),
-                Err(process) => unread = Some(process),
-            }
+            unread.extend(places.as_ref().err());
+            all.push(Holdings {
+                pid,
+                host,
+                places: places.unwrap_or_default(),
+                files: OnceCell::new(),
+                direct: OnceCell::new(),
+            });
         }
         (all, unread)
     }

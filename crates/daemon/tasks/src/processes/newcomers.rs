@@ -29,7 +29,5 @@ pub fn await_gap(members: &[(Pid, i32)]) -> bool {
 
 /// Whether a session that one of these processes leads has an orphan that is none of them. All are PIDs on this machine.
 pub fn have_other_orphan(hosts: &BTreeSet<i32>, init: i32) -> bool {
-    orphans(init)
-        .iter()
-        .any(|(host, leader)| !hosts.contains(host) && hosts.contains(leader))
+    !orphans(hosts, init).is_empty()
 }
