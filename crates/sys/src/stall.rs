@@ -96,7 +96,7 @@ enum Patience {
 }
 
 impl Task {
-    /// Work that is late after this time.
+    /// Work that is late after this time. Waits for a CPU do not count.
     pub const fn within(name: &'static str, time: Duration) -> Task {
         let patience = Patience::Total(time);
         Task { name, patience }
@@ -227,7 +227,16 @@ impl<T> Worker<T> {
     fn ends_in_time(&self) -> bool {
         let ends_within = |time| self.ended.recv_timeout(time) != Err(RecvTimeoutError::Timeout);
         match self.task.patience {
-            Patience::Total(time) => ends_within(time.saturating_sub(self.began.elapsed())),
+            Patience::Total(time) => {
+                let mut left = time.saturating_sub(self.began.elapsed());
+                while !ends_within(left) {
+                    if self.monitor.own_share_of(self.began.elapsed()) >= time {
+                        return false;
+                    }
+                    left = time / SAMPLES;
+                }
+                true
+            }
             Patience::PerCall(time) => loop {
                 let has_ended = ends_within(time / SAMPLES);
                 if has_ended || self.monitor.stalled_for() >= time {

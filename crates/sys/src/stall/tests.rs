@@ -32,6 +32,23 @@ fn an_intended_wait_is_no_stall() {
 }
 
 #[test]
+fn a_wait_for_a_cpu_is_no_stall() {
+    use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
+    // The worker inherits the one CPU, on which it gets a small share beside the rival.
+    let mut one_cpu = CpuSet::new();
+    one_cpu.set(sched_getcpu());
+    sched_setaffinity(None, &one_cpu).unwrap();
+    let (_end, ended) = channel::<()>();
+    std::thread::spawn(move || while ended.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {});
+    let starved = || {
+        rustix::process::nice(19).unwrap();
+        let began = Instant::now();
+        while began.elapsed() < 2 * SHORT {}
+    };
+    assert!(Task::within("starved", SHORT).run(Subject::Object(1), starved).is_ok());
+}
+
+#[test]
 fn a_user_has_a_limited_number_of_abandoned_workers() {
     let (task, (pipe, _writer)) = (Task::within("limit", Duration::ZERO), io::pipe().unwrap());
     let run = |user, number| task.run(Subject::OfUser(user, number), stalling(&pipe));
