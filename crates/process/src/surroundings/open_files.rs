@@ -13,7 +13,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 /// Whether each CPU has a tick while it runs a task.
@@ -30,12 +30,12 @@ struct Seen {
     pid: Pid,
     used: Duration,
     /// They were read after `used`. `None` until the process has slept from one look to the next, and if it shares something.
-    files: Option<Vec<OpenFile>>,
+    files: Option<Arc<[OpenFile]>>,
 }
 
 /// The open files of the processes of a nest.
 #[derive(Debug, Default)]
-pub struct OpenFiles(Mutex<HashMap<i32, Seen>>);
+pub struct OpenFiles(Mutex<Arc<HashMap<i32, Seen>>>);
 
 impl OpenFiles {
     /// Whether a process is known to share nothing by clone(2).
@@ -56,8 +56,8 @@ impl OpenFiles {
         mut tell: impl FnMut(i32, Pid, &[OpenFile]),
     ) -> Vec<i32> {
         let mut may_share = Vec::new();
-        // Another move reads all by itself meanwhile, and does not wait.
-        let mut before = std::mem::take(&mut *lock(&self.0));
+        // Other moves look at the same time. Each entry tells by itself whether it still holds, so any may replace the others'.
+        let before = lock(&self.0).clone();
         let mut now = HashMap::with_capacity(staying.len());
         let undecided = Vec::from_iter(before.iter().filter(|it| it.1.files.is_none()).map(|it| *it.0));
         let sharers = LazyCell::new(|| {
@@ -68,25 +68,25 @@ impl OpenFiles {
         for &(host, pid) in staying {
             let used = process_time(host).ok().filter(|_| *HAS_TICKS);
             let slept = before
-                .remove(&host)
+                .get(&host)
                 .filter(|seen| (seen.pid, Some(seen.used)) == (pid, used));
-            let (files, lasts) = match slept.map(|seen| seen.files) {
+            let (files, lasts) = match slept.map(|seen| seen.files.clone()) {
                 Some(Some(files)) => (files, true),
                 Some(None) if !sharers.contains(&host) => {
                     let files = numbered_files(host);
                     // The size is the number of descriptors. One that could not be read is tried again.
                     let count = ProcDir::process(host).path("fd").metadata().map(|meta| meta.len());
                     let is_whole = count.is_ok_and(|count| count > 0 && count == files.len() as u64);
-                    (files, is_whole)
+                    (files.into(), is_whole)
                 }
-                Some(None) | None => (numbered_files(host), false),
+                Some(None) | None => (numbered_files(host).into(), false),
             };
             tell(host, pid, &files);
             may_share.extend((!lasts).then_some(host));
             let files = lasts.then_some(files);
             now.extend(used.map(|used| (host, Seen { pid, used, files })));
         }
-        *lock(&self.0) = now;
+        *lock(&self.0) = Arc::new(now);
         may_share
     }
 }
