@@ -110,6 +110,7 @@ impl Destination {
     /// Registers these requests.
     pub(super) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |destination, _, Examine { plans }| {
+            let _patience = dunlin_peers::patience::Patience::lasting();
             let examined = destination.examine_plans(&plans);
             examined.map_err(|why| failure(FailureKind::Other, format!("the nest: {why}"), None))
         });

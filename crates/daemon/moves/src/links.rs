@@ -4,6 +4,8 @@
 //! that matter.
 
 use dunlin_peers::Peers;
+use dunlin_peers::patience::Patience;
+use dunlin_peers::timers;
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::Purpose;
@@ -11,15 +13,25 @@ use dunlin_proto::relocation::MoveMsg;
 use dunlin_sys::mutex::lock;
 use dunlin_transport::Channel;
 use std::collections::BTreeMap;
-use std::io::Write;
+use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-type Link = Arc<Mutex<Option<Channel>>>;
+/// How long a sender waits while another thread opens the connection. That thread may be more patient.
+const TURN_WITHIN: Duration = Duration::from_secs(3);
+const TURN_EVERY: Duration = Duration::from_millis(1);
+
+#[derive(Default)]
+struct Link {
+    stream: Mutex<Option<Channel>>,
+    /// Only one thread opens a connection, because the close of a second one would end all moves at the peer.
+    opening: Mutex<()>,
+}
 
 /// The outgoing connections of this node.
 pub struct Links {
     peers: Arc<Peers>,
-    links: Mutex<BTreeMap<Slot, Link>>,
+    links: Mutex<BTreeMap<Slot, Arc<Link>>>,
 }
 
 impl Links {
@@ -39,16 +51,12 @@ impl Links {
         };
         dunlin_sys::fuse::step();
         let link = self.link(to);
-        let mut stream = lock(&link);
-        drop_if_closed(&mut stream);
         // If the peer is just closing the connection, the write fails. Then try once more with a new one.
         for _ in 0..2 {
-            if stream.is_none() {
-                match self.peers.open(to, Purpose::Relocation) {
-                    Ok(opened) => *stream = Some(opened),
-                    Err(error) => return tracing::debug!(%to, %error, "a message of a move was lost"),
-                }
+            if let Err(error) = self.connect(to, &link) {
+                return tracing::debug!(%to, %error, "a message of a move was lost");
             }
+            let mut stream = lock(&link.stream);
             if stream.as_mut().is_some_and(|s| s.write_all(&bytes).is_ok()) {
                 return;
             }
@@ -59,7 +67,7 @@ impl Links {
     /// Whether the peer has closed the connection, or died, since the last message.
     pub fn is_cut(&self, to: Slot) -> bool {
         let link = self.link(to);
-        let stream = lock(&link);
+        let stream = lock(&link.stream);
         is_closed(&stream)
     }
 
@@ -70,15 +78,31 @@ impl Links {
 
     /// Opens the connection now, so that this need not be done during a freeze.
     pub fn warm(&self, to: Slot) {
-        let link = self.link(to);
-        let mut stream = lock(&link);
-        drop_if_closed(&mut stream);
-        if stream.is_none() {
-            *stream = self.peers.open(to, Purpose::Relocation).ok();
-        }
+        let _patience = Patience::lasting();
+        // The first message tries again.
+        let _ = self.connect(to, &self.link(to));
     }
 
-    fn link(&self, to: Slot) -> Link {
+    fn connect(&self, to: Slot, link: &Link) -> io::Result<()> {
+        let is_open = || {
+            let mut stream = lock(&link.stream);
+            drop_if_closed(&mut stream);
+            stream.is_some()
+        };
+        if is_open() {
+            return Ok(());
+        }
+        let try_turn = || link.opening.try_lock().ok();
+        let turn = timers::retry(Patience::time_for(TURN_WITHIN), TURN_EVERY, try_turn, Option::is_none);
+        let _turn = turn.ok_or(io::ErrorKind::TimedOut)?;
+        if !is_open() {
+            let opened = self.peers.open(to, Purpose::Relocation).map_err(io::Error::other)?;
+            *lock(&link.stream) = Some(opened);
+        }
+        Ok(())
+    }
+
+    fn link(&self, to: Slot) -> Arc<Link> {
         lock(&self.links).entry(to).or_default().clone()
     }
 }

@@ -30,7 +30,7 @@ pub use visitors::{Visit, Visitors};
 use crate::launcher::Launch;
 use crate::node::Node;
 use dunlin_peers::failure::{failure, invalid};
-use dunlin_peers::patience::Impatience;
+use dunlin_peers::patience::Patience;
 use dunlin_proto::containers::Container;
 use dunlin_proto::control::{Failure, FailureKind, MAX_STOP_SECONDS, ProgramRequest, Reply, Request, RunSpec};
 use dunlin_proto::frame;
@@ -53,7 +53,7 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
         groups: dunlin_sys::peergroups::peer_groups(stream)?,
     };
     let request = visit.request()?;
-    let _impatience = request.as_ref().is_ok_and(only_looks).then(Impatience::begin);
+    let _patience = request.as_ref().ok().and_then(patience_for);
     let last = match request {
         Err(refused) => Reply::Error(refused),
         Ok(Request::Run(spec)) => match begin(node, identity, spec, stream) {
@@ -68,6 +68,22 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
         Ok(other) => commands::local(node, Caller::user(identity.uid), &other, stream),
     };
     frame::write(&mut &*stream, &last)
+}
+
+fn patience_for(request: &Request) -> Option<Patience> {
+    let needs_answers = matches!(
+        request,
+        Request::Run(_)
+            | Request::Move(_)
+            | Request::CanMove { .. }
+            | Request::TryMove { .. }
+            | Request::Drain(_)
+            | Request::Programs(ProgramRequest::Restart { .. })
+    );
+    match only_looks(request) {
+        true => Some(Patience::brief()),
+        false => needs_answers.then(Patience::lasting),
+    }
 }
 
 fn only_looks(request: &Request) -> bool {

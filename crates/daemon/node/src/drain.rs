@@ -23,6 +23,7 @@ use crate::balance::{Balance, MoveTerms};
 use dunlin_moves::MovesSubsystem;
 use dunlin_peers::events::What;
 use dunlin_peers::failure::{failure, nest_failure};
+use dunlin_peers::patience::Patience;
 use dunlin_peers::timers;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{DrainRequest, Failure, FailureKind, MoveMode, Obstacle, PlannedGroup};
@@ -175,6 +176,8 @@ impl Drain {
     }
 
     fn run(&self, scope: Scope, stuck: &Stuck, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
+        // The machine goes off at the deadline of a shutdown.
+        let _patience = (!scope.is_shutdown).then(Patience::lasting);
         if let Err(why) = self.publish_mark() {
             let name = &self.tasks.config.name;
             tell(Progress::Note(format!(

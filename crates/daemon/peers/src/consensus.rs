@@ -6,6 +6,7 @@
 //!
 //! `newcomer` is the other side: what a machine does that founds or joins a cluster.
 
+mod amendments;
 mod changes;
 mod deaths;
 mod disks;
@@ -67,6 +68,9 @@ pub struct Consensus {
     peers: Arc<Peers>,
     leases: Arc<HeartbeatThread>,
     votes: Arc<Votes>,
+    amendments: amendments::Amendments,
+    /// The number of the last table that this node has sent to all members. Held while it sends one.
+    told: Mutex<u64>,
     events: Arc<Events>,
     /// Held while this node gets a new key.
     renewing: Mutex<()>,
@@ -91,6 +95,8 @@ impl Consensus {
             config,
             peers,
             events,
+            amendments: Default::default(),
+            told: Mutex::default(),
             renewing: Mutex::default(),
             refusing: Mutex::default(),
             is_retiring: AtomicBool::new(false),
@@ -134,7 +140,7 @@ impl Consensus {
             newer_than: self.peers.members.table().number,
         };
         let mut is_reached = nodes.is_empty();
-        for (_, answer) in self.peers.ask_each(nodes, &question, LOOK_WITHIN) {
+        for (_, answer) in self.peers.ask_all(nodes, &question, LOOK_WITHIN) {
             is_reached |= match &answer {
                 // The machine runs, and its daemon does not.
                 Err(PeerError::Unreachable { source, .. }) => source.kind() == io::ErrorKind::ConnectionRefused,

@@ -41,6 +41,10 @@ pub fn named_node(peers: &Peers, name: &str) -> Result<Slot, Failure> {
 pub fn unreachable(error: &PeerError) -> Failure {
     let hint = match error {
         PeerError::Failed(failure) => return failure.clone(),
+        PeerError::Unreachable { .. } | PeerError::Lost { .. } if error.is_slow() => {
+            let hint = "that node is busy, or its daemon is stopped; look at the result before you ask again";
+            return passing(FailureKind::Unreachable, error.to_string(), hint);
+        }
         PeerError::Away(_) => "start its `dunlin node`, or remove it by `dunlin cluster remove`",
         PeerError::Unreachable { .. } => "is its `dunlin node` running?",
         PeerError::Lost { .. } => "`dunlin status` tells whether it runs; look at the result before you ask again",

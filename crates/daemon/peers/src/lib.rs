@@ -19,6 +19,7 @@ pub mod events;
 pub mod exports;
 pub mod failure;
 pub mod members;
+mod overtime;
 pub mod patience;
 mod pool;
 mod requests;
@@ -43,15 +44,18 @@ use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{JoinRequest, NodeKey};
 use dunlin_proto::peer::{Hello, Purpose, Welcome};
 use dunlin_proto::{OLDEST_PROTOCOL, PROTOCOL};
-use dunlin_sys::mutex::IgnorePoison;
+use dunlin_sys::mutex::{IgnorePoison, lock};
 use dunlin_transport::{Channel, Endpoint, Identity};
 use entrance::Entrance;
-use patience::Patience;
+use overtime::{Allowance, PatientStream};
+use patience::Manner;
 use pool::Pool;
 use requests::{Answer, Call};
-use std::io;
+use rustix::event::PollFlags;
+use std::collections::BTreeSet;
+use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::{Duration, Instant};
 use tokens::Tokens;
 
@@ -68,7 +72,7 @@ const MAX_HELLO_BYTES: usize = 4096;
 /// How many idle connections are kept for each peer, and how many spare ones.
 const MAX_IDLE: usize = 4;
 const MAX_SPARES: usize = 8;
-/// How long a member may leave a connection without a purpose.
+/// How long a caller may take to prove itself, and a member to name the purpose of its connection.
 const WAITS_FOR: Duration = Duration::from_secs(30);
 /// How long a spare connection is used. The other end must not give it up just then.
 const SPARE_LASTS: Duration = Duration::from_secs(20);
@@ -143,6 +147,8 @@ pub struct Peers {
     idle: Pool,
     /// Connections that are encrypted already, and wait for a purpose.
     spares: Pool,
+    /// The nodes that have used up the overtime of a request, and have answered none since. They get no more.
+    hung: Mutex<BTreeSet<Slot>>,
     handlers: OnceLock<RequestHandlers>,
     /// The tokens with which new nodes may join.
     pub tokens: Arc<Tokens>,
@@ -177,6 +183,7 @@ impl Peers {
             members,
             idle: Pool::new(MAX_IDLE, Duration::MAX),
             spares: Pool::new(MAX_SPARES, SPARE_LASTS),
+            hung: Mutex::default(),
             handlers: OnceLock::new(),
             tokens,
             entrance: Entrance::default(),
@@ -277,26 +284,26 @@ impl Peers {
         self.members.slot_of(name)
     }
 
-    /// Sends a request and waits up to [`ANSWER_WITHIN`] for the answer. A request to this node itself uses no
-    /// connection.
+    /// Sends a request and waits up to [`ANSWER_WITHIN`] for the answer, or as the thread's [`patience`] says. A request to
+    /// this node itself uses no connection.
     pub fn ask<R: Request>(&self, to: Slot, request: &R) -> Result<R::Reply, PeerError> {
         self.ask_within(to, request, ANSWER_WITHIN)
     }
 
     /// Like [`Peers::ask`], with another limit than [`ANSWER_WITHIN`].
     pub fn ask_within<R: Request>(&self, to: Slot, request: &R, within: Duration) -> Result<R::Reply, PeerError> {
-        self.ask_patiently(&Patience::of_thread(), to, request, within)
+        self.ask_in(&Manner::of_thread(), to, request, within)
     }
 
-    fn ask_patiently<R: Request>(
+    fn ask_in<R: Request>(
         &self,
-        patience: &Patience,
+        manner: &Manner,
         to: Slot,
         request: &R,
         within: Duration,
     ) -> Result<R::Reply, PeerError> {
         let lost = |source| self.lost(to, R::NAME, source);
-        if patience.has_given_up(to) {
+        if manner.has_given_up(to) {
             return Err(lost(io::ErrorKind::TimedOut.into()));
         }
         let call = Call::of(request).map_err(lost)?;
@@ -306,8 +313,8 @@ impl Peers {
         let answer = match to == self.own() {
             true => self.answer(to, &call),
             false => self
-                .exchange(to, &call, Instant::now() + within)
-                .inspect_err(|_| patience.give_up(to))?,
+                .exchange(&call, Allowance::new(self, manner, to, within))
+                .inspect_err(|_| manner.give_up(to))?,
         };
         match answer {
             Answer::Reply(bytes) => form::decode(&bytes).map_err(lost),
@@ -320,17 +327,21 @@ impl Peers {
     }
 
     /// Sends a request over an idle connection, or a new one, and waits for the answer.
-    fn exchange(&self, to: Slot, call: &Call, deadline: Instant) -> Result<Answer, PeerError> {
+    fn exchange(&self, call: &Call, mut allowance: Allowance<'_>) -> Result<Answer, PeerError> {
+        let to = allowance.node;
         let stream = match self.idle.take(to) {
             Some(stream) => stream,
-            None => self.open_until(to, Purpose::Rpc, deadline.min(Instant::now() + GREET_WITHIN))?,
+            None => self.open_within(&mut allowance, Purpose::Rpc)?,
         };
-        let mut until = DeadlineStream::new(&stream, deadline);
-        let answer = until
-            .write_frame(call)
-            .and_then(|()| until.read_frame(frame::MAX_FRAME_BYTES));
-        let answer = answer.map_err(|source| self.lost(to, call.name(), source))?;
-        self.idle.put(to, stream);
+        let lost = |source| self.lost(to, call.name(), source);
+        let mut patient = PatientStream::new(&stream, allowance);
+        frame::write(&mut patient, call).map_err(lost)?;
+        patient.flush().map_err(lost)?;
+        let answer = frame::read(&mut patient).map_err(lost)?;
+        lock(&self.hung).remove(&to);
+        if patient.finish().is_ok() {
+            self.idle.put(to, stream);
+        }
         Ok(answer)
     }
 
@@ -339,7 +350,8 @@ impl Peers {
         PeerError::Lost { name, request, source }
     }
 
-    /// Sends a request to all other nodes at the same time, and waits for all answers.
+    /// Sends a request to all other nodes at the same time, and waits for their answers. No node gets overtime, so that a
+    /// slow one does not hold up work that can do without it.
     pub fn ask_others<R: Request<Reply: Send> + Sync>(&self, request: &R, within: Duration) -> Replies<R> {
         self.ask_each(&self.others(), request, within)
     }
@@ -351,19 +363,28 @@ impl Peers {
         request: &R,
         within: Duration,
     ) -> Replies<R> {
+        self.ask_each_in(&Manner::of_thread().without_overtime(), slots, request, within)
+    }
+
+    /// Like [`Peers::ask_each`], for work that needs all answers. Each request has the [`patience`] of this thread.
+    pub fn ask_all<R: Request<Reply: Send> + Sync>(&self, slots: &[Slot], request: &R, within: Duration) -> Replies<R> {
+        self.ask_each_in(&Manner::of_thread(), slots, request, within)
+    }
+
+    fn ask_each_in<R: Request<Reply: Send> + Sync>(
+        &self,
+        manner: &Manner,
+        slots: &[Slot],
+        request: &R,
+        within: Duration,
+    ) -> Replies<R> {
         if let [slot] = *slots {
-            return vec![(slot, self.ask_within(slot, request, within))];
+            return vec![(slot, self.ask_in(manner, slot, request, within))];
         }
-        let patience = Patience::of_thread();
         std::thread::scope(|scope| {
             let calls: Vec<_> = slots
                 .iter()
-                .map(|slot| {
-                    (
-                        *slot,
-                        scope.spawn(|| self.ask_patiently(&patience, *slot, request, within)),
-                    )
-                })
+                .map(|slot| (*slot, scope.spawn(|| self.ask_in(manner, *slot, request, within))))
                 .collect();
             let lost = |slot| self.lost(slot, R::NAME, io::Error::other("the call panicked"));
             calls
@@ -395,7 +416,12 @@ impl Peers {
     /// told why before this returns the error.
     pub fn greet(&self, stream: TcpStream, place: &Place) -> io::Result<Visitor> {
         connect::tune(&stream)?;
-        let deadline = Instant::now() + GREET_WITHIN;
+        // A busy node would fall further behind by the handshakes of callers who have given up.
+        if dunlin_sys::poll::until(&stream, PollFlags::RDHUP, Instant::now())? {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        // Either end may be slow. The entrance limits the number of strangers who make use of that.
+        let deadline = Instant::now() + WAITS_FOR;
         let (channel, key) = self.endpoint().accept(stream, deadline)?;
         let Some(from) = self.members.owner_of(&key) else {
             let request = DeadlineStream::new(&channel, deadline).read_frame(MAX_HELLO_BYTES)?;

@@ -125,6 +125,38 @@ fn a_peer_that_does_not_answer_in_time_is_lost_and_one_that_is_not_there_unreach
 }
 
 #[test]
+fn a_patient_thread_waits_for_a_slow_peer_unless_it_can_do_without() {
+    const WITHIN: Duration = Duration::from_millis(20);
+    let (peers, server) = pair(1, |hello, mut stream| {
+        let part = Arc::new(());
+        let call = frame::read::<Call>(&mut stream).unwrap();
+        thread::sleep(10 * WITHIN);
+        frame::write(&mut stream, &doubling(&part).answer(hello.from, &call)).unwrap();
+        frame::read::<Call>(&mut stream).unwrap();
+        // Wait until the caller gives up.
+        assert!(frame::read::<Call>(&mut stream).is_err());
+    });
+    let _patience = patience::Patience::lasting();
+    peers.idle.put(Slot(2), peers.open(Slot(2), Purpose::Rpc).unwrap());
+    assert_eq!(peers.ask_within(Slot(2), &Double(4), WITHIN).unwrap(), 8);
+    let (_, optional) = peers.ask_others(&Double(1), WITHIN).remove(0);
+    assert!(optional.unwrap_err().is_slow());
+    server.join().unwrap();
+    assert!(!peers.ask(Slot(2), &Double(1)).unwrap_err().is_slow());
+}
+
+#[test]
+fn a_node_gets_no_more_overtime_once_it_has_used_that_up() {
+    let (peers, _) = pair(0, |_, _| ());
+    let allowance = || Allowance::new(&peers, &Manner::Lasting, Slot(2), Duration::ZERO);
+    let mut first = allowance();
+    assert!(first.extend(Duration::ZERO));
+    first.limit -= patience::OVERTIME;
+    assert!(!first.extend(Duration::ZERO));
+    assert!(!allowance().extend(Duration::ZERO));
+}
+
+#[test]
 fn a_connection_that_is_ready_is_used_and_a_lost_one_is_replaced() {
     let (peers, server) = pair(3, |hello, mut stream| {
         assert!(matches!(hello.purpose, Purpose::Pages(_)));

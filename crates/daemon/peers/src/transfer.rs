@@ -6,6 +6,7 @@
 
 mod packing;
 
+use crate::patience::Patience;
 use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_proto::peer::Purpose;
 use dunlin_proto::{form, frame};
@@ -172,7 +173,9 @@ impl Transfers {
         let waiting = lock(&self.waiting);
         let (mut waiting, _) = self
             .came
-            .wait_timeout_while(waiting, ENTER_WITHIN, |waiting| !waiting.contains_key(&id))
+            .wait_timeout_while(waiting, Patience::time_for(ENTER_WITHIN), |waiting| {
+                !waiting.contains_key(&id)
+            })
             .ignore_poison();
         let stream = waiting
             .remove(&id)

@@ -153,7 +153,7 @@ impl RunNames {
 
     fn inquire(&self, runs: BTreeSet<RunId>, table: &Members) -> Vec<Option<Sightings>> {
         let living = Vec::from_iter(table.nodes.iter().filter(|it| !it.is_away).map(|it| it.slot));
-        let answers = self.peers.ask_each(&living, &FindRuns(runs), LOOK_WITHIN);
+        let answers = self.peers.ask_all(&living, &FindRuns(runs), LOOK_WITHIN);
         answers.into_iter().map(|(_, answer)| answer.ok()).collect()
     }
 

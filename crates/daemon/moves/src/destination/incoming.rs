@@ -35,6 +35,7 @@ impl Destination {
         self.tasks.peers.make_ready(id.source, 2);
         let spawned = self.spawn(id, home, move |site| {
             dunlin_sys::inspect::be_prompt();
+            site.destination.router.warm(id.source);
             let machine = DestinationMove::start(site.destination.here, Limits::default(), id, home, proposal);
             (site, Stage::Proposed, machine)
         });

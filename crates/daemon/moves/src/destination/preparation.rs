@@ -66,6 +66,7 @@ impl PreparedProcess {
 impl PreparedArrival {
     /// Reads the plans of the processes, and prepares a blank for each.
     pub(super) fn prepare(site: &mut Site, payload: &[u8]) -> Result<PreparedArrival, ArrivalError> {
+        let _patience = dunlin_peers::patience::Patience::lasting();
         let Prepare { processes, fork_groups } = payload::decode(payload)?;
         let count = processes as usize;
         if count == 0 || count > MAX_MEMBERS || fork_groups > processes {

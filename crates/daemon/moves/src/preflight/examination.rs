@@ -9,6 +9,7 @@ use crate::preflight::discovery::{Purpose, Scope};
 use crate::requests::Examine;
 use dunlin_checkpoint::capture::Source;
 use dunlin_peers::failure::{failure, unreachable};
+use dunlin_peers::patience::Patience;
 use dunlin_process::descriptors::DescriptionKind;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
@@ -102,6 +103,7 @@ impl Preflight {
         asker: Asker,
         found: &mut Findings,
     ) -> Result<(), MoveOutcome> {
+        let _patience = Patience::lasting();
         let mut process_set = self.process_set(pid, tree, asker)?;
         self.has_room_for(&process_set)?;
         let may_split = asker.may_split();

@@ -17,6 +17,7 @@ use crate::threads::span_of;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::source::{Plan, SourceAction, SourceEvent, SourceMove, SourceReport};
 use dunlin_peers::failure::failure;
+use dunlin_peers::patience::Patience;
 use dunlin_process::error::CaptureError;
 use dunlin_process::steps;
 use dunlin_proto::control::{FailureKind, MoveMode, MovePhase, MoveRequest, Side, WaitFor};
@@ -225,6 +226,8 @@ impl<'a> Outgoing<'a> {
         let Stage::Prepared(prepared) = std::mem::replace(&mut self.stage, Stage::Over) else {
             return SourceEvent::Failed("it is not prepared".into());
         };
+        // A frozen program must not wait for a slow node. The next attempt does that while the program runs.
+        Patience::end();
         let mut frozen = FrozenMove::new(*prepared, &self.context);
         let captured = frozen.freeze(&self.context);
         self.progress.frozen = frozen.prepared.process_set.stopped_at();

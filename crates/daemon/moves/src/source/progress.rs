@@ -348,8 +348,9 @@ pub(super) fn failed(context: &Context, why: WhyNot) -> MoveOutcome {
         context.request.pid, context.mover.tasks.config.name
     );
     let is_passing = match &why {
-        // Only a connection may have broken, or one of the nodes was cut off and is back.
+        // Only a connection may have broken, or one of the nodes was slow or cut off, and is back.
         WhyNot::HomeSilent(node) | WhyNot::DestinationLost(node) => {
+            let _patience = dunlin_peers::patience::Patience::lasting();
             let peers = &context.mover.tasks.peers;
             peers.ask_within(*node, &GetClocks, LOOK_WITHIN).is_ok()
         }

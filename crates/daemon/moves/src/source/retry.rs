@@ -14,6 +14,7 @@ use crate::source::outgoing::Outgoing;
 use crate::source::pause::is_too_long;
 use crate::source::progress::MoveHistory;
 use dunlin_peers::failure::failure;
+use dunlin_peers::patience::Patience;
 use dunlin_process::hint;
 use dunlin_proto::control::{FailureKind, MoveMode, MoveRequest};
 use dunlin_sys::ptrace::as_tracer;
@@ -70,6 +71,7 @@ impl Mover {
     }
 
     fn make_attempts(self: &Arc<Self>, mut request: MoveRequest, asker: Asker, is_trial: bool, sender: &Reporter) {
+        let _patience = Patience::lasting();
         request.tree |= self.preflight.needs_tree(request.pid);
         if let Some(to) = self.tasks.peers.slot_of(&request.to) {
             self.preflight.send_image(request.pid, to, asker);
@@ -98,6 +100,7 @@ impl Mover {
             // Each attempt has a thread. When it ends, the kernel releases everything that it still traces.
             let still = attempts.hold_still(&request);
             let attempt = as_tracer(&format!("move-{}", request.pid), || {
+                let _patience = (!still).then(Patience::lasting);
                 self.admit(&request, asker, still)?;
                 Outgoing::run(self.clone(), request.clone(), &mut history, still, asker, sender)
             });

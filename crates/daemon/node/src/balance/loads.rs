@@ -2,8 +2,9 @@
 
 use super::Balance;
 use dunlin_peers::failure::nest_failure;
-use dunlin_peers::{RequestHandlers, request};
+use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
 use dunlin_proto::control::NodeRow;
+use dunlin_proto::ids::Slot;
 use dunlin_proto::load::{CpuLoad, NodeLoad};
 use dunlin_tasks::processes::capacity::{self, Memory};
 use dunlin_tasks::processes::programs;
@@ -50,14 +51,38 @@ impl Balance {
         Ok((load, programs.len() as u32))
     }
 
-    /// The loads of the other living nodes, and the names of those that did not answer.
-    pub fn other_rows(&self) -> (Vec<NodeRow>, Vec<String>) {
-        self.tasks.peers.survey(&GetLoad)
+    /// The loads of those of `nodes` that take programs in and `suit`, and the names of those that did not answer. Slow nodes
+    /// are waited for only if no quick one suits.
+    pub fn open_rows(&self, nodes: &[Slot], suits: impl Fn(&NodeRow) -> bool) -> (Vec<NodeRow>, Vec<String>) {
+        let peers = &self.tasks.peers;
+        let mut rows = Vec::new();
+        let mut silent = Vec::new();
+        let mut slow = Vec::new();
+        for (node, answer) in peers.ask_each(nodes, &GetLoad, LOOK_WITHIN) {
+            match answer {
+                Ok(row) => rows.push(row),
+                Err(error) if error.is_slow() => slow.push(node),
+                Err(_) => silent.push(node),
+            }
+        }
+        let is_open = |row: &NodeRow| !row.is_drained && suits(row);
+        if !rows.iter().any(is_open) {
+            for (node, answer) in peers.ask_all(&std::mem::take(&mut slow), &GetLoad, LOOK_WITHIN) {
+                match answer {
+                    Ok(row) => rows.push(row),
+                    Err(_) => silent.push(node),
+                }
+            }
+        }
+        rows.retain(is_open);
+        rows.sort_by(|a, b| a.name.cmp(&b.name));
+        let names = silent.into_iter().chain(slow).map(|node| peers.name(node));
+        (rows, names.collect())
     }
 
     /// The loads of all nodes, ordered by name, and the names of the nodes that did not answer.
     pub fn rows(&self) -> io::Result<(Vec<NodeRow>, Vec<String>)> {
-        let (mut rows, mut silent) = self.other_rows();
+        let (mut rows, mut silent) = self.tasks.peers.survey(&GetLoad);
         silent.extend(self.tasks.peers.away());
         rows.push(self.row()?);
         rows.sort_by(|a, b| a.name.cmp(&b.name));

@@ -9,6 +9,7 @@ use dunlin_peers::failure::{failure, invalid, named_node, nest_failure};
 use dunlin_proto::control::{Failure, FailureKind, Placement, RunSpec};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::load::Balancing;
+use std::collections::BTreeSet;
 
 impl Balance {
     /// The node on which this program starts.
@@ -37,12 +38,15 @@ impl Balance {
         for name in named {
             named_node(&self.tasks.peers, name)?;
         }
-        let (mut rows, silent) = self.rows().map_err(nest_failure)?;
-        rows.retain(|row| !row.is_drained && (named.is_empty() || named.contains(&row.name)));
-        if let Some(group) = &spec.labels.apart {
-            let taken = self.locator.nodes_of_group(group).map_err(nest_failure)?;
-            rows.retain(|row| !taken.contains(&row.name));
-        }
+        let taken = match &spec.labels.apart {
+            Some(group) => self.locator.nodes_of_group(group).map_err(nest_failure)?,
+            None => BTreeSet::new(),
+        };
+        let mut nodes = self.tasks.peers.others();
+        nodes.push(here);
+        nodes.retain(|node| named.is_empty() || named.contains(&self.tasks.peers.name(*node)));
+        let (rows, mut silent) = self.open_rows(&nodes, |row| !taken.contains(&row.name));
+        silent.extend(self.tasks.peers.away());
         let best = rows.iter().min_by_key(|row| {
             let load = decisive(row);
             // Among nodes where nobody waits, the one with the most free CPUs. Another program wants one of them.

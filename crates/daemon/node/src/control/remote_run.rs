@@ -8,6 +8,7 @@ use crate::launcher::Launch;
 use crate::node::Node;
 use dunlin_nest::Bounds;
 use dunlin_peers::failure::{failure, unreachable};
+use dunlin_peers::patience::Patience;
 use dunlin_process::files::FileRoot;
 use dunlin_proto::control::{Failure, FailureKind, Reply, RunSpec};
 use dunlin_proto::frame;
@@ -50,6 +51,7 @@ pub fn start(node: &Node, launch: Launch, stream: &UnixStream, to: Slot) -> Resu
 
 /// Serves a run whose caller is on another node.
 pub fn serve(node: &Arc<Node>, from: Slot, starter: Starter, mut stream: Channel) -> io::Result<()> {
+    let _patience = Patience::lasting();
     let (bounds, is_by_root): (Bounds, bool) = frame::read(&mut stream)?;
     let spec: RunSpec = frame::read(&mut stream)?;
     let mut mounts = None;

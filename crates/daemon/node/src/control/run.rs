@@ -8,6 +8,7 @@
 use crate::launcher::{Launch, Setting, start_failure};
 use crate::node::Node;
 use dunlin_peers::failure::failure;
+use dunlin_peers::patience::Patience;
 use dunlin_proto::control::{Failure, FailureKind, INPUT_WINDOW_BYTES, Reply, RunInput};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
@@ -78,6 +79,7 @@ pub fn serve(
     if let Some(pid) = run.pid().filter(|_| is_detached) {
         return tell(stream, &Reply::Started { pid });
     }
+    Patience::end();
     let mut received = 0;
     while let Ok(input) = read_input(stream) {
         if !take(node, &run, input, &mut received) {

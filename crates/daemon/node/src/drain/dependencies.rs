@@ -75,7 +75,11 @@ impl Drain {
     /// Fails unless all other nodes answer.
     pub(super) fn remote_users(&self, within: Duration) -> Result<Vec<RemoteUser>, Failure> {
         let mut all = Vec::new();
-        for (node, answer) in self.tasks.peers.ask_others(&GetDependents, within) {
+        for (node, answer) in self
+            .tasks
+            .peers
+            .ask_all(&self.tasks.peers.others(), &GetDependents, within)
+        {
             for Dependent { pid, what, is_detached } in answer.map_err(|error| unreachable(&error))? {
                 let what = Dependency::from_word(&what);
                 all.push(RemoteUser {

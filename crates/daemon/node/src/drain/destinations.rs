@@ -50,9 +50,9 @@ impl Drain {
 
     pub(super) fn survey(&self) -> Survey {
         let began = Instant::now();
-        let open = self.balance.other_rows().0.into_iter().filter(|row| !row.is_drained);
+        let (open, _) = self.balance.open_rows(&self.tasks.peers.others(), |_| true);
         Survey {
-            loads: open.map(|row| (row.name.clone(), decisive(&row))).collect(),
+            loads: open.iter().map(|row| (row.name.clone(), decisive(row))).collect(),
             good_until: Instant::now() + SURVEY_LASTS.min(began.elapsed() * SURVEY_SHARE),
         }
     }

@@ -39,7 +39,7 @@ impl Supervisor {
             for (_, answer) in self
                 .tasks
                 .peers
-                .ask_each(&living, &TestifyAll(some.to_vec()), LOOK_WITHIN)
+                .ask_all(&living, &TestifyAll(some.to_vec()), LOOK_WITHIN)
             {
                 answers.push(answer.map_err(|error| unreachable(&error))?);
             }

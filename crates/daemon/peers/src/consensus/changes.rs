@@ -1,23 +1,25 @@
 //! Changes the table of members by a vote.
 
-use super::votes::Undecided;
+use super::votes::{Precedence, Undecided};
 use super::{Consensus, MembersUpdate};
 use crate::config::{NodeConfig, Tunnel};
 use crate::failure::{failure, invalid, passing, unreachable};
 use crate::members::member;
+use crate::patience::{Manner, OVERTIME};
 use crate::{LOOK_WITHIN, PeerError, Request, RequestHandlers, request};
 use dunlin_cluster::views::{successor, voters};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::{ClusterNode, Members, NodeKey};
 use dunlin_proto::register::Register;
+use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a vote may take.
 const DECIDE_WITHIN: Duration = Duration::from_secs(6);
-/// How long a change may lose to others, such as those of many services that start at once.
+/// How long a change may lose to others.
 const CONTEND_WITHIN: Duration = Duration::from_secs(30);
 /// How long a voter may take to answer: after the vote, it tells all members.
 const CHANGE_WITHIN: Duration = Duration::from_secs(8);
@@ -116,15 +118,37 @@ impl Consensus {
         answer.map_err(|error| unreachable(&error))
     }
 
-    /// Asks the voters, one after the other, until one answers. Repeating these requests does no harm.
+    /// Has a voter carry out a request. Repeating these requests does no harm, so a patient thread does that while a
+    /// majority is only slow.
     pub(super) fn ask_voter<R: Request>(&self, request: &R) -> Result<R::Reply, Failure> {
+        self.ask_which_voter(request).map(|(_, reply)| reply)
+    }
+
+    /// The same, with the voter that has answered.
+    pub(super) fn ask_which_voter<R: Request>(&self, request: &R) -> Result<(Slot, R::Reply), Failure> {
+        let manner = Manner::of_thread();
+        let limit = Instant::now() + CHANGE_WITHIN + OVERTIME;
+        loop {
+            let began = Instant::now();
+            let answer = self.ask_voters_in_turn(request);
+            let is_unanswered = matches!(&answer, Err(failure) if failure.kind == FailureKind::Unreachable);
+            let is_late = is_unanswered && began.elapsed() > LOOK_WITHIN;
+            if !(is_late && manner.has_overtime() && Instant::now() < limit && self.majority_can_vote()) {
+                return answer;
+            }
+        }
+    }
+
+    /// Asks the voters, one after the other, until one answers. None gets overtime, because the next one may be quick.
+    fn ask_voters_in_turn<R: Request>(&self, request: &R) -> Result<(Slot, R::Reply), Failure> {
+        let manner = Manner::of_thread().without_overtime();
         let mut voters = voters(&self.peers.members.table());
         // This node comes first, if it is one.
         voters.sort_by_key(|slot| *slot != self.peers.own());
         let (mut silent, mut abstention) = (Vec::new(), None);
         for voter in voters {
-            match self.peers.ask_within(voter, request, CHANGE_WITHIN) {
-                Ok(reply) => return Ok(reply),
+            match self.peers.ask_in(&manner, voter, request, CHANGE_WITHIN) {
+                Ok(reply) => return Ok((voter, reply)),
                 Err(PeerError::Failed(failure)) if failure.is_passing && failure.kind == ABSTAINS => {
                     abstention = Some(failure)
                 }
@@ -154,7 +178,7 @@ impl Consensus {
     }
 
     fn register(&self, request: &Admit) -> Result<Members, Failure> {
-        self.change_table(|_, nodes, _| {
+        self.change(|nodes, _| {
             if nodes.iter().any(|node| node.key == request.key) {
                 // It has joined before, and the answer was lost.
                 return Ok(());
@@ -217,12 +241,13 @@ impl Consensus {
         &self,
         change: impl Fn(&mut Vec<ClusterNode>, u64) -> Result<(), Failure>,
     ) -> Result<Members, Failure> {
-        self.change_table(|table, nodes, _| change(nodes, table.number + 1))
+        self.change_table(Precedence::Replaces, |table, nodes, _| change(nodes, table.number + 1))
     }
 
     /// The same for any change. It gets the present table, and copies of its members and its register.
     pub(super) fn change_table(
         &self,
+        precedence: Precedence,
         change: impl Fn(&Members, &mut Vec<ClusterNode>, &mut Register) -> Result<(), Failure>,
     ) -> Result<Members, Failure> {
         let latest = Instant::now() + CONTEND_WITHIN;
@@ -240,14 +265,27 @@ impl Consensus {
             }
             // Each decision shows that a majority answers, also if it is about another change.
             let deadline = latest.min(Instant::now() + DECIDE_WITHIN);
-            let decided = self.votes.decide(successor(&changed, nodes), deadline);
+            let next = || {
+                if precedence == Precedence::Yields {
+                    self.amendments.add_to(&table, &mut changed.register);
+                }
+                successor(&changed, nodes)
+            };
+            let decided = self.votes.decide(table.number + 1, next, precedence, deadline);
             decided.map_err(|why| self.undecided(why))?;
             has_changed = true;
         }
     }
 
+    /// Tells all members of the present table, unless the thread of another change has done so.
     fn send_table(&self) {
+        let number = self.peers.members.table().number;
+        let mut told = lock(&self.told);
+        if *told >= number {
+            return;
+        }
         let members = Members::clone(&self.peers.members.table());
+        *told = members.number;
         let others = self.peers.members.others();
         for (slot, answer) in self.peers.ask_each(&others, &MembersUpdate { members }, LOOK_WITHIN) {
             if let Err(error) = answer {

@@ -2,6 +2,7 @@
 
 use super::Consensus;
 use crate::{LOOK_WITHIN, RequestHandlers, request};
+use dunlin_cluster::views::voters;
 use dunlin_proto::ids::Slot;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,17 @@ impl Consensus {
         self.peers
             .ask_within(voter, &GetDisks, LOOK_WITHIN)
             .is_ok_and(|it| it.abstains)
+    }
+
+    /// Whether most voters can store their votes, or are too slow to say so.
+    pub(super) fn majority_can_vote(&self) -> bool {
+        let voters = voters(&self.peers.members.table());
+        let answers = self.peers.ask_each(&voters, &GetDisks, LOOK_WITHIN).into_iter();
+        let able = answers.filter(|(_, answer)| match answer {
+            Ok(health) => !health.abstains,
+            Err(error) => error.is_slow(),
+        });
+        able.count() * 2 > voters.len()
     }
 
     pub(super) fn cannot_store(&self, error: &str) -> String {

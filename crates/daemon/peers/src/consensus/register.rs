@@ -1,6 +1,7 @@
 //! Changes the register by a vote. See `dunlin_cluster::register`.
 
 use super::Consensus;
+use super::votes::Precedence;
 use crate::failure::invalid;
 use crate::{RequestHandlers, request};
 use dunlin_cluster::networks::{MAX_NETWORKS, MAX_PORTS};
@@ -24,10 +25,14 @@ pub(super) fn serve(consensus: &Arc<Consensus>, handlers: &mut RequestHandlers) 
 }
 
 impl Consensus {
-    /// Has the voters change the register. This node has the new table when it returns, unless it is no voter and was slow
-    /// to answer one.
+    /// Has the voters change the register. This node has the new table when it returns, unless it has lost touch with them.
     pub fn amend(&self, amendment: Amendment) -> Result<(), Failure> {
-        self.ask_voter(&Amend(amendment))
+        let (voter, ()) = self.ask_which_voter(&Amend(amendment))?;
+        // The voter has told this node too, but has not waited long for that.
+        if voter != self.peers.own() {
+            self.ask_for_newer(&[voter]);
+        }
+        Ok(())
     }
 
     /// Tells the others that this node shuts down without programs. It does not ask to be let in again.
@@ -37,36 +42,31 @@ impl Consensus {
     }
 
     fn decide(&self, from: Slot, amendment: &Amendment) -> Result<(), Failure> {
-        let changed =
-            self.change_table(
-                |table, members, register| match amendment.apply((from, table), members, register) {
-                    Ok(()) => Ok(()),
-                    Err(Objection::NameTaken) => invalid("another program has this name", "choose another name"),
-                    Err(Objection::TooMany) => invalid(
-                        format!("a user has at most {MAX_SERVICES_OF_USER} services"),
-                        "`dunlin stop` ends one",
-                    ),
-                    Err(Objection::Overlap) => {
-                        invalid("the directory overlaps a volume", "`dunlin volumes` lists them")
-                    }
-                    Err(Objection::TooManyVolumes) => {
-                        let (each, all) = (MAX_VOLUMES_OF_USER, MAX_VOLUMES);
-                        let why =
-                            format!("a user has at most {each} volumes, and a cluster {all}, half of them for root");
-                        invalid(why, "`dunlin volumes release` ends one")
-                    }
-                    Err(Objection::TooManyNetworks) => invalid(
-                        format!(
-                            "a cluster has at most {MAX_NETWORKS} private networks, and {MAX_PORTS} published ports"
-                        ),
-                        "`dunlin images prune` removes those of ended containers",
-                    ),
-                    Err(Objection::TooLarge) => invalid(
-                        "the arguments and environments of all services together are too large",
-                        "`dunlin stop` ends one; `env -i dunlin run` makes a small one",
-                    ),
-                },
-            );
+        let _entry = self.amendments.enter(from, amendment);
+        let changed = self.change_table(Precedence::Yields, |table, members, register| {
+            match amendment.apply((from, table), members, register) {
+                Ok(()) => Ok(()),
+                Err(Objection::NameTaken) => invalid("another program has this name", "choose another name"),
+                Err(Objection::TooMany) => invalid(
+                    format!("a user has at most {MAX_SERVICES_OF_USER} services"),
+                    "`dunlin stop` ends one",
+                ),
+                Err(Objection::Overlap) => invalid("the directory overlaps a volume", "`dunlin volumes` lists them"),
+                Err(Objection::TooManyVolumes) => {
+                    let (each, all) = (MAX_VOLUMES_OF_USER, MAX_VOLUMES);
+                    let why = format!("a user has at most {each} volumes, and a cluster {all}, half of them for root");
+                    invalid(why, "`dunlin volumes release` ends one")
+                }
+                Err(Objection::TooManyNetworks) => invalid(
+                    format!("a cluster has at most {MAX_NETWORKS} private networks, and {MAX_PORTS} published ports"),
+                    "`dunlin images prune` removes those of ended containers",
+                ),
+                Err(Objection::TooLarge) => invalid(
+                    "the arguments and environments of all services together are too large",
+                    "`dunlin stop` ends one; `env -i dunlin run` makes a small one",
+                ),
+            }
+        });
         changed.map(drop)
     }
 }

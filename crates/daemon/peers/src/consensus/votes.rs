@@ -6,6 +6,7 @@
 use super::HeartbeatThread;
 use crate::config::NodeConfig;
 use crate::members::{MEMBERS, PROMISES, REFUSED, read_optional, twins, write};
+use crate::patience::Patience;
 use crate::timers::{self, Next, Timer, Trigger};
 use crate::{Peers, RequestHandlers, request};
 use dunlin_cluster::views::{Now, Promises, ViewAction, ViewMsg, Views, plan, voters};
@@ -20,7 +21,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-/// How long a voter may take to receive a message. If it fails, the message counts as lost.
+/// How long a voter may take to receive a message, unless it is only slow. If it fails, the message counts as lost.
 const SEND_WITHIN: Duration = Duration::from_secs(1);
 /// How many messages may wait for one voter. More are dropped.
 const MAX_WAITING: usize = 64;
@@ -43,7 +44,18 @@ pub(super) enum Undecided {
     Abstains(String),
 }
 
+/// What a proposal does if this node has made another one for the same view.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Precedence {
+    /// It takes the place of that one, and begins the vote anew.
+    Replaces,
+    /// It waits for the decision on that one. Each new beginning voids the answers so far.
+    Yields,
+}
+
 struct Standing {
+    /// The number of the view that this node proposes, and how many threads wait for its decision.
+    proposed: (u64, usize),
     /// The number of the last table that was adopted.
     adopted: u64,
     /// The error of the disk, while this node abstains.
@@ -80,6 +92,7 @@ impl Votes {
             has_acted: Trigger::default(),
             turn: Mutex::default(),
             standing: Mutex::new(Standing {
+                proposed: (0, 0),
                 adopted: table.number,
                 abstention: None,
             }),
@@ -125,29 +138,59 @@ impl Votes {
         lock(&self.standing).abstention.clone()
     }
 
-    /// Proposes the next view, and waits until one is decided.
-    pub(super) fn decide(self: &Arc<Self>, next: Members, deadline: Instant) -> Result<(), Undecided> {
-        let (number, table) = (next.number, self.peers.members.table());
-        if voters(&table) == [self.peers.own()] {
-            return self.decide_alone(&next);
+    /// Proposes the view with this number, which `next` makes, and waits until one is decided.
+    pub(super) fn decide(
+        self: &Arc<Self>,
+        number: u64,
+        next: impl FnOnce() -> Members,
+        precedence: Precedence,
+        deadline: Instant,
+    ) -> Result<(), Undecided> {
+        let table = self.peers.members.table();
+        if table.number >= number {
+            return Ok(());
         }
-        let mut machine = lock(&self.machine);
-        // It may not have heard yet what another thread has decided alone.
-        machine.learn(&table);
-        machine.propose(self.now(), next);
-        drop(machine);
-        self.carry_out();
+        if voters(&table) == [self.peers.own()] {
+            return self.decide_alone(&next());
+        }
+        if self.join(number) || precedence == Precedence::Replaces {
+            let next = next();
+            let mut machine = lock(&self.machine);
+            // It may not have heard yet what another thread has decided alone.
+            machine.learn(&table);
+            machine.propose(self.now(), next);
+            drop(machine);
+            self.carry_out();
+        }
         let left = deadline.saturating_duration_since(Instant::now());
         let is_open = |it: &Standing| it.adopted < number && it.abstention.is_none();
-        let standing = lock_after(&self.standing, &self.standing_changed, left, is_open);
+        let mut standing = lock_after(&self.standing, &self.standing_changed, left, is_open);
         if standing.adopted >= number {
             return Ok(());
         }
-        lock(&self.machine).withdraw();
+        if let (proposed, waiting) = &mut standing.proposed
+            && *proposed == number
+        {
+            *waiting -= 1;
+            if *waiting == 0 {
+                lock(&self.machine).withdraw();
+            }
+        }
         Err(standing
             .abstention
             .clone()
             .map_or(Undecided::NoMajority, Undecided::Abstains))
+    }
+
+    /// Counts a thread that waits for the view with this number. Returns whether it is the only one.
+    fn join(&self, number: u64) -> bool {
+        let (proposed, waiting) = &mut lock(&self.standing).proposed;
+        if *proposed < number {
+            *proposed = number;
+            *waiting = 0;
+        }
+        *waiting += usize::from(*proposed == number);
+        *waiting == 1
     }
 
     /// Decides without a vote. No other disk has the view, so it counts only when it is stored here.
@@ -245,6 +288,8 @@ impl Votes {
 }
 
 fn send_all(peers: &Weak<Peers>, to: Slot, messages: &Receiver<ViewMsg>) {
+    // A request that fails costs its connection, and the new handshake would keep a busy voter busier.
+    let _patience = Patience::lasting();
     while let Ok(message) = messages.recv_timeout(IDLE) {
         let Some(peers) = peers.upgrade() else { return };
         if let Err(error) = peers.ask_within(to, &Vote(message), SEND_WITHIN) {

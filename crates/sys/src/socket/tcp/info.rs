@@ -84,6 +84,8 @@ pub struct Info {
     pub backlog: u32,
     /// The number of segments that have arrived.
     pub segments_in: u32,
+    /// How many retransmissions or probes in a row the peer's kernel has not answered.
+    pub unanswered: u8,
 }
 
 /// The first 232 bytes of `struct tcp_info`.
@@ -109,6 +111,8 @@ pub fn info(socket: BorrowedFd<'_>) -> io::Result<Info> {
         backlog: raw.words[5],
         // tcpi_segs_in is at byte 140.
         segments_in: raw.words[33],
+        // tcpi_retransmits and tcpi_probes.
+        unanswered: raw.bytes[2].max(raw.bytes[3]),
     })
 }
 
