@@ -76,6 +76,7 @@ mod servers;
 mod service_files;
 mod services;
 mod shared_memory;
+mod slow_nodes;
 mod sockets;
 mod stalls;
 mod strangers;
