@@ -22,6 +22,11 @@ static HAS_TICKS: LazyLock<bool> = LazyLock::new(|| {
     !tickless.iter().any(u8::is_ascii_digit)
 });
 
+/// The proof that sleepers share nothing compares all processes. So many new sleepers, and at most this part of all, are read
+/// at each look instead. The processes of other moves are always such.
+const FEW_SLEEPERS: usize = 16;
+const FEW_SLEEPERS_DIVISOR: usize = 8;
+
 /// Device and inode, and the descriptor's number.
 type OpenFile = ((u64, u64), i32);
 
@@ -60,6 +65,9 @@ impl OpenFiles {
         let before = lock(&self.0).clone();
         let mut now = HashMap::with_capacity(staying.len());
         let undecided = Vec::from_iter(before.iter().filter(|it| it.1.files.is_none()).map(|it| *it.0));
+        let has_slept = |host: &&i32| process_time(**host).ok() == Some(before[*host].used);
+        let few = FEW_SLEEPERS.min(staying.len() / FEW_SLEEPERS_DIVISOR);
+        let is_worth_proof = undecided.iter().filter(has_slept).count() > few;
         let sharers = LazyCell::new(|| {
             let mut all = possible_clones(&undecided);
             all.extend(staying.iter().map(|it| it.0).chain(moving.iter().copied()));
@@ -72,7 +80,7 @@ impl OpenFiles {
                 .filter(|seen| (seen.pid, Some(seen.used)) == (pid, used));
             let (files, lasts) = match slept.map(|seen| seen.files.clone()) {
                 Some(Some(files)) => (files, true),
-                Some(None) if !sharers.contains(&host) => {
+                Some(None) if is_worth_proof && !sharers.contains(&host) => {
                     let files = numbered_files(host);
                     // The size is the number of descriptors. One that could not be read is tried again.
                     let count = ProcDir::process(host).path("fd").metadata().map(|meta| meta.len());
