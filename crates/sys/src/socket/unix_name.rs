@@ -8,7 +8,7 @@ use crate::check;
 use crate::namespace::detached_mount;
 use crate::namespace::unshare_directories;
 use crate::rights::Rights;
-use rustix::fs::{AtFlags, Mode, OFlags, chmodat, mkdirat, openat, renameat, unlinkat};
+use rustix::fs::{AtFlags, Mode, OFlags, chmod, mkdirat, openat, renameat, unlinkat};
 use rustix::net::{SocketAddrAny, SocketAddrUnix, bind};
 use rustix::process::{chdir, chroot};
 use std::ffi::OsStr;
@@ -44,8 +44,7 @@ pub fn bind_hidden(
         let path = made.last().map(|last| last.join(name.file_name().unwrap_or_default()));
         let moved = bound.and_then(|()| {
             let path = path.as_deref().unwrap_or(name);
-            rights.lend(|| renameat(directory, path, directory, hidden))??;
-            Ok(rights.lend(|| chmodat(directory, hidden, Mode::from_raw_mode(mode), AtFlags::empty()))??)
+            Ok(rights.lend(|| renameat(directory, path, directory, hidden))??)
         });
         // What cannot be removed is an empty directory.
         for path in made.iter().rev() {
@@ -53,7 +52,11 @@ pub fn bind_hidden(
         }
         moved
     };
-    in_own_thread(bind_there)
+    in_own_thread(bind_there)?;
+    // Another user may have put a link under the hidden name by now.
+    let file = file_of(socket)?;
+    let link = format!("/proc/self/fd/{}", file.as_raw_fd());
+    Ok(rights.lend(|| chmod(link, Mode::from_raw_mode(mode)))??)
 }
 
 /// The name of the socket file in the directory that [`bind_without_file`] returns.
@@ -68,7 +71,7 @@ pub fn bind_without_file(socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<Owne
         let root = detached_mount("tmpfs")?;
         bind_below(&root, socket, name)?;
         rustix::fs::rename(name, APART)?;
-        rustix::fs::chmod(APART, Mode::from_raw_mode(0o666))?;
+        chmod(APART, Mode::from_raw_mode(0o666))?;
         Ok(std::fs::File::open("/")?.into())
     })
 }
@@ -134,7 +137,7 @@ fn bind_in(
         ..rights.clone()
     };
     with_chroot.lend(|| {
-        let how = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let how = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         rustix::process::fchdir(openat(directory, &made[0], how, Mode::empty())?)?;
         chroot(".")?;
         chdir("/")
