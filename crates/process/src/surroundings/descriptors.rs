@@ -194,14 +194,13 @@ impl Surroundings<'_> {
     /// A process that stays and has the file with this device and inode open. With `writes`, only for writing.
     pub fn opener(&self, file: (u64, u64), writes: bool) -> Option<Pid> {
         let newcomers = self.newcomers.borrow();
-        let newly = newcomers.iter().find(|(_, open_files)| open_files.contains(&file));
-        let mut all = self
+        let newly = newcomers.iter().filter(|(_, open_files)| open_files.contains(&file));
+        let all = self
             .descriptors_of(file)
             .filter(|it| !writes || has_flag(*it, OFlags::ACCMODE));
-        newly
-            .map(|(host, _)| *host)
-            .or_else(|| Some(all.next()?.0))
-            .map(nest_pid)
+        let hosts = newly.map(|(host, _)| *host).chain(all.map(|(host, _)| host));
+        // One that has ended since the search has closed the file.
+        hosts.map(nest_pid).find(|pid| *pid != Pid(0))
     }
 
     /// Whether the moving processes have a file open for reading, and whether for writing.
