@@ -33,6 +33,7 @@ pub mod process;
 pub mod pty;
 pub mod raw;
 mod recapture;
+pub mod reaped;
 mod receivers;
 pub mod relayed;
 pub mod segment_file;

@@ -42,6 +42,12 @@ pub(crate) fn run_apart(calls: Calls<'_>) -> io::Result<()> {
     start(calls, 0).map(drop)
 }
 
+/// For calls that end the child themselves. Only one that is to die by a signal needs a copy of the memory.
+pub(crate) fn run_to_end(calls: Calls<'_>, shares_memory: bool) -> io::Result<Zombie> {
+    let (child, _) = start(calls, if shares_memory { libc::CLONE_VM } else { 0 })?;
+    Ok(child)
+}
+
 /// For a child that others can signal. It runs no handler of its parent, and is killed if it has not ended in time.
 pub(crate) fn shield(seconds: i64) -> Result<(), Errno> {
     // These are a struct sigevent with SIGEV_SIGNAL, and a struct itimerspec.

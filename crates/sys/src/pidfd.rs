@@ -4,8 +4,10 @@
 //! the same sender and value. If that is refused, too, the signal is sent without a payload.
 
 use crate::siginfo::{self, SIGINFO_BYTES};
+use rustix::process::{DumpableBehavior, Pid, PidfdFlags, pidfd_open, set_dumpable_behavior};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 const PIDFD_INFO_EXIT: u64 = 1 << 3;
 /// `struct pidfd_info` as of Linux 6.15 (PIDFD_INFO_SIZE_VER1).
@@ -85,6 +87,37 @@ pub fn exit_status(pidfd: impl AsFd) -> io::Result<Option<i32>> {
     }
 }
 
+/// A pidfd of a process of this PID namespace that has ended with this wait status, and is reaped. It dumps no core.
+pub fn of_reaped(namespace: BorrowedFd<'_>, status: i32) -> io::Result<OwnedFd> {
+    let signal = libc::WIFSIGNALED(status).then(|| libc::WTERMSIG(status));
+    let end = || {
+        if let Some(signal) = signal {
+            set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+            // A `kernel_sigaction` of zeros is SIG_DFL.
+            let default_action = [0u64; 4];
+            let no_signals = 0u64;
+            // SAFETY: the kernel reads the action and the mask, which outlive the calls. The child has handlers of its own.
+            unsafe {
+                libc::syscall(libc::SYS_rt_sigaction, signal, &default_action, 0usize, 8usize);
+                libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &no_signals, 0usize, 8usize);
+                libc::syscall(libc::SYS_kill, libc::syscall(libc::SYS_getpid), signal);
+            }
+        }
+        // SAFETY: it ends only the child, and runs no handlers.
+        unsafe { libc::_exit(libc::WEXITSTATUS(status)) }
+    };
+    // The default action of these is to stop a process, which its parent would wait for.
+    if signal.is_some_and(|signal| (libc::SIGSTOP..=libc::SIGTTOU).contains(&signal)) {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    crate::threads::scoped("reaped", || {
+        move_into_link_name_space(namespace, Some(LinkNameSpaceType::ProcessID))?;
+        let zombie = crate::errand::run_to_end(&end, signal.is_none())?;
+        let pid = Pid::from_raw(zombie.0).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(pidfd_open(pid, PidfdFlags::empty())?)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -101,6 +134,16 @@ mod tests {
         let fd = pidfd(child.id());
         child.wait().unwrap();
         assert_eq!(exit_status(&fd).unwrap(), Some(7 << 8));
+    }
+
+    #[test]
+    fn a_pidfd_is_made_for_an_exit_code_and_for_a_signal() {
+        let namespace = std::fs::File::open("/proc/self/ns/pid").unwrap();
+        for status in [0, 7 << 8, libc::SIGTERM, libc::SIGSEGV, libc::SIGKILL] {
+            let fd = of_reaped(namespace.as_fd(), status).unwrap();
+            assert_eq!(exit_status(&fd).unwrap(), Some(status));
+            assert_eq!(send(&fd, 0, None).unwrap_err().raw_os_error(), Some(libc::ESRCH));
+        }
     }
 
     #[test]

@@ -8,8 +8,8 @@ use crate::descriptors::network::{is_in_own_network, network_of};
 use crate::descriptors::unix::UnixState;
 use crate::descriptors::{
     Look, Refusal, ended::EndedStatus, epoll, event, fifo::Fifo, file, inotify::Inotify, mqueue, nameless,
-    namespace::NamespaceFile, pipe, process, pty, raw::RawSocket, relayed, segment_file::SegmentFile, served, signals,
-    socket::Socket, stream, timer, unix::UnixSocket,
+    namespace::NamespaceFile, pipe, process, pty, raw::RawSocket, reaped::ReapedProcess, relayed,
+    segment_file::SegmentFile, served, signals, socket::Socket, stream, timer, unix::UnixSocket,
 };
 use crate::error::RestoreError;
 use dunlin_sys::procfs::ParseError;
@@ -136,6 +136,8 @@ kinds! {
         Signals(signals::Mask),
         /// Watches of files, see inotify(7).
         Inotify(Inotify),
+        /// A pidfd of a process that is gone.
+        Reaped(ReapedProcess),
         /// A process, see pidfd_open(2).
         Process(process::Process),
         /// A file in /proc of a process that has ended.

@@ -37,8 +37,8 @@ impl Kind for Process {
         const O_EXCL: u32 = 0o200;
         let Some(pid) = pid_in(&look.glimpse.steady).filter(|pid| pid.0 > 0) else {
             return look.refuse(
-                "the process that it is of has ended",
-                "close it when the process has been waited for",
+                "the process that it is of is outside the nest",
+                "close it before the move",
             );
         };
         if look.glimpse.info.flags & O_EXCL != 0 {
