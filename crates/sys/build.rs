@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-const PROGRAMS: [&str; 5] = ["steer", "porter", "fields", "localhost", "ranges"];
+const PROGRAMS: [&str; 6] = ["steer", "porter", "fields", "memory", "localhost", "ranges"];
 
 fn main() {
     println!("cargo::rerun-if-changed=bpf");

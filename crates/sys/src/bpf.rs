@@ -5,6 +5,7 @@
 mod btf;
 pub mod fields;
 mod links;
+pub(crate) mod memory;
 
 pub(crate) use links::{CONNECT4, CONNECT6, EGRESS, NETFILTER, attach_to_cgroup, attach_to_tracepoint};
 pub use links::{Side, attach, attach_for_good, attach_to_connect, attach_to_input, device_of};

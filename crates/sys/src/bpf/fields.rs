@@ -376,11 +376,15 @@ fn loaded<T>(result: &io::Result<T>) -> io::Result<&T> {
 
 /// Runs a program in the calling thread.
 pub(crate) fn run(program: &io::Result<OwnedFd>, file: BorrowedFd<'_>, [a, b, c]: [u64; 3]) -> io::Result<u32> {
+    run_with(loaded(program)?.as_fd(), [file.as_raw_fd() as u64, a, b, c])
+}
+
+/// The same for a program that takes no descriptor.
+pub(super) fn run_with(program: BorrowedFd<'_>, arguments: [u64; 4]) -> io::Result<u32> {
     const TEST_RUN: u32 = 10;
-    let arguments = [file.as_raw_fd() as u64, a, b, c];
     // The first word has the program and its result. The last two are the size and the address of its arguments.
     let mut attr = [
-        loaded(program)?.as_raw_fd() as u64,
+        program.as_raw_fd() as u64,
         0,
         0,
         0,

@@ -5,11 +5,12 @@
 
 mod control;
 mod diag;
+pub mod hidden;
 pub mod slots;
 #[cfg(test)]
 mod tests;
 
-pub use diag::{Relations, datagram_sockets, diagnosis, diagnosis_beside, relations};
+pub use diag::{Relations, called_listeners, datagram_sockets, diagnosis, diagnosis_beside, relations};
 
 use super::{get_word, set_word};
 use crate::{Errno, check};

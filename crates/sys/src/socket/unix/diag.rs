@@ -29,7 +29,7 @@ pub struct Relations {
     pub waiting: Vec<u64>,
     /// For a listening socket: how many connections may wait.
     pub backlog: u32,
-    /// For a connected stream socket: how many bytes wait in it.
+    /// For a connected stream socket: how many bytes wait in it. For a listening one: how many connections.
     pub unread: u32,
     /// How many bytes of kernel memory the messages take that this socket sent and nobody has received.
     pub charged: u32,
@@ -82,9 +82,25 @@ pub fn datagram_sockets(diagnosis: OwnedFd) -> io::Result<Vec<Relations>> {
     Ok(found)
 }
 
+/// The inodes of the listeners of a network namespace in which connections wait.
+pub fn called_listeners(diagnosis: BorrowedFd<'_>) -> io::Result<Vec<u64>> {
+    let mut found = Vec::new();
+    let request = request_in(StateFlags::LISTEN, 0, ShowFlags::empty());
+    netlink::ask(diagnosis, request, NLM_F_DUMP, |body| {
+        let listener = parse(body)?;
+        found.extend((listener.unread > 0).then_some(listener.inode));
+        Ok(())
+    })?;
+    Ok(found)
+}
+
 fn request(inode: u32, more: ShowFlags) -> SockDiagMessage {
+    request_in(StateFlags::from_bits_retain(u32::MAX), inode, more)
+}
+
+fn request_in(state_flags: StateFlags, inode: u32, more: ShowFlags) -> SockDiagMessage {
     SockDiagMessage::UnixRequest(UnixRequest {
-        state_flags: StateFlags::from_bits_retain(u32::MAX),
+        state_flags,
         inode,
         show_flags: ShowFlags::NAME | ShowFlags::PEER | ShowFlags::RQLEN | ShowFlags::MEMINFO | SHOW_UID | more,
         cookie: netlink::ANY_COOKIE,
