@@ -3,13 +3,14 @@
 //! A kernel has a pipe of its own for each file. So the destination opens the same file if a file service has it. Otherwise it
 //! makes a new one, which replaces the name after the commit. All users must move together, unless the pipe is [rooted].
 
+mod creation;
 mod rooted;
 
 use crate::descriptors::file::{FileType, missing};
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::nameless::beside;
 use crate::descriptors::pipe::{PipeContents, make_room, peek, put, readiness};
-use crate::descriptors::{Kit, Look, Refusal};
+use crate::descriptors::{Kit, Look, Refusal, privileged};
 use crate::error::RestoreError;
 use crate::files::{FileRef, Renaming, hidden_name, identify, is_silly, proc_fd};
 use crate::hint::Hint;
@@ -34,6 +35,9 @@ pub struct Fifo {
     /// `None` if it is deleted.
     file: Option<FileRef>,
     owner: (u32, u32),
+    /// Whether only root can have given it its path. The destination may then make it as root.
+    #[serde(default)]
+    is_named_by_root: bool,
     /// Only the freeze reads it.
     state: Option<FifoState>,
 }
@@ -89,7 +93,11 @@ impl Kind for Fifo {
                 return look.refuse("the named pipe has another name or an ACL", "keep it in a volume");
             }
         }
+        let is_made_anew = |file: &&FileRef| file.served.is_none() && !file.is_copied();
+        let made_anew = file.as_ref().filter(is_made_anew);
+        let is_named_by_root = made_anew.is_some_and(|file| privileged::is_named_by_root(files, &file.path, identity));
         Ok(Ok(Captured::State(Fifo {
+            is_named_by_root,
             id: (stat.st_ino ^ stat.st_dev.rotate_left(32)) | 1 << 63,
             file,
             owner: (stat.st_uid, stat.st_gid),
@@ -256,8 +264,8 @@ impl Fifo {
 
     /// Whether root may open the pipe for a process that lacks the permission, as after a change of its user.
     ///
-    /// That is refused for a hidden pipe that was made with a user's rights, because the user could have put another pipe in its
-    /// place. A hidden pipe of root is in a directory that root's process has already trusted with the original.
+    /// That needs a proof that it is the right pipe. A hidden pipe has one if root has [made](creation) it. A user could have
+    /// replaced a pipe that was made with its own rights.
     fn may_open_as_root(&self, making: &Making<'_, '_>) -> bool {
         let hidden = making.kit.common.renamings.get(&self.id);
         self.file
@@ -267,7 +275,8 @@ impl Fifo {
     }
 
     fn make_hidden(&self, file: &FileRef, making: &mut Making<'_, '_>) -> io::Result<OwnedFd> {
-        let (rights, hidden) = (making.rights, hidden_name(&making.kit.common.tag, self.id));
+        let rights = &*privileged::rights_to_make(&making.kit.files, &file.path, self.is_named_by_root, making.rights);
+        let hidden = hidden_name(&making.kit.common.tag, self.id);
         let (directory, name) = rights.lend(|| making.kit.files.place(&file.path))??;
         match rights.lend(|| fs::openat(&directory, name, AS_PATH | OFlags::NOFOLLOW, Mode::empty()))? {
             Err(Errno::NOENT) => {}
@@ -280,7 +289,7 @@ impl Fifo {
                 })?;
             }
         }
-        rights.lend(|| fs::mknodat(&directory, &hidden, fs::FileType::Fifo, Mode::empty(), 0))??;
+        let made = creation::create((&directory, &hidden), file.mode, self.owner, rights)?;
         let renaming = Renaming {
             from: beside(&file.path, &hidden),
             to: file.path.clone(),
@@ -288,12 +297,7 @@ impl Fifo {
             replaces: true,
         };
         making.common().renamings.insert(self.id, renaming);
-        rights.lend(|| {
-            let made = fs::openat(&directory, &hidden, AS_PATH | OFlags::NOFOLLOW, Mode::empty())?;
-            check_type(&fstat(&made)?)?;
-            fs::chmod(proc_fd(&made), Mode::from_raw_mode(file.mode & 0o777))?;
-            std::os::unix::fs::chown(proc_fd(&made), Some(self.owner.0), Some(self.owner.1)).map(|()| made)
-        })?
+        Ok(made)
     }
 
     fn fill(&self, fd: &OwnedFd, making: &mut Making<'_, '_>) -> io::Result<()> {
