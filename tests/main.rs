@@ -85,6 +85,7 @@ mod support;
 mod system_v;
 mod terminals;
 mod trees;
+mod unix_callers;
 mod unix_names;
 mod unlike;
 mod upgrade {

@@ -3,6 +3,7 @@
 use crate::file_root::does;
 use crate::support::agent::Agent;
 use crate::support::{JOURNEY, Workshop};
+use dunlin_lab::harness::{NotMoved, request_without_files};
 use dunlin_lab::{Lab, Options};
 
 const PYTHON: &str = "/usr/bin/python3";
@@ -198,6 +199,42 @@ print(socket.socket(socket.AF_UNIX).connect_ex(sys.argv[1]))";
         let client = lab.node("n2").run(&[PYTHON, "-c", CALL, path.to_str().unwrap(), user]);
         assert_eq!(client.wait().stdout.trim(), error, "user {user}");
     }
+}
+
+#[test]
+fn files_that_only_root_could_make_follow_a_server_that_has_changed_its_user() {
+    let lab = Lab::up("unix-dropped", &Options::default());
+    let workshop = Workshop::new("unix-dropped");
+    let (mut server, _run) = Agent::start(&lab, &workshop, "server");
+    let make_directory = |node, owner| {
+        let command = ["/usr/bin/install", "-d", "-m700", "-o", owner, "/run/dropped"];
+        assert_eq!(lab.node(node).run(&command).wait().stderr, "");
+    };
+    make_directory("n1", "0");
+    make_directory("n2", "0");
+    // There, another user could interfere with what root does.
+    make_directory("n3", "4321");
+    does(
+        &mut server,
+        &[
+            "door = socket.create_server('/run/dropped/door', family=socket.AF_UNIX); door.settimeout(20)",
+            "os.mkfifo('/run/dropped/pipe', 0o600); pipe = os.open('/run/dropped/pipe', os.O_RDWR)",
+            "os.write(pipe, b'early ')",
+            "os.chmod('server.answers', 0o666); os.setgid(1234); os.setuid(1234)",
+        ],
+    );
+    match lab.move_as(request_without_files(server.pid, "n3")) {
+        Err(NotMoved::Refused(obstacles)) => assert!(obstacles[0].why.contains("Permission denied"), "{obstacles:?}"),
+        other => panic!("root has made files in the directory of a user: {other:?}"),
+    }
+    lab.move_as(request_without_files(server.pid, "n2")).unwrap();
+    let call = "import os, socket
+os.write(os.open('/run/dropped/pipe', os.O_WRONLY), b'late')
+socket.socket(socket.AF_UNIX).connect('/run/dropped/door')
+print([(file.name, file.stat().st_uid) for file in sorted(os.scandir('/run/dropped'), key=str)])";
+    let called = lab.node("n2").run(&[PYTHON, "-c", call]).wait();
+    assert_eq!(called.stdout.trim(), "[('door', 0), ('pipe', 0)]", "{}", called.stderr);
+    assert_eq!(server.ask("os.read(pipe, 99), door.accept()[1]"), "(b'early late', '')");
 }
 
 #[test]

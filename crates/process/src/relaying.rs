@@ -1,6 +1,7 @@
 //! What capture and restore share with the relays of the daemon. See [`crate::descriptors::relayed`].
 
 use dunlin_proto::ids::{Pid, Slot};
+use dunlin_sys::socket::unix::hidden::CallerMark;
 use rustix::fs::{FileType, OFlags, fstat};
 use rustix::net::SocketType;
 use serde::{Deserialize, Serialize};
@@ -170,6 +171,11 @@ pub trait Relaying {
     /// Binds a new socket to the file with this number and address in the origin's view, or to an abstract address.
     /// It gets the original's callers.
     fn accept_for(&self, original: &Original, near: BorrowedFd<'_>, name: (u64, &[u8])) -> io::Result<()>;
+    /// Tells the origin of a listener which of its callers also wait on another node, or are about to. It drops them if it
+    /// is asked for a caller by the acceptor that `original` names, because the program then runs on that acceptor's node.
+    fn note_copied_callers(&self, original: &Original, marks: Vec<CallerMark>) -> io::Result<()>;
+    /// While `call` runs, a connect(2) of the process with this PID on this machine is left to its own kernel.
+    fn calling_locally(&self, host: i32, call: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()>;
     /// Gives a socket an abstract name, at which this node may be forwarding.
     fn bind_abstract(&self, socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<()>;
     /// Returns when the origin has all that was written to a proxy, and knows what was read from it. The error tells

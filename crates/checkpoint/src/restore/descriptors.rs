@@ -241,7 +241,7 @@ pub fn listen(blanks: &[Blank]) -> Result<(), RestoreError> {
     unix::make::listen(&sockets(blanks))
 }
 
-fn sockets(blanks: &[Blank]) -> unix::make::Sockets<'_> {
+fn sockets(blanks: &[Blank]) -> unix::sockets::Sockets<'_> {
     unix_sockets(blanks.iter().map(|blank| (&blank.tracee, blank.files())))
 }
 

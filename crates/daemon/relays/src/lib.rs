@@ -50,6 +50,7 @@ use dunlin_storage::roots::FileRoots;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, descriptor_numbers, socket_inode};
+use dunlin_sys::socket::unix::hidden::CallerMark;
 use dunlin_tasks::Tasks;
 use kinds::acceptor::{self, Acceptor};
 use kinds::{datagrams, fifo, inotify};
@@ -94,6 +95,8 @@ pub struct Relays {
     is_unsettled: Box<dyn Fn(Pid) -> bool + Send + Sync>,
     exports: Arc<Exports>,
     proxies: Mutex<BTreeMap<u64, Arc<Proxy>>>,
+    /// The PIDs on this machine of the blanks that are connecting to a listener of their own move.
+    local_callers: Mutex<BTreeSet<i32>>,
     /// Held while a proxy is connected. Its origin knows it before `proxies` does.
     connecting: Mutex<()>,
     /// Empties the pipe with this inode number if a run has it.
@@ -128,6 +131,7 @@ impl Relays {
             is_unsettled: tasks.unsettled(),
             exports,
             proxies: Mutex::new(proxies),
+            local_callers: Mutex::default(),
             connecting: Mutex::default(),
             make_room: OnceLock::new(),
             me: me.clone(),
@@ -148,6 +152,7 @@ impl Relays {
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         let failed = |error: io::Error| failure(FailureKind::Other, error.to_string(), None);
         named::origin::serve(self, handlers);
+        named::copies::serve(self, handlers);
         named::volumes::serve(self, handlers);
         socket_calls::unconnected::serve(self, handlers);
         named::forwarders::serve(self, handlers);
@@ -392,6 +397,17 @@ impl Relaying for Relays {
         acceptor::make(self, original, near, name)
     }
 
+    fn note_copied_callers(&self, original: &Original, marks: Vec<CallerMark>) -> io::Result<()> {
+        named::copies::note(self, original, marks)
+    }
+
+    fn calling_locally(&self, host: i32, call: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        lock(&self.local_callers).insert(host);
+        let called = call();
+        lock(&self.local_callers).remove(&host);
+        called
+    }
+
     fn bind_abstract(&self, socket: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
         self.forwarders.bind(socket, name)
     }
@@ -426,7 +442,9 @@ impl Relaying for Relays {
             Holder::Process(pid, number) => take_descriptor(self.nest.host_pid(pid)?.ok_or_else(closed)?, number)?,
             Holder::Relay(id) => {
                 let export = self.exports.lock().get::<RelayExport>(id);
-                export.ok_or_else(closed)?.fd.try_clone()?
+                let export = export.ok_or_else(closed)?;
+                named::copies::drop_all(self, &export)?;
+                export.fd.try_clone()?
             }
         };
         let is_same = kind_of(original.role, false).is_original(original, &fd)?;

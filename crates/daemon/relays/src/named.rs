@@ -4,6 +4,7 @@
 //! [acceptor](crate::kinds::acceptor), which fetches the callers. The [calls](crate::socket_calls) of programs in a view
 //! go the other way. Each connection is an ordinary relay.
 
+pub(crate) mod copies;
 pub(crate) mod forwarders;
 pub(crate) mod origin;
 pub(crate) mod senders;

@@ -18,6 +18,7 @@ use dunlin_process::files::{identify, proc_fd};
 use dunlin_process::labels;
 use dunlin_process::relaying::Inode;
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix_name::{file_of, name_of};
@@ -50,6 +51,9 @@ fn decide(relays: &Relays, waiting: &WaitingCall) {
     let call = &waiting.call;
     if let SocketAct::Open(file, flags) = call.act {
         return waiting.answer(fifo::before_open(relays, call, file, OFlags::from_bits_retain(flags)));
+    }
+    if lock(&relays.local_callers).contains(&call.process) {
+        return waiting.answer(SocketVerdict::Local);
     }
     let verdict = match (socket_of(relays, waiting), call.act.clone()) {
         (None, _) | (_, SocketAct::Open(..)) | (Some((_, SocketType::DGRAM, _)), SocketAct::Bind { .. }) => {

@@ -34,6 +34,9 @@ pub(crate) trait Frozen {
     /// Whether no other reading end has brought the content of this pipe yet.
     fn is_first_reader(&mut self, pipe: u64) -> bool;
 
+    /// Whether no other process of the move has brought the callers of the listener with this inode.
+    fn is_first_holder(&mut self, listener: u64) -> bool;
+
     /// Until when the kernel is known to have counted all expirations of the process's timers, by CLOCK_MONOTONIC.
     fn counted_until_ns(&mut self) -> &mut i64;
 

@@ -2,6 +2,7 @@
 
 use crate::descriptors::glimpse::Glimpse;
 use crate::descriptors::{DescriptionKind, Look};
+use dunlin_proto::ids::Pid;
 use dunlin_sys::holders::FuseHandle;
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
@@ -18,6 +19,8 @@ pub struct ReadOnce {
     served: HashMap<(u64, u64), (Glimpse, DescriptionKind)>,
     /// The numbers of the descriptions that were lent to the file service.
     pub(super) openings: HashMap<u64, u64>,
+    /// The process that brings the callers of each unix listener, by its inode.
+    pub(super) listeners: HashMap<u64, Pid>,
 }
 
 impl ReadOnce {

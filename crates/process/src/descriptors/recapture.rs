@@ -106,6 +106,10 @@ impl Frozen for Recapture<'_> {
         self.pipes.insert(pipe)
     }
 
+    fn is_first_holder(&mut self, listener: u64) -> bool {
+        *self.met.once.listeners.entry(listener).or_insert(self.pid) == self.pid
+    }
+
     fn counted_until_ns(&mut self) -> &mut i64 {
         &mut self.counted_until_ns
     }
@@ -149,6 +153,11 @@ impl Frozen for Recapture<'_> {
                     "an epoll set that is on its way through a unix socket (SCM_RIGHTS) cannot be moved",
                     "try again when it has been received",
                 );
+            }
+            // After a daemon's death, the next one finds the sockets in repair by the tables of their processes.
+            Ok(DescriptionKind::Socket(_)) if !self.around.moves(look.inode())? => {
+                return look
+                    .not_now("a TCP or UDP socket that no process has open is on its way through a unix socket");
             }
             Ok(kind) => kind,
             Err(refusal) => return Ok(Err(refusal)),

@@ -9,7 +9,7 @@ use crate::descriptors::inotify::FileWatch;
 use crate::descriptors::nameless::{Nameless, NamelessFile, Origin};
 use crate::descriptors::socket::Socket;
 use crate::descriptors::unix::SocketFile;
-use crate::descriptors::unix::make::{Open, Sockets};
+use crate::descriptors::unix::sockets::{Open, Sockets};
 use crate::files::{FileId, FileRef};
 use crate::tracee::Tracee;
 use dunlin_proto::ids::{Pid, RunId, Slot};

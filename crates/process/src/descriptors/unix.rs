@@ -5,6 +5,7 @@
 //! [the connection](call), so SO_PEERCRED names them. The daemon stands in for a process that does not move, which shows
 //! as PID 0.
 
+use crate::descriptors::internet::EXTENDED_FILTER;
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::{Look, Refusal};
 use crate::error::RestoreError;
@@ -19,7 +20,8 @@ use dunlin_sys::rights::Rights;
 use dunlin_sys::socket;
 use dunlin_sys::socket::filter::Filter;
 use dunlin_sys::socket::tcp::{self, Buffers};
-use dunlin_sys::socket::unix::{self, Credentials, Relations, Waiting};
+use dunlin_sys::socket::unix::{self, Credentials, Relations, Waiting, hidden};
+use dunlin_sys::socket::unix_name::name_of;
 use dunlin_sys::socket::{options, seen_empty};
 use rustix::event::{PollFd, PollFlags};
 use serde::{Deserialize, Serialize};
@@ -49,6 +51,8 @@ pub enum UnixState {
     Idle,
     /// It is connected with the socket that has this inode.
     Connected(u64),
+    /// It has called a listener of the move, which has not accepted it yet.
+    Calling,
     /// The other end is closed.
     Alone,
     /// It listens, and so many connections may wait.
@@ -86,7 +90,7 @@ pub struct UnixSocket {
     /// The name by which others find it.
     #[serde(default)]
     pub name: Option<UnixName>,
-    /// For a proxy: the name of its other end.
+    /// The name of its other end, if it is a proxy or that end is closed. The state of a datagram socket is then `Idle`.
     #[serde(default)]
     pub peer_path: Option<Vec<u8>>,
     /// For a proxy: whether it is a datagram socket without a peer.
@@ -95,31 +99,43 @@ pub struct UnixSocket {
     /// The logger that it sends to. Its state is then `Idle`.
     #[serde(default)]
     pub logger: Option<SystemLogger>,
-    /// The inode of a named datagram socket of the move that it is connected to, and that has no peer itself. Its state is
-    /// then `Idle`.
+    /// The inode of a named datagram socket of the move that it is connected to. Its state is then `Idle`.
     #[serde(default)]
     pub receiver: Option<u64>,
     /// The waiting messages, the oldest first. They are read only during the freeze.
     pub queue: Vec<UnixMessage>,
+    /// The connections that wait in a listener, the oldest first. Only the freeze reads them, and for only one of its processes.
+    #[serde(default)]
+    pub callers: Vec<UnixCaller>,
+    /// Whether the program is yet to get ECONNRESET, because the other end was closed with unread bytes.
+    #[serde(default)]
+    pub is_reset: bool,
+    /// Its packet filter (SO_ATTACH_FILTER).
+    #[serde(default)]
+    pub filter: Option<Filter>,
 }
 
 pub mod call;
+mod callers;
+mod datagrams;
+mod in_flight;
 mod logger;
 pub mod make;
 mod name;
 mod proxy;
+mod queues;
+mod repeat;
 mod shared;
+pub mod sockets;
 
+pub use callers::{CallingEnd, UnixCaller};
 pub use logger::SystemLogger;
 pub use name::{SocketFile, UnixName};
 pub(super) use shared::{is_datagram_server, template, template_with};
 
 const SO_PASSCRED: i32 = 16;
-const SO_SNDBUFFORCE: i32 = 32;
 const SO_PASSSEC: i32 = 34;
 const SO_PEEK_OFF: i32 = 42;
-/// The buffer size while a queue is filled again. The messages may need more memory than they did before.
-const REFILL_BYTES: u32 = 256 << 20;
 /// Stands for a process that does not move.
 const ELSEWHERE: Pid = Pid(0);
 
@@ -134,13 +150,13 @@ impl Kind for Box<UnixSocket> {
         if let Some(shared) = shared::capture(look)?.transpose() {
             return Ok(shared);
         }
-        Ok(read(look, false)?.map(|socket| Captured::State(Box::new(socket))))
+        Ok(read(look, None)?.map(|socket| Captured::State(Box::new(socket))))
     }
 
     fn recapture(&self, look: &Look<'_>, frozen: &mut dyn Frozen) -> Found<Captured<Self>> {
         let relays = look.around.relays();
         // It may have been bound or connected since the plan.
-        if self.state == UnixState::Idle {
+        if matches!(self.state, UnixState::Idle | UnixState::Calling) {
             if !matches!(shared::capture::<Self>(look)?, Ok(None)) {
                 return look.not_now("it has just been connected");
             }
@@ -153,32 +169,19 @@ impl Kind for Box<UnixSocket> {
         {
             return look.not_now(why);
         }
-        let mut socket = match read(look, true)? {
+        let mut socket = match read(look, Some(self))? {
             Ok(socket) => socket,
             Err(refusal) => return Ok(Err(refusal)),
         };
         socket.peer_process = socket.peer_process.or(self.peer_process);
         socket.maker = self.maker;
-        let waiting = match queue(look, &socket)? {
-            Ok(waiting) => waiting,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
-        for message in waiting {
-            let mut descriptors = Vec::new();
-            for fd in message.descriptors {
-                match frozen.in_flight(fd)? {
-                    Ok(key) => descriptors.push(key),
-                    Err(refusal) => return Ok(Err(refusal)),
-                }
+        let filled = match socket.state {
+            UnixState::Listening(_) => callers::capture(look, &socket, frozen)?.map(|callers| socket.callers = callers),
+            UnixState::Idle | UnixState::Calling | UnixState::Connected(_) | UnixState::Alone => {
+                messages(look, &socket, frozen)?.map(|queue| socket.queue = queue)
             }
-            socket.queue.push(UnixMessage {
-                bytes: message.bytes,
-                descriptors,
-                credentials: message.credentials.map(sender),
-                from: (socket.state == UnixState::Idle).then_some(message.from),
-            });
-        }
-        Ok(Ok(Captured::State(Box::new(socket))))
+        };
+        Ok(filled.map(|()| Captured::State(Box::new(socket))))
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
@@ -195,16 +198,15 @@ impl Kind for Box<UnixSocket> {
     }
 }
 
-/// Reads the properties of a unix socket, or tells why it cannot move. The waiting messages are not read yet.
-fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refusal>> {
+/// Reads the properties of a unix socket, or tells why it cannot move. The waiting messages are not read yet. The freeze has
+/// the `planned` state.
+fn read(look: &Look<'_>, planned: Option<&UnixSocket>) -> io::Result<Result<UnixSocket, Refusal>> {
+    let is_frozen = planned.is_some();
     let fd = look.handle()?;
     let meta = std::fs::metadata(look.link()?)?;
-    if !matches!(Filter::of(fd), Ok(None)) {
-        return look.refuse(
-            "it is a unix socket with a packet filter",
-            "detach that (SO_DETACH_FILTER) before the move",
-        );
-    }
+    let Ok(filter) = Filter::of(fd) else {
+        return look.refuse(EXTENDED_FILTER, "detach it (SO_DETACH_BPF) before the move");
+    };
     let relations = || relations_of(look);
     if let logger @ Some(_) = SystemLogger::of(fd)
         && let Relations {
@@ -217,6 +219,7 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         return Ok(Ok(UnixSocket {
             logger,
             shutdown,
+            filter,
             ..settings(fd)?
         }));
     }
@@ -224,59 +227,58 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         return Ok(Err(refusal));
     }
     let relations = relations()?;
-    let name = match name::read(look, &relations)? {
+    let mut name = match name::read(look, &relations)? {
         Ok(name) => name,
         Err(refusal) => return Ok(Err(refusal)),
     };
-    // The callers of a listener that stays go on waiting there, unless they move.
-    let stays = name
-        .as_ref()
-        .and_then(|it| it.kept_on(look.around.relays().here()))
-        .is_some();
-    for caller in &relations.waiting {
-        if is_frozen && !stays || look.around.moves(*caller)? || name.as_ref().is_none_or(|it| it.original.is_none()) {
-            return passing(look.refuse(
-                "connections to it wait that the program has not accepted",
-                "try again when the program has accepted them",
-            )?);
-        }
+    if let Some(name) = &mut name {
+        name.find_namer(&look.around.files, planned.and_then(|socket| socket.name.as_ref()));
+    }
+    if !is_frozen
+        && relations.is_listening()
+        && let Some(refusal) = callers::refuse_staying(look, &relations, name.as_ref())?
+    {
+        return Ok(Err(refusal));
     }
     let socket = settings(fd)?;
-    let peer_name = rustix::net::getpeername(fd).ok().flatten();
-    let peer_name = peer_name.filter(|peer| peer.addr_len() > name::NAMELESS);
-    let may_send = socket.kind == socket::DATAGRAM && name.as_ref().is_none_or(UnixName::is_abstract);
-    let receiver = match relations
-        .peer
-        .filter(|peer| may_send && *peer != 0 && peer_name.is_some())
-    {
-        Some(peer) if look.around.moves(peer)? && relations_beside(look, peer)?.peer.is_none() => Some(peer),
-        Some(_) | None => None,
+    let is_datagram = socket.kind == socket::DATAGRAM;
+    let peer_name = rustix::net::getpeername(fd).ok().flatten().and_then(name_of);
+    // A datagram socket can connect to a name at any time, so that is restored last. Only socketpair(2) gives a peer to one
+    // without a name.
+    let (receiver, is_unpaired) = match relations.peer.filter(|_| is_datagram && peer_name.is_some()) {
+        Some(0) => (None, true),
+        Some(peer)
+            if in_flight::moves_along(look, peer)?
+                && (name.is_some() || relations_beside(look, peer)?.peer != Some(meta.ino())) =>
+        {
+            (Some(peer), true)
+        }
+        Some(_) | None => (None, false),
     };
+    let is_peer_closed = relations.peer == Some(0);
     let relations = Relations {
-        peer: relations.peer.filter(|_| receiver.is_none()),
+        peer: relations.peer.filter(|_| !is_unpaired),
         ..relations
     };
     let is_named = relations.peer.is_some() && (name.is_some() || peer_name.is_some());
-    let is_left_with_name = relations.peer == Some(0) && name.as_ref().is_some_and(UnixName::is_abstract);
-    if is_named && socket.kind == socket::DATAGRAM || is_left_with_name {
-        // Most such connections are short.
-        return passing(look.refuse(
-            "a named unix connection cannot be made again if it carries datagrams both ways, or has an abstract name and a closed peer",
-            "move the process without the other end, so that it is relayed; or close the connection",
-        )?);
-    }
-    let state = match state(look, meta.ino(), &relations)? {
+    let state = match state(look, meta.ino(), &relations, is_frozen)? {
         Ok(state) => state,
+        // Most such connections are short.
         Err(refusal) if is_named => return passing(Err(refusal)),
         Err(refusal) => return Ok(Err(refusal)),
     };
     let mut polled = [PollFd::new(&fd, PollFlags::PRI | PollFlags::IN)];
     rustix::event::poll(&mut polled, Some(&rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 }))?;
-    if polled[0].revents().intersects(PollFlags::ERR | PollFlags::PRI) {
+    // The only error of a connection is its reset.
+    let has_error = polled[0].revents().contains(PollFlags::ERR);
+    if has_error && is_datagram || polled[0].revents().contains(PollFlags::PRI) {
         return look.refuse(
             "an error or urgent data waits in it, which cannot be made again",
             "try again when the program has read it",
         );
+    }
+    if has_error && is_frozen && state != UnixState::Alone {
+        return look.not_now("its other end has just been closed");
     }
     let has_messages = socket.kind != socket::STREAM && polled[0].revents().contains(PollFlags::IN);
     if has_messages && unix::option(fd, SO_PEEK_OFF)? as i32 >= 0 {
@@ -285,7 +287,7 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
             "try again when the program has read them",
         );
     }
-    let (peer_process, maker) = match is_named && state != UnixState::Alone {
+    let (peer_process, maker) = match is_named && !is_datagram {
         true => (Some(moving_peer(look, fd).map_or(ELSEWHERE, nest_pid)), None),
         false if !is_frozen && relations.peer.is_some() => maker(look, fd, socket.peer_credentials),
         false => (None, None),
@@ -296,7 +298,10 @@ fn read(look: &Look<'_>, is_frozen: bool) -> io::Result<Result<UnixSocket, Refus
         maker,
         shutdown: relations.shutdown,
         name,
+        peer_path: peer_name.filter(|_| state == UnixState::Alone || is_unpaired && is_peer_closed),
         receiver,
+        is_reset: has_error,
+        filter,
         ..socket
     }))
 }
@@ -370,21 +375,29 @@ fn settings(fd: BorrowedFd<'_>) -> io::Result<UnixSocket> {
         logger: None,
         receiver: None,
         queue: Vec::new(),
+        callers: Vec::new(),
+        is_reset: false,
+        filter: None,
     })
 }
 
 /// Finds out with which socket this one is connected, or why that one cannot move along.
-fn state(look: &Look<'_>, inode: u64, relations: &Relations) -> io::Result<Result<UnixState, Refusal>> {
+fn state(
+    look: &Look<'_>,
+    inode: u64,
+    relations: &Relations,
+    is_frozen: bool,
+) -> io::Result<Result<UnixState, Refusal>> {
     Ok(Ok(match relations.peer {
         _ if relations.is_listening() => UnixState::Listening(relations.backlog),
         None => UnixState::Idle,
-        Some(0) => UnixState::Alone,
+        Some(0) => return without_peer(look, relations, is_frozen),
         Some(peer) => {
             if let Some(refusal) = look.refuse_users(peer, "its other end", shared::HINT)? {
                 return Ok(Err(refusal));
             }
             let back = relations_beside(look, peer).ok().and_then(|peer| peer.peer);
-            if back != Some(inode) || !look.around.moves_by_now(peer)? {
+            if back != Some(inode) || !in_flight::moves_along(look, peer)? {
                 // A running peer may have closed its end meanwhile.
                 if relations_of(look)?.peer == Some(0) {
                     return Ok(Ok(UnixState::Alone));
@@ -402,16 +415,64 @@ fn state(look: &Look<'_>, inode: u64, relations: &Relations) -> io::Result<Resul
     }))
 }
 
+/// The other end of a connection has no inode before it is accepted, and after it is closed.
+fn without_peer(look: &Look<'_>, relations: &Relations, is_frozen: bool) -> Found<UnixState> {
+    const BOTH_DIRECTIONS: u8 = 3;
+    let peer_name = rustix::net::getpeername(look.handle()?)?.and_then(name_of);
+    if i32::from(relations.kind) == socket::DATAGRAM || peer_name.is_none() {
+        return Ok(Ok(UnixState::Alone));
+    }
+    match (callers::is_waiting(look)?, relations.shutdown) {
+        (true, _) => Ok(Ok(UnixState::Calling)),
+        (false, BOTH_DIRECTIONS) => Ok(Ok(UnixState::Alone)),
+        // A running server may just have accepted it.
+        (false, _) if !is_frozen => Ok(Ok(UnixState::Calling)),
+        (false, _) => look.not_now("it has called a listener that does not move along, and is not accepted yet"),
+    }
+}
+
 /// Marks a refusal as one that may be over soon.
 fn passing<T>(refused: Result<T, Refusal>) -> io::Result<Result<T, Refusal>> {
     Ok(refused.map_err(|refusal| Box::new(obstacle::passing(*refusal))))
 }
 
+/// The waiting messages in the form in which they travel.
+fn messages(look: &Look<'_>, socket: &UnixSocket, frozen: &mut dyn Frozen) -> Found<Vec<UnixMessage>> {
+    // A peek would take the error away.
+    if socket.is_reset {
+        return match hidden::unread(look.handle()?) {
+            Ok(queue) => in_flight::portable(look, queue, frozen),
+            Err(error) => passing(look.refuse(
+                &format!("an error waits in it, and its bytes cannot be read: {error}"),
+                "try again when the program has read it",
+            )?),
+        };
+    }
+    let waiting = match queue(look, socket)? {
+        Ok(waiting) => waiting,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    let mut messages = Vec::new();
+    for message in waiting {
+        let mut descriptors = Vec::new();
+        for fd in message.descriptors {
+            match frozen.in_flight(fd)? {
+                Ok(key) => descriptors.push(key),
+                Err(refusal) => return Ok(Err(refusal)),
+            }
+        }
+        messages.push(UnixMessage {
+            bytes: message.bytes,
+            descriptors,
+            credentials: message.credentials.map(sender),
+            from: (socket.state == UnixState::Idle).then_some(message.from),
+        });
+    }
+    Ok(Ok(messages))
+}
+
 /// Reads the waiting messages without removing them.
 fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>, Refusal>> {
-    if matches!(socket.state, UnixState::Listening(_)) {
-        return Ok(Ok(Vec::new()));
-    }
     let fd = look.handle()?;
     let is_stream = socket.kind == socket::STREAM;
     if is_stream {

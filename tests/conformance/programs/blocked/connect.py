@@ -1,6 +1,6 @@
 # connect(2) to a unix socket whose queue is full.
 #
-# expect: refused: connections to it wait
+# expect: moves
 import socket
 from state import blocked, turn
 

@@ -35,8 +35,8 @@ pub(super) fn stow(blank: &Blank, common: &mut Common) {
     }
 }
 
-/// Takes back each stowed description that the change of a table from `old` to `new` closes, installs or alters, or that is in
-/// flight. The others need only their offsets, which the blank sets.
+/// Takes back each stowed description that the change of a table from `old` to `new` closes, installs or alters, or that only
+/// a message has. The others need only their offsets, which the blank sets.
 pub(super) fn unstow_changed(old: &Files, new: &Files, common: &mut Common) -> io::Result<()> {
     if common.stowed.is_empty() {
         return Ok(());
@@ -58,10 +58,6 @@ pub(super) fn unstow_changed(old: &Files, new: &Files, common: &mut Common) -> i
             .is_some_and(|before| can_stay(before, now))
         {
             common.unstow(now.key)?;
-        }
-        if let DescriptionKind::Unix(socket) = &now.kind {
-            let mut in_flight = socket.queue.iter().flat_map(|it| &it.descriptors);
-            in_flight.try_for_each(|key| common.unstow(*key))?;
         }
     }
     Ok(())

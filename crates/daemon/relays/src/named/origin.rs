@@ -1,5 +1,6 @@
 //! Connects, binds and accepts on the node of a file root, for the programs of other nodes. Each new socket is exported.
 
+use super::copies;
 use super::senders::SenderName;
 use crate::Relays;
 use crate::relay::export::RelayExport;
@@ -224,7 +225,7 @@ fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<Fetc
     let connection = match relays.export(request.id, from) {
         Some(earlier) => earlier,
         // The listener may block, but nobody else takes its callers.
-        None if readiness(&listener.fd)?.contains(PollFlags::IN) => {
+        None if has_caller(relays, &listener)? => {
             let socket = accept_with(&listener.fd, SocketFlags::CLOEXEC)?;
             let caller = peer_of(&socket)?;
             let tell =
@@ -242,6 +243,17 @@ fn accept(relays: &Relays, from: Slot, request: &FetchCaller) -> io::Result<Fetc
         None => return Ok(FetchedCaller::Nobody),
     };
     describe(relays, &connection).map(FetchedCaller::One)
+}
+
+/// Whether the next connection of a listener is one to pass on.
+fn has_caller(relays: &Relays, listener: &RelayExport) -> io::Result<bool> {
+    // A copy that comes into an empty queue after the look for copies must not count.
+    while readiness(&listener.fd)?.contains(PollFlags::IN) {
+        if copies::drop_first(relays, listener)?.dropped == 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The export counts for the limit of `user`.

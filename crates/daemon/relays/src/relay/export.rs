@@ -15,8 +15,10 @@ use dunlin_peers::watcher::Watcher;
 use dunlin_process::relaying::{Holder, Inode, Original, Relaying, Role};
 use dunlin_proto::ids::Slot;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::socket::unix::hidden::CallerMark;
 use rustix::fs::{OFlags, fcntl_getfl};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -56,6 +58,18 @@ impl Record for ExportRecord {
     const VERSION: u16 = 2;
 }
 
+/// What init keeps of the [copied callers](crate::named::copies) of a listener.
+#[derive(Debug, Serialize, Deserialize)]
+struct CopiedCallers {
+    export: u64,
+    marks: Vec<CallerMark>,
+}
+
+impl Record for CopiedCallers {
+    const KIND: &'static str = "relay-copied-callers";
+    const VERSION: u16 = 1;
+}
+
 pub(crate) struct RelayExport {
     pub fd: OwnedFd,
     pub kind: Arc<dyn Kind>,
@@ -63,6 +77,7 @@ pub(crate) struct RelayExport {
     /// See [`Proxy::courier`](super::proxy::Proxy::courier).
     courier: Option<u32>,
     buffers: Buffers,
+    copied_callers: Mutex<Vec<CallerMark>>,
     /// Held during an exchange.
     answering: Mutex<()>,
     /// Held while the buffers are used.
@@ -157,11 +172,17 @@ impl RelayExport {
     }
 
     pub fn restore_all(nest: &Nest, exports: &Exports) -> io::Result<()> {
+        let copied = nest.shelf::<CopiedCallers>().all()?.into_iter();
+        let mut copied = BTreeMap::from_iter(copied.map(|entry| (entry.record.export, entry.record.marks)));
         for Entry { record, fds, .. } in nest.shelf::<ExportRecord>().all()? {
             let export = RelayExport::new(record, None, Buffers::from_parts(fds)?)?;
+            *lock(&export.copied_callers) = copied.remove(&record.id).unwrap_or_default();
             exports.lock().add(record.id, &export, Duration::ZERO)?;
         }
-        Ok(())
+        // An earlier daemon has died within the release of their exports.
+        copied
+            .keys()
+            .try_for_each(|id| nest.shelf::<CopiedCallers>().forget(id))
     }
 
     fn new(
@@ -176,6 +197,7 @@ impl RelayExport {
             record: Mutex::new(record),
             courier,
             buffers,
+            copied_callers: Mutex::default(),
             state: Mutex::new(State {
                 origin: Origin::new(directions(record.role)),
                 readers: Readers::of(record.inode),
@@ -228,6 +250,25 @@ impl RelayExport {
             holder: Holder::Relay(id),
             was_nonblocking: false,
         }
+    }
+
+    pub fn copied_callers(&self) -> Vec<CallerMark> {
+        lock(&self.copied_callers).clone()
+    }
+
+    pub fn set_copied_callers(&self, relays: &Relays, marks: Vec<CallerMark>) -> io::Result<()> {
+        let export = self.id();
+        // No record may be stored after the release.
+        let table = relays.exports.lock();
+        table.get::<RelayExport>(export).ok_or(io::ErrorKind::NotFound)?;
+        let record = CopiedCallers { export, marks };
+        let shelf = relays.nest.shelf();
+        match record.marks.is_empty() {
+            true => shelf.forget(export)?,
+            false => shelf.keep(export, &record, &[])?,
+        }
+        *lock(&self.copied_callers) = record.marks;
+        Ok(())
     }
 
     /// A program can hold the lock of its pipe for any time. That may stop one thread, but no more.
@@ -431,6 +472,10 @@ impl Export for RelayExport {
     /// Other users of the object see the same as if the process had closed it here.
     fn release(&self, nest: &Nest, table: &Table) -> io::Result<()> {
         self.rivals(table).chain([self]).for_each(RelayExport::announce);
-        nest.shelf::<ExportRecord>().forget(self.record().id)
+        nest.shelf::<ExportRecord>().forget(self.id())?;
+        match lock(&self.copied_callers).is_empty() {
+            true => Ok(()),
+            false => nest.shelf::<CopiedCallers>().forget(self.id()),
+        }
     }
 }

@@ -4,7 +4,8 @@
 //! takes both from the calls, so the blanks of those processes make them. The listener is used only for that.
 
 use crate::descriptors::Kit;
-use crate::descriptors::unix::make::Sockets;
+use crate::descriptors::unix::name::bind_unreachable;
+use crate::descriptors::unix::sockets::{Open, Sockets};
 use crate::descriptors::unix::{UnixSocket, UnixState};
 use crate::descriptors::unix::{in_network, in_place_of};
 use crate::error::{During, RestoreError};
@@ -18,12 +19,11 @@ use dunlin_sys::socket;
 use dunlin_sys::socket::unix_name::{APART, bind_without_file};
 use rustix::net::sockopt::socket_acceptconn;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, accept_with, socket_with};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-const AF_UNIX: u16 = 1;
+pub(super) const AF_UNIX: u16 = 1;
 const WHAT: &str = "connecting unix sockets";
 
 /// Has a blank make the pairs that its process has made as another user. It must still have its privileges.
@@ -40,43 +40,33 @@ pub fn make_own_pairs(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), Re
 ///
 /// The daemon makes a call that no blank can make, as one without /proc or one that has changed its user since.
 pub fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    let mut missing: BTreeMap<u64, (&Tracee, &UnixSocket)> = BTreeMap::new();
-    for open in &sockets.open {
-        if open.socket.peer_process.is_some() && !kit.common.descriptions.contains_key(&open.key) {
-            missing.entry(open.socket.inode).or_insert((open.tracee, open.socket));
+    let mut all = sockets.by_inode();
+    all.retain(|_, open| open.socket.peer_process.is_some());
+    let mut apart = None;
+    for open in all.values() {
+        let socket = open.socket;
+        if socket.kind == socket::DATAGRAM || kit.common.unix.called.contains(&socket.inode) {
+            continue;
+        }
+        match (socket.state, &socket.name) {
+            (UnixState::Connected(peer), Some(name)) => {
+                if let Some(calling) = all.get(&peer) {
+                    connect_both(open, calling, &name.address, sockets, &mut apart, kit)?;
+                }
+            }
+            (UnixState::Alone, _) => connect_alone(open, sockets, &mut apart, kit)?,
+            (UnixState::Connected(_), None) | (UnixState::Idle | UnixState::Calling | UnixState::Listening(_), _) => {}
         }
     }
-    let mut apart = None;
-    for (server, accepted) in missing.values() {
-        let (UnixState::Connected(peer), Some(name)) = (accepted.state, &accepted.name) else {
-            continue;
-        };
-        let Some((_, calling)) = missing.get(&peer).filter(|_| !kit.common.unix.has(accepted.inode)) else {
-            continue;
-        };
-        let named_by = |end: &UnixSocket| {
-            let named = sockets
-                .blanks
-                .iter()
-                .copied()
-                .find(|tracee| Some(tracee.pid) == end.peer_process);
-            let ids = end.peer_credentials;
-            let blank = named.filter(|tracee| ids_of(tracee) == Some(ids));
-            Side { blank, ids }
-        };
-        let sides = [named_by(calling), named_by(accepted)];
-        let is_abstract = [accepted, calling].iter().any(|end| end.is_apart());
-        let ends =
-            new_ends(server, accepted.socket_type(), is_abstract.then_some(&mut apart)).during(server.pid, WHAT)?;
-        let (near, far) = connect(server.pid, sides, ends, &name.address, kit)?;
-        let kept = kit.common.unix.keep([(accepted.inode, near), (peer, far)]);
-        kept.during(server.pid, "dup")?;
-    }
-    for (_, socket) in missing.values() {
+    for Open { socket, key, .. } in all.values() {
         let is_pair = socket.name.is_none() && matches!(socket.state, UnixState::Connected(_) | UnixState::Alone);
         if is_pair
+            && !kit.common.descriptions.contains_key(key)
             && !kit.common.unix.has(socket.inode)
-            && let Some(maker) = sockets.blanks.iter().find(|it| Some(it.pid) == socket.peer_process)
+            && let Some(maker) = sockets
+                .blanks
+                .iter()
+                .find(|blank| Some(blank.pid) == socket.peer_process)
         {
             kit.common.unix.pair_by(maker, socket)?;
         }
@@ -84,15 +74,91 @@ pub fn connect_all(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), Resto
     Ok(())
 }
 
+fn connect_both(
+    accepted: &Open<'_>,
+    calling: &Open<'_>,
+    name: &[u8],
+    sockets: &Sockets<'_>,
+    apart: &mut Option<File>,
+    kit: &mut Kit<'_>,
+) -> Result<(), RestoreError> {
+    let pid = accepted.tracee.pid;
+    let sides = [calling, accepted].map(|end| Side::seen_by(end.socket, sockets));
+    let is_abstract = accepted.socket.is_apart() || calling.socket.is_apart();
+    let ends = new_ends(
+        accepted.tracee,
+        accepted.socket.socket_type(),
+        is_abstract.then_some(apart),
+    );
+    let (near, far) = connect(pid, sides, ends.during(pid, WHAT)?, name, kit)?;
+    let ends = [(accepted.socket.inode, near), (calling.socket.inode, far)];
+    kit.common.unix.keep(ends).during(pid, "dup")?;
+    replace_planned(accepted, kit);
+    replace_planned(calling, kit);
+    Ok(())
+}
+
+/// Makes a connection whose other end is closed, if one of the ends has a name. Nothing shows any more which of them has called.
+fn connect_alone(
+    open: &Open<'_>,
+    sockets: &Sockets<'_>,
+    apart: &mut Option<File>,
+    kit: &mut Kit<'_>,
+) -> Result<(), RestoreError> {
+    let socket = open.socket;
+    let pid = open.tracee.pid;
+    let own_name = socket.name.as_ref().map(|name| &name.address);
+    let Some(name) = own_name.or(socket.peer_path.as_ref()) else {
+        return Ok(());
+    };
+    let ends = new_ends(open.tracee, socket.socket_type(), socket.is_apart().then_some(apart)).during(pid, WHAT)?;
+    let peer = Side::seen_by(socket, sockets);
+    let unseen = Side { blank: None, ..peer };
+    let (near, far) = if own_name.is_some() {
+        let (accepted, calling) = connect(pid, [unseen, peer], ends, name, kit)?;
+        if let Some(peer_name) = &socket.peer_path {
+            bind_unreachable(&calling, peer_name).during(pid, WHAT)?;
+        }
+        (accepted, calling)
+    } else {
+        let (accepted, calling) = connect(pid, [peer, unseen], ends, name, kit)?;
+        (calling, accepted)
+    };
+    kit.common.unix.keep_alone(socket.inode, near, far);
+    replace_planned(open, kit);
+    Ok(())
+}
+
+/// Has a process get the end that was just made. Its plan may have seen the socket before it was connected or accepted.
+fn replace_planned(open: &Open<'_>, kit: &mut Kit<'_>) {
+    kit.common.unix.called.insert(open.socket.inode);
+    if kit.common.descriptions.contains_key(&open.key) {
+        kit.common.renew(open.key);
+        kit.common.corrected.insert(open.key);
+    }
+}
+
 /// Who listens, or who calls.
+#[derive(Clone, Copy)]
 struct Side<'a> {
     blank: Option<&'a Tracee>,
     /// The effective user and group that the other end must see.
     ids: (u32, u32),
 }
 
+impl<'a> Side<'a> {
+    /// The side that SO_PEERCRED shows to this end.
+    fn seen_by(end: &UnixSocket, sockets: &Sockets<'a>) -> Side<'a> {
+        let ids = end.peer_credentials;
+        let mut blanks = sockets.blanks.iter().copied();
+        let named = blanks.find(|blank| Some(blank.pid) == end.peer_process);
+        let blank = named.filter(|blank| ids_of(blank) == Some(ids));
+        Side { blank, ids }
+    }
+}
+
 /// The effective user and group.
-fn ids_of(tracee: &Tracee) -> Option<(u32, u32)> {
+pub(super) fn ids_of(tracee: &Tracee) -> Option<(u32, u32)> {
     let status = ProcDir::process(tracee.host).status().ok()?;
     Some((status.uids[1], status.gids[1]))
 }
@@ -176,7 +242,7 @@ fn bind_apart(listener: &OwnedFd, name: &[u8]) -> io::Result<(Option<OwnedFd>, S
 }
 
 /// Has a blank make calls with descriptors of ours, and close them. It makes none if its table has no room for them.
-fn with_descriptors<const N: usize>(
+pub(super) fn with_descriptors<const N: usize>(
     tracee: &Tracee,
     descriptors: [&OwnedFd; N],
     kit: &Kit<'_>,

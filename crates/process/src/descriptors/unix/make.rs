@@ -1,56 +1,33 @@
 //! Restores unix sockets and their waiting messages.
 //!
 //! A pair is made when its first end is needed. The messages that waited in one end are sent again by the other. If the
-//! peer had closed its end, we close ours after that. A datagram in a socket that is not connected is sent again by a
-//! socket with the address of its sender.
+//! peer had closed its end, we close ours after that.
 
 use crate::descriptors::Kit;
+use crate::descriptors::unix::datagrams::Datagrams;
 use crate::descriptors::unix::name;
-use crate::descriptors::unix::{
-    REFILL_BYTES, SO_PASSCRED, SO_PASSSEC, SO_SNDBUFFORCE, UnixMessage, UnixName, UnixSocket, UnixState, in_network,
-    in_place_of,
-};
+use crate::descriptors::unix::queues::{Hosts, send_all};
+use crate::descriptors::unix::repeat::repeat_calls;
+use crate::descriptors::unix::sockets::{Open, Sockets};
+use crate::descriptors::unix::{SO_PASSCRED, SO_PASSSEC, UnixSocket, UnixState, in_network, in_place_of};
 use crate::error::{During, RestoreError};
-use crate::files::proc_fd;
-use crate::obstacle::obstacle;
+use crate::obstacle::{obstacle, passing};
 use crate::tracee::Tracee;
-use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::script::Script;
 use dunlin_sys::socket;
+use dunlin_sys::socket::filter::Filter;
 use dunlin_sys::socket::options::{self, SocketOption};
 use dunlin_sys::socket::tcp::{self, Buffers};
-use dunlin_sys::socket::unix::{self, Credentials};
-use dunlin_sys::socket::unix_name::{bind_without_file, file_of};
+use dunlin_sys::socket::unix;
 use rustix::fs::{Mode, OFlags};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, getsockname, socket_with, socketpair};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, getsockname, socket_with, socketpair};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-
-/// The blanks of a move, and the unix sockets in their tables.
-#[derive(Default)]
-pub struct Sockets<'a> {
-    /// The processes that arrive.
-    pub blanks: Vec<&'a Tracee>,
-    /// Their unix sockets.
-    pub open: Vec<Open<'a>>,
-}
-
-/// A unix socket of one blank.
-pub struct Open<'a> {
-    /// A process that has the socket.
-    pub tracee: &'a Tracee,
-    /// The key of its description.
-    pub key: u64,
-    /// Its lowest descriptor number. `None` if it is in flight.
-    pub number: Option<i32>,
-    /// Its captured state.
-    pub socket: &'a UnixSocket,
-}
 
 /// The unix sockets of a move while they are being restored.
 #[derive(Debug, Default)]
@@ -59,7 +36,8 @@ pub struct Making {
     ready: BTreeMap<u64, OwnedFd>,
     /// The other end of each socket, by inode on the source. It sends the messages that waited in the socket.
     far: BTreeMap<u64, OwnedFd>,
-    filled: Vec<u64>,
+    /// The sockets that were made by a [call](super::call). A plan that has only one end of a connection gets a pair instead.
+    pub(super) called: BTreeSet<u64>,
 }
 
 impl Making {
@@ -74,9 +52,14 @@ impl Making {
         if let UnixState::Connected(peer) = socket.state {
             return self.keep([(socket.inode, near), (peer, far)]).during(maker.pid, "dup");
         }
-        self.ready.insert(socket.inode, near);
-        self.far.insert(socket.inode, far);
+        self.keep_alone(socket.inode, near, far);
         Ok(())
+    }
+
+    /// Keeps a socket until it is needed, and its other end until that has sent the messages.
+    pub(super) fn keep_alone(&mut self, inode: u64, near: OwnedFd, far: OwnedFd) {
+        self.ready.insert(inode, near);
+        self.far.insert(inode, far);
     }
 
     /// Keeps both ends of a connection until they are needed.
@@ -121,7 +104,7 @@ pub(super) fn make(
     let making = &mut kit.common.unix;
     let fd = match (socket.state, making.ready.remove(&socket.inode)) {
         (UnixState::Connected(_) | UnixState::Alone, Some(fd)) => fd,
-        (UnixState::Idle | UnixState::Listening(_), _) => in_network(tracee, || {
+        (UnixState::Idle | UnixState::Calling | UnixState::Listening(_), _) => in_network(tracee, || {
             socket_with(AddressFamily::UNIX, kind, SocketFlags::CLOEXEC, None)
         })
         .during(pid, "making a unix socket")?,
@@ -231,7 +214,8 @@ pub(super) fn change(fd: &OwnedFd, before: &UnixSocket, now: &UnixSocket) -> io:
     let stays = match (before.state, now.state) {
         (UnixState::Connected(_), UnixState::Alone) => true,
         (UnixState::Idle | UnixState::Listening(_), UnixState::Listening(_)) => true,
-        (a, b) => a == b,
+        (UnixState::Idle, UnixState::Calling) => true,
+        (then, now) => then == now,
     };
     if !stays
         || before.name != now.name
@@ -263,186 +247,85 @@ pub fn listen(sockets: &Sockets<'_>) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// Sends the waiting messages again, and then shuts down what was shut down. All descriptions of the move must exist.
+/// Sends the waiting messages again, repeats the calls that waited, and then shuts down what was shut down. All descriptions of
+/// the move must exist.
 pub fn fill(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    let hosts: BTreeMap<Pid, i32> = sockets.blanks.iter().map(|blank| (blank.pid, blank.host)).collect();
-    let mut making = std::mem::take(&mut kit.common.unix);
-    for &Open {
-        tracee, key, socket, ..
-    } in &sockets.open
-    {
-        let pid = tracee.pid;
-        if socket.queue.is_empty() || making.filled.contains(&socket.inode) {
-            continue;
-        }
-        making.filled.push(socket.inode);
-        if let (UnixState::Idle, Some(near)) = (socket.state, kit.common.descriptions.get(&key)) {
-            send_datagrams(tracee, socket, near, sockets, &hosts, kit).map_err(|error| {
-                let why = format!("a datagram waits in it that the destination cannot send again: {error}");
-                let name = socket.name.as_ref().map(UnixName::to_string).unwrap_or_default();
-                let hint = "try again when the program has read it";
-                RestoreError::Obstacles(vec![obstacle(pid, "socket", name, why, hint)])
-            })?;
-            continue;
-        }
-        let (Some(near), Some(far)) = (kit.common.descriptions.get(&key), making.far.get(&socket.inode)) else {
-            return Err(RestoreError::Unsound {
-                pid,
-                why: "a unix socket whose other end is not there",
-            });
-        };
-        let send = || {
-            send_all(
-                &socket.queue,
-                near,
-                (far, None),
-                socket.kind == socket::STREAM,
-                &hosts,
-                kit,
-            )
-        };
-        send().during(pid, "filling a unix socket")?;
-    }
-    sockets
-        .open
-        .iter()
-        .try_for_each(|open| connect_sender(open, sockets, kit))?;
-    for &Open {
-        tracee, key, socket, ..
-    } in &sockets.open
-    {
-        let Some(fd) = kit
-            .common
-            .descriptions
-            .get(&key)
-            .filter(|_| socket.state != UnixState::Alone)
-        else {
-            continue;
-        };
-        socket::shut_down(fd.as_fd(), socket.shutdown).during(tracee.pid, "shutting down a unix socket")?;
-    }
-    Ok(())
-}
-
-/// Connects a socket to its [receiver](UnixSocket::receiver), if it has one.
-fn connect_sender(sender: &Open<'_>, sockets: &Sockets<'_>, kit: &Kit<'_>) -> Result<(), RestoreError> {
-    let Some(inode) = sender.socket.receiver else {
-        return Ok(());
-    };
-    let made = |open: &Open<'_>| kit.common.descriptions.get(&open.key).ok_or(io::ErrorKind::NotFound);
-    let connect = || -> io::Result<()> {
-        let receiver = sockets.open.iter().find(|open| open.socket.inode == inode);
-        let receiver = receiver.ok_or_else(|| io::Error::other("that one is relayed, or does not move"))?;
-        let (address, file) = present_address(receiver.socket, made(receiver)?)?;
-        let address = match &address[..] {
-            [0, name @ ..] => SocketAddrUnix::new_abstract_name(name)?,
-            path if file.is_some() => SocketAddrUnix::new(path)?,
-            // The daemon must not follow a path that the program has chosen.
-            _ => return Err(io::ErrorKind::NotFound.into()),
-        };
-        Ok(rustix::net::connect(made(sender)?, &address)?)
-    };
-    connect().map_err(|error| {
-        let why = format!("the destination cannot connect it to its receiver: {error}");
-        let hint = "move the process without the other end, or close the connection";
-        RestoreError::Obstacles(vec![obstacle(sender.tracee.pid, "socket", "for datagrams", why, hint)])
-    })
-}
-
-/// The address at which the daemon reaches a new named socket. Its file has a hidden name until the commit, so a path leads
-/// through the returned descriptor, and works only while that is open.
-fn present_address(socket: &UnixSocket, made: &OwnedFd) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
-    let name = socket.name.as_ref().ok_or(io::ErrorKind::InvalidData)?;
-    if name.file.is_none() {
-        return Ok((name.address.clone(), None));
-    }
-    let file = file_of(made.as_fd())?;
-    let path = proc_fd(&file).into_os_string().into_encoded_bytes();
-    Ok((path, Some(file)))
-}
-
-/// Fills a socket that is not connected. `near` is the new one.
-fn send_datagrams(
-    tracee: &Tracee,
-    socket: &UnixSocket,
-    near: &OwnedFd,
-    sockets: &Sockets<'_>,
-    hosts: &BTreeMap<Pid, i32>,
-    kit: &Kit<'_>,
-) -> io::Result<()> {
-    let (to, _file) = present_address(socket, near)?;
-    for some in socket.queue.chunk_by(|one, next| one.from == next.from) {
-        let from = some[0].from.as_deref();
-        let from = from.ok_or_else(|| io::Error::other("the source does not tell its sender"))?;
-        let far = sender(tracee, from, sockets, kit)?;
-        send_all(some, near, (&far, Some(&to)), false, hosts, kit)?;
-    }
-    Ok(())
-}
-
-/// A datagram socket with this address. Its datagrams keep the address when it is closed.
-fn sender(tracee: &Tracee, address: &[u8], sockets: &Sockets<'_>, kit: &Kit<'_>) -> io::Result<OwnedFd> {
-    let new = || socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None);
-    let [0, name @ ..] = address else {
-        let fd = in_network(tracee, new)?;
-        if let Some(path) = address.split(|byte| *byte == 0).next().filter(|path| !path.is_empty()) {
-            bind_without_file(fd.as_fd(), path)?;
-        }
-        return Ok(fd);
-    };
-    // Only one socket can have an abstract name.
-    let has_it = |socket: &UnixSocket| {
-        socket.kind == socket::DATAGRAM && socket.name.as_ref().is_some_and(|name| name.address == address)
-    };
-    let moved = sockets.open.iter().find(|open| has_it(open.socket));
-    match moved.and_then(|open| kit.common.descriptions.get(&open.key)) {
-        Some(fd) => fd.try_clone(),
-        None => in_network(tracee, || {
-            let fd = new()?;
-            rustix::net::bind(&fd, &SocketAddrUnix::new_abstract_name(name)?)?;
-            Ok(fd)
-        }),
-    }
-}
-
-/// `far` sends the messages to `near`, whose address is `to` if the two are not connected.
-fn send_all(
-    queue: &[UnixMessage],
-    near: &OwnedFd,
-    (far, to): (&OwnedFd, Option<&[u8]>),
-    is_stream: bool,
-    hosts: &BTreeMap<Pid, i32>,
-    kit: &Kit<'_>,
-) -> io::Result<()> {
-    // If an end asks for credentials, the kernel would add ours to messages that had none. So turn that off for now.
-    let passes = [near, far].map(|fd| unix::option(fd.as_fd(), SO_PASSCRED));
-    let buffers = tcp::buffers(far.as_fd())?;
-    let pass = |fd: &OwnedFd, value: u32| unix::set_option(fd.as_fd(), SO_PASSCRED, value);
-    pass(near, 0)?;
-    pass(far, 0)?;
-    unix::set_option(far.as_fd(), SO_SNDBUFFORCE, REFILL_BYTES)?;
-    for message in queue {
-        let fds = message
-            .descriptors
+    let hosts: Hosts = sockets.blanks.iter().map(|blank| (blank.pid, blank.host)).collect();
+    // The ends that no process has are closed with this.
+    let making = std::mem::take(&mut kit.common.unix);
+    for Open { tracee, socket, .. } in &sockets.open {
+        let of_callers = socket.callers.iter().flat_map(|caller| &caller.queue);
+        for key in socket
+            .queue
             .iter()
-            .map(|key| kit.common.descriptions.get(key).map(AsFd::as_fd));
-        let fds: Option<Vec<_>> = fds.collect();
-        let fds = fds.ok_or_else(|| io::Error::other("a descriptor in flight that is not there"))?;
-        let credentials = message.credentials.map(|(pid, uid, gid)| {
-            let host = hosts.get(&pid).copied();
-            // If the sender does not move, its user is still known. Its PID is replaced by ours, which is no process of
-            // the nest.
-            let pid = host.unwrap_or(std::process::id() as i32);
-            Credentials { pid, uid, gid }
-        });
-        let mut sent = unix::send_to(far.as_fd(), to, &message.bytes, &fds, credentials)?;
-        while is_stream && sent < message.bytes.len() {
-            sent += unix::send(far.as_fd(), &message.bytes[sent..], &[], credentials)?;
+            .chain(of_callers)
+            .flat_map(|message| &message.descriptors)
+        {
+            kit.common.unstow(*key).during(tracee.pid, "dup")?;
         }
     }
-    tcp::set_buffers(far.as_fd(), buffers)?;
-    for (fd, passes) in [near, far].into_iter().zip(passes) {
-        pass(fd, passes?)?;
+    let all = sockets.by_inode();
+    for open in all.values() {
+        if let UnixState::Connected(peer) = open.socket.state
+            && !all.contains_key(&peer)
+        {
+            let why = "its other end has not come along";
+            let found = obstacle(open.tracee.pid, "socket", "a unix connection", why, "try again");
+            return Err(RestoreError::Obstacles(vec![passing(found)]));
+        }
+        if matches!(open.socket.state, UnixState::Connected(_) | UnixState::Alone) {
+            fill_end(open, &making, &hosts, kit).during(open.tracee.pid, "filling a unix socket")?;
+        }
+    }
+    Datagrams::among(&all, &hosts, kit).restore()?;
+    repeat_calls(sockets, &hosts, kit)?;
+    for open in all.values() {
+        finish(open, kit).during(open.tracee.pid, "finishing a unix socket")?;
+    }
+    Ok(())
+}
+
+/// Fills one end of a connection.
+fn fill_end(open: &Open<'_>, making: &Making, hosts: &Hosts, kit: &Kit<'_>) -> io::Result<()> {
+    let socket = open.socket;
+    if socket.queue.is_empty() && !socket.is_reset {
+        return Ok(());
+    }
+    let near = open.made(kit)?;
+    let far = making.far.get(&socket.inode);
+    let far = far.ok_or_else(|| io::Error::other("its other end is not there"))?;
+    send_all(
+        &socket.queue,
+        Some(near),
+        (far, None),
+        socket.kind == socket::STREAM,
+        hosts,
+        kit,
+    )?;
+    // An end that is closed with unread bytes resets the other.
+    if socket.is_reset {
+        unix::send(near.as_fd(), &[0], &[], None)?;
+    }
+    Ok(())
+}
+
+/// Sets what would have kept a message or a caller out.
+fn finish(open: &Open<'_>, kit: &Kit<'_>) -> io::Result<()> {
+    let socket = open.socket;
+    let made = open.made(kit)?;
+    // No process can [`listen`] at a socket that is in flight.
+    if let (UnixState::Listening(backlog), None) = (socket.state, open.number) {
+        let backlog = backlog.try_into().unwrap_or(i32::MAX);
+        in_place_of(socket.peer_credentials).run(|| Ok(rustix::net::listen(made, backlog)?))?;
+    }
+    // A listener that has stayed with its file root may have its filter, and that may be locked.
+    if let Some(filter) = &socket.filter
+        && Filter::of(made.as_fd())?.as_ref() != Some(filter)
+    {
+        filter.attach(made.as_fd())?;
+    }
+    if socket.state != UnixState::Alone {
+        socket::shut_down(made.as_fd(), socket.shutdown)?;
     }
     Ok(())
 }

@@ -7,9 +7,9 @@
 
 use crate::descriptors::nameless::beside;
 use crate::descriptors::network::is_in_own_network;
-use crate::descriptors::{Kit, Look, Refusal};
+use crate::descriptors::{Kit, Look, Refusal, privileged};
 use crate::error::{During, RestoreError};
-use crate::files::{DELETED, FileId, Name, Renaming, hidden_name, identify, is_silly, name_of, proc_fd};
+use crate::files::{DELETED, FileId, Name, NestFiles, Renaming, hidden_name, identify, is_silly, name_of, proc_fd};
 use crate::obstacle::{obstacle, passing};
 use crate::relaying::{Inode, Original, Role};
 use crate::tracee::Tracee;
@@ -17,7 +17,7 @@ use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket::unix::Relations;
-use dunlin_sys::socket::unix_name::{APART, bind_hidden, bind_without_file, file_of};
+use dunlin_sys::socket::unix_name::{APART, bind_hidden, bind_without_file, file_of, name_of as name_in};
 use rustix::fs::{AtFlags, Mode, XattrFlags, getxattr, setxattr, unlinkat};
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_type;
@@ -69,6 +69,16 @@ impl UnixName {
             .filter(|it| it.origin == node && (self.served.is_some() || self.is_abstract()))
     }
 
+    /// Finds out who has named its file. In the freeze, the answer for the same file of the plan holds.
+    pub(super) fn find_namer(&mut self, files: &NestFiles<'_>, planned: Option<&UnixName>) {
+        let Some(file) = &mut self.file else { return };
+        let planned = planned.and_then(|name| name.file.as_ref());
+        file.is_named_by_root = match planned.filter(|planned| (&planned.path, planned.id) == (&file.path, file.id)) {
+            Some(planned) => planned.is_named_by_root,
+            None => privileged::is_named_by_root(files, &file.path, (file.id.0, file.id.1)),
+        };
+    }
+
     /// Whether it is an abstract name, see unix(7).
     pub(super) fn is_abstract(&self) -> bool {
         self.address.first() == Some(&0)
@@ -96,6 +106,9 @@ pub struct SocketFile {
     /// The access ACL, as the kernel stores it. Empty if it has none.
     #[serde(default)]
     pub acl: Vec<u8>,
+    /// Whether only root can have given it this path. The destination may then make it as root.
+    #[serde(default)]
+    pub is_named_by_root: bool,
 }
 
 impl SocketFile {
@@ -111,6 +124,7 @@ impl SocketFile {
             mode: stat.st_mode & 0o7777,
             owner: Some((stat.st_uid, stat.st_gid)),
             acl: acl[..length].to_vec(),
+            is_named_by_root: false,
         })
     }
 
@@ -142,6 +156,49 @@ impl SocketFile {
             rights.lend(give)?.or_else(|_| give())?;
         }
         Ok(())
+    }
+}
+
+/// Where the daemon reaches a new named socket. Its file may have a hidden name or none, and the daemon must not follow a path
+/// that the program has chosen.
+pub(super) enum PresentAddress {
+    /// With the leading zero byte.
+    Abstract(Vec<u8>),
+    /// Opened with O_PATH.
+    File(OwnedFd),
+}
+
+impl PresentAddress {
+    pub(super) fn of(socket: &OwnedFd) -> io::Result<PresentAddress> {
+        match name_in(getsockname(socket)?) {
+            Some(name) if name.starts_with(&[0]) => Ok(PresentAddress::Abstract(name)),
+            Some(_) => file_of(socket.as_fd()).map(PresentAddress::File),
+            None => Err(io::Error::other("the socket has no name")),
+        }
+    }
+
+    /// The bytes of `sun_path`. A path works only while this value exists.
+    pub(super) fn name(&self) -> Vec<u8> {
+        match self {
+            PresentAddress::Abstract(name) => name.clone(),
+            PresentAddress::File(file) => proc_fd(file).into_os_string().into_encoded_bytes(),
+        }
+    }
+
+    pub(super) fn connect(&self, socket: &OwnedFd) -> io::Result<()> {
+        let address = match self {
+            PresentAddress::Abstract(name) => SocketAddrUnix::new_abstract_name(&name[1..])?,
+            PresentAddress::File(file) => SocketAddrUnix::new(proc_fd(file))?,
+        };
+        Ok(rustix::net::connect(socket, &address)?)
+    }
+}
+
+/// Gives a socket a name, but no file by which a program could find it.
+pub(super) fn bind_unreachable(socket: &OwnedFd, name: &[u8]) -> io::Result<()> {
+    match name {
+        [0, name @ ..] => Ok(rustix::net::bind(socket, &SocketAddrUnix::new_abstract_name(name)?)?),
+        path => bind_without_file(socket.as_fd(), path).map(drop),
     }
 }
 
@@ -188,7 +245,8 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
     let Some(address) = address.path_bytes() else {
         return Ok(Ok(None));
     };
-    if relations.peer.is_some() {
+    // A datagram socket keeps its file when it connects, and its peer may send there.
+    if relations.peer.is_some() && socket_type(fd)? != SocketType::DGRAM {
         let address = address.to_vec();
         return Ok(Ok(Some(UnixName::without_file(address))));
     }
@@ -209,15 +267,7 @@ pub(super) fn read(look: &Look<'_>, relations: &Relations) -> io::Result<Result<
     let path = path_to(&file)?;
     let stat = rustix::fs::fstat(&file)?;
     if stat.st_nlink == 0 || is_silly(&path, stat.st_ino) {
-        let address = address.to_vec();
-        return match socket_type(fd)? {
-            // Its datagrams could not be sent again.
-            SocketType::DGRAM => look.refuse(
-                "its name was deleted, so that nobody can reach it",
-                "close it before the move",
-            ),
-            _ => Ok(Ok(Some(UnixName::without_file(address)))),
-        };
+        return Ok(Ok(Some(UnixName::without_file(address.to_vec()))));
     }
     // A server may bind a temporary name, link(2) the real one, and remove the first.
     let path = match path.ends_with(DELETED).then(|| name_of(files, &proc_fd(&file), &path)) {
@@ -305,6 +355,7 @@ pub(super) fn give(
         let removed = kit.files.remove_hidden(&old);
         removed.during(tracee.pid, "removing a socket file")?;
     }
+    let rights = &*privileged::rights_to_make(&kit.files, &file.path, file.is_named_by_root, rights);
     let bound = || -> io::Result<Renaming> {
         let (directory, _) = kit.files.place_for(&file.path, rights)?;
         file.check_renaming(&directory, rights)?;

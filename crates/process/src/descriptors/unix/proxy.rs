@@ -1,11 +1,11 @@
 //! Makes the proxy of a relayed unix socket: a pair with the names of the original. The first end is the program's.
 
+use super::name::bind_unreachable;
 use super::{SO_PASSCRED, UnixSocket, in_place_of, make};
 use crate::error::{During, RestoreError};
 use crate::tracee::Tracee;
-use dunlin_sys::socket::unix_name::bind_without_file;
 use dunlin_sys::socket::{self, unix};
-use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, connect_unspec, socketpair};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, connect_unspec, socketpair};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -51,11 +51,7 @@ impl UnixSocket {
 
     fn name_ends(&self, (near, far): (OwnedFd, OwnedFd)) -> io::Result<(OwnedFd, OwnedFd)> {
         for (end, name) in [&near, &far].into_iter().zip(self.names()) {
-            match name {
-                Some([0, name @ ..]) => bind(end, &SocketAddrUnix::new_abstract_name(name)?)?,
-                Some(path) => drop(bind_without_file(end.as_fd(), path)?),
-                None => {}
-            }
+            name.map(|name| bind_unreachable(end, name)).transpose()?;
         }
         // With this option, the kernel would give a name to an end that has none.
         if self.kind != socket::STREAM && self.peer_path.is_some() {

@@ -1,8 +1,9 @@
 //! Decides whether a connection that other processes use can be relayed.
 
 use crate::descriptors::kind::{Captured, Found};
+use crate::descriptors::unix::in_flight::moves_along;
 use crate::descriptors::unix::{
-    SO_PEEK_OFF, SystemLogger, UnixName, UnixSocket, name, passing, relations_of, settings,
+    SO_PEEK_OFF, SystemLogger, UnixName, UnixSocket, callers, name, passing, relations_of, settings,
 };
 use crate::descriptors::{Look, Refusal};
 use crate::hint::Hint;
@@ -81,16 +82,17 @@ fn capture_named<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
         return Ok(Ok(Some(Captured::Unknown)));
     }
     // A peer has no inode before it is accepted, and after it is closed.
-    let is_elsewhere = if peer == 0 {
-        relations.shutdown != 3
-    } else {
-        !look.around.moves(peer)?
+    let is_elsewhere = match (peer, i32::from(relations.kind)) {
+        // A relay lets it find the next server of its file root.
+        (0, socket::DATAGRAM) => look.around.may_split(),
+        (0, _) => relations.shutdown != 3 && !callers::is_waiting(look)?,
+        _ => !look.around.moves(peer)?,
     };
     // The list of the sockets that move may be older than a connection within the tree.
     let is_of_tree =
         socket_peercred(look.handle()?).is_ok_and(|it| look.around.moving.contains(&it.pid.as_raw_nonzero().get()));
     let refusal = match refuse_users(look, peer)? {
-        None if is_elsewhere && !is_of_tree => look
+        None if is_elsewhere && !is_of_tree && (peer == 0 || !moves_along(look, peer)?) => look
             .refuse::<()>("it is connected with a socket that does not move along", HINT)?
             .err(),
         refusal => refusal,
