@@ -13,7 +13,7 @@ use crate::outcome::MoveOutcome;
 use crate::parts::SourceParts;
 use crate::preflight::{Outsiders, Purpose, Scope};
 use crate::source::Mover;
-use crate::source::queues::{self, Queue};
+use crate::source::queues;
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_nest::tasks::{has_ended, is_inner_init};
@@ -207,23 +207,13 @@ impl ProcessSet {
             return self.stop_running();
         }
         let places: BTreeMap<Pid, usize> = self.examined().map(|source| source.pid).zip(0..).collect();
-        // A watcher may call a server, and a server may change what is watched. So each attempt draws their order.
-        let [earlier, later] = match self.by.nonce % 2 {
-            0 => [Queue::Callers, Queue::Events],
-            _ => [Queue::Events, Queue::Callers],
-        };
-        let (last, others) = later.readers_and_others(std::mem::take(&mut self.running));
-        let (second, others) = earlier.readers_and_others(others);
+        let (watchers, others) = queues::watchers_and_others(std::mem::take(&mut self.running));
         self.running = others;
-        let mut stopped = self.stop_running();
-        for readers in [second, last] {
-            self.running.extend(readers);
-            stopped = stopped.and_then(|()| {
-                queues::await_empty(&self.running);
-                self.stop_running()
-            });
-        }
+        let stopped = self.stop_running();
+        self.running.extend(watchers);
         stopped?;
+        queues::await_empty(&self.running);
+        self.stop_running()?;
         // The essences travel in the order of the plans.
         self.stopped.sort_by_cached_key(|frozen| places[&frozen.source.pid]);
         Ok(())
