@@ -74,6 +74,7 @@ impl Surroundings<'_> {
             return Some(all_parted(stopped));
         }
         let (mut parted, mut own) = (HashMap::new(), Vec::new());
+        let sent = sent_within(stopped);
         for &(pid, host, files) in stopped {
             for entry in holders::table(host).unwrap_or_default() {
                 own.push(entry.description);
@@ -84,7 +85,8 @@ impl Surroundings<'_> {
                     parted.entry(entry.description).or_insert(Parted {
                         first: (pid, host, entry.number),
                         kind: &it.kind,
-                        unexplained: entry.references - u32::from(is_lent),
+                        unexplained: (entry.references - u32::from(is_lent))
+                            .saturating_sub(sent.get(&it.key).copied().unwrap_or(0)),
                     });
                 }
             }
@@ -106,6 +108,22 @@ impl Surroundings<'_> {
         });
         Some(parted)
     }
+}
+
+/// How often each description waits in the unix sockets of the stopped processes themselves, by its key.
+fn sent_within(stopped: &[(Pid, i32, &Files)]) -> HashMap<u64, u32> {
+    let mut counts = HashMap::new();
+    let mut sockets = BTreeSet::new();
+    for description in stopped.iter().flat_map(|(.., files)| &files.descriptions) {
+        // Each holder of a socket lists its messages, but only one lists its callers.
+        if let DescriptionKind::Unix(socket) = &description.kind
+            && socket.in_flight().next().is_some()
+            && sockets.insert(description.key)
+        {
+            socket.in_flight().for_each(|key| *counts.entry(key).or_insert(0) += 1);
+        }
+    }
+    counts
 }
 
 /// Without the kernel's counts, each description may have another holder.

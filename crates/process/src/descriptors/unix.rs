@@ -139,6 +139,15 @@ const SO_PEEK_OFF: i32 = 42;
 /// Stands for a process that does not move.
 const ELSEWHERE: Pid = Pid(0);
 
+impl UnixSocket {
+    /// The keys of the descriptions in its messages, and in those of its callers.
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = u64> {
+        let of_callers = self.callers.iter().flat_map(|caller| &caller.queue);
+        let messages = self.queue.iter().chain(of_callers);
+        messages.flat_map(|message| message.descriptors.iter().copied())
+    }
+}
+
 impl Kind for Box<UnixSocket> {
     const CHANGES_UNSEEN: bool = true;
 

@@ -5,7 +5,7 @@
 
 use crate::descriptors::kind::{Found, Frozen};
 use crate::descriptors::unix::in_flight::{moves_along, portable};
-use crate::descriptors::unix::{UnixMessage, UnixName, UnixSocket, passing, relations_beside, relations_of};
+use crate::descriptors::unix::{ELSEWHERE, UnixMessage, UnixName, UnixSocket, passing, relations_beside, relations_of};
 use crate::descriptors::{Look, Refusal};
 use crate::surroundings::nest_pid;
 use dunlin_proto::ids::Pid;
@@ -129,11 +129,7 @@ fn copy(look: &Look<'_>, callers: Vec<Caller>, stays: bool, frozen: &mut dyn Fro
         let moves = look.around.moving.contains(&caller.process);
         copies.push(UnixCaller {
             end: caller.socket.map_or(CallingEnd::Closed(caller.name), CallingEnd::Open),
-            process: if moves {
-                nest_pid(caller.process)
-            } else {
-                super::ELSEWHERE
-            },
+            process: if moves { nest_pid(caller.process) } else { ELSEWHERE },
             rights: caller.rights,
             queue,
             leftover: stays.then_some(caller.mark),

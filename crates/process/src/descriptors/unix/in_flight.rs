@@ -34,7 +34,7 @@ pub(super) fn moves_along(look: &Look<'_>, inode: u64) -> io::Result<bool> {
 /// Linux makes no descriptor of what waits in such a queue. So a moving process must still have each description.
 pub(super) fn portable(look: &Look<'_>, queue: Vec<Unread>, frozen: &mut dyn Frozen) -> Found<Vec<UnixMessage>> {
     let has_descriptors = queue.iter().any(|unread| !unread.descriptions.is_empty());
-    let places = has_descriptors.then(|| places(look)).unwrap_or_default();
+    let places = if has_descriptors { places(look) } else { HashMap::new() };
     let mut messages = Vec::new();
     for unread in queue {
         let mut descriptors = Vec::new();

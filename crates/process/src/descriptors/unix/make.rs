@@ -254,14 +254,8 @@ pub fn fill(sockets: &Sockets<'_>, kit: &mut Kit<'_>) -> Result<(), RestoreError
     // The ends that no process has are closed with this.
     let making = std::mem::take(&mut kit.common.unix);
     for Open { tracee, socket, .. } in &sockets.open {
-        let of_callers = socket.callers.iter().flat_map(|caller| &caller.queue);
-        for key in socket
-            .queue
-            .iter()
-            .chain(of_callers)
-            .flat_map(|message| &message.descriptors)
-        {
-            kit.common.unstow(*key).during(tracee.pid, "dup")?;
+        for key in socket.in_flight() {
+            kit.common.unstow(key).during(tracee.pid, "dup")?;
         }
     }
     let all = sockets.by_inode();
