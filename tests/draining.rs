@@ -87,8 +87,9 @@ fn a_drain_that_keeps_trying_says_why_and_ends_when_the_obstacle_has_passed() {
         Workshop::new("drain-tries"),
     );
     let mut server = Agent::start_detached(&lab, &workshop, "server");
-    // A connection that is not accepted is an obstacle that may pass.
+    // A descriptor that only an unaccepted connection has is an obstacle that may pass.
     server.ask("a, b = [socket.socket(socket.AF_UNIX) for _ in 'ab']; a.bind('s'); a.listen(); b.connect('s')");
+    server.ask("socket.send_fds(b, [b'x'], [file := os.open('/dev/null', os.O_RDONLY)]); os.close(file)");
 
     let mut drain = Command::new(binary_under_test());
     drain.args(["--lab", lab.name(), "drain", "n1"]).stderr(Stdio::piped());
