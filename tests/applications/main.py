@@ -1,7 +1,8 @@
 """main.py DUNLIN [NAME[:USER]…]: the applications of applications.toml are used while each node in turn is drained, and switched
-off and on. Their answers must equal those of an undisturbed run.
+off and on. Their answers must equal those of an undisturbed run, and no request of their load may fail.
 """
 
+import contextlib
 import os
 import signal
 import sys
@@ -11,9 +12,13 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent / "stack"))
 from lab import NODES, Broken, Lab, say, until_none
+from load import InsideLoad, Load, OutsideLoad
 
 APPLICATIONS = tomllib.loads((HERE / "applications.toml").read_text())
-SETUP = "useradd -m -u 4242 -p '*' -s /bin/bash ann; install -d -o $WHO -g $WHO /srv/data"
+# A lab has no name server, and servers that look up their callers would wait for one.
+SETUP = """useradd -m -u 4242 -p "$(openssl passwd -5 -salt salt word)" -s /bin/bash ann
+install -d -o $WHO -g $WHO /srv/data
+sed -i 's/^hosts:.*/hosts: files/' /etc/nsswitch.conf"""
 CLIENT = """trap 'last=0' USR1
 until ({ready}) >/dev/null 2>&1; do sleep 0.5; done
 for ((i = 1, last = {uses}; i <= last; i++)); do echo "$i:" $( ({use}) 2>&1); sleep {pause}; done; echo over"""
@@ -23,22 +28,24 @@ class Trial:
     def __init__(self, lab, application, user):
         self.lab, self.user = lab, user
         self.application = application | (application.get("ordinary", {}) if user != "root" else {})
+        self.port = f"PORT={self.application.get('port', '')}"
 
     def ids(self, user):
         """Only the nodes know the user that SETUP adds."""
         return "4242:4242" if user == "ann" else user
 
     def as_root(self, node, script):
-        variables = [f"--env=WHO={self.user}", f"--env=NODE={node}", f"--env=KEY={self.key}"]
+        variables = [f"--env=WHO={self.user}", f"--env=NODE={node}", f"--env=KEY={self.key}", f"--env={self.port}"]
         self.lab.must("--node", node, "run", *variables, "--", "bash", "-ec", script)
 
     def start(self, uses, pause):
         application = self.application
         self.key = self.lab.must("run", "--", "sh", "-c", "ssh-keygen -qt ed25519 -N '' -f /srv/key; cat /srv/key")
         for node in NODES:
-            self.as_root(node, "\n".join([SETUP, application.get("boot", ""), application.get("setup", ""), "sync -f /etc /srv /var"]))
+            self.as_root(node, "\n".join([SETUP, application.get("boot", ""), application.get("setup", "")]))
+            self.as_root(node, "sync -f /etc /srv /var")
         home = self.lab.must("run", "getent", "passwd", self.user).split(":")[5]
-        run = ["--node", "n1", "run", "-d", "--env", f"HOME={home}", "--cwd", "/"]
+        run = ["--node", "n1", "run", "-d", "--env", f"HOME={home}", "--env", self.port, "--cwd", "/"]
         for name, server in application["servers"].items():
             volumes = [word for it in server.get("volumes", []) for word in ("--volume", it)]
             user = server.get("user", self.user)
@@ -54,35 +61,55 @@ class Trial:
         until_none(lambda: len(self.answers(node)) < wanted and "the client gets no answers")
 
     def servers(self):
-        return {row["name"]: row["pid"] for row in self.lab.json("ps") if row.get("name")}
+        return {row["name"]: row["pid"] for row in self.lab.json("ps") if row.get("name") not in (None, "", "load")}
 
     def finish(self):
         until_none(lambda: "over" not in self.answers() and "the client does not end")
         return self.answers()[:-1]
+
+    def loads(self) -> list[Load]:
+        if "load" not in self.application:
+            return []
+        request = f"{self.port}; {self.application['load']}"
+        if self.application.get("local"):
+            return [InsideLoad(self.lab, request, self.ids(self.user))]
+        return [OutsideLoad(self.lab, request)]
+
+    def reboot(self, node: str, to: str, closed: str, loads: list[Load]) -> None:
+        """Drains a node while the third is closed, and switches it off and on."""
+        lab = self.lab
+        lab.must("drain", closed)
+        lab.must("drain", node, "--dry-run")
+        lab.must("drain", node)
+        lab.must("lab", "off", node)
+        self.await_answers(to)
+        for load in loads:
+            load.check(to)
+        lab.must("lab", "on", node)
+        until_none(lab.absences)
+        for drained in node, closed:
+            lab.must("drain", drained, "--undo")
+        self.as_root(node, self.application.get("boot", ":"))
 
     def disturbed(self):
         lab = self.lab
         self.start(10**9, 0.5)
         self.await_answers("n1")
         servers = self.servers()
-        for node, to, closed in ("n1", "n2", "n3"), ("n2", "n3", "n1"), ("n3", "n1", "n2"):
-            lab.must("drain", closed)
-            lab.must("drain", node, "--dry-run")
-            lab.must("drain", node)
-            lab.must("lab", "off", node)
-            self.await_answers(to)
-            lab.must("lab", "on", node)
-            until_none(lab.absences)
-            for it in node, closed:
-                lab.must("drain", it, "--undo")
-            self.as_root(node, self.application.get("boot", ":"))
+        with contextlib.ExitStack() as stack:
+            loads = [stack.enter_context(contextlib.closing(load)) for load in self.loads()]
+            for load in loads:
+                load.check("n1")
+            for node, to, closed in ("n1", "n2", "n3"), ("n2", "n3", "n1"), ("n3", "n1", "n2"):
+                self.reboot(node, to, closed, loads)
+            self.requests = sum(load.check("n1") for load in loads)
         if self.servers() != servers:
             raise Broken(f"{servers} have become {self.servers()}")
         lab.must("kill", "-s", "USR1", "client")
         answers = self.finish()
         for name in self.application["servers"]:
             lab.must("restart", name)
-        again = ["run", "--user", self.ids(self.user), "--", "bash", "-c", self.application["ready"]]
+        again = ["run", "--user", self.ids(self.user), "--env", self.port, "--", "bash", "-c", self.application["ready"]]
         until_none(lambda: lab.call(*again).returncode and "it does not serve after a restart")
         return answers
 
@@ -119,7 +146,7 @@ def passes(binary, name):
     except Broken as error:
         say(f"FAIL  {name}: {error}")
         return False
-    say(f"ok    {name}, {len(got)} answers")
+    say(f"ok    {name}, {len(got)} answers, {trial.requests} requests of load")
     return True
 
 
