@@ -12,7 +12,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent / "stack"))
 from lab import NODES, Broken, Lab, say, until_none
-from load import InsideLoad, Load, OutsideLoad
+from load import Clients, InsideLoad, Load, OutsideLoad
 
 APPLICATIONS = tomllib.loads((HERE / "applications.toml").read_text())
 # A lab has no name server, and servers that look up their callers would wait for one.
@@ -70,10 +70,10 @@ class Trial:
     def loads(self) -> list[Load]:
         if "load" not in self.application:
             return []
-        request = f"{self.port}; {self.application['load']}"
+        clients = Clients(self.port, self.application["load"], self.application.get("session"))
         if self.application.get("local"):
-            return [InsideLoad(self.lab, request, self.ids(self.user))]
-        return [OutsideLoad(self.lab, request)]
+            return [InsideLoad(self.lab, clients, self.ids(self.user))]
+        return [OutsideLoad(self.lab, clients)]
 
     def reboot(self, node: str, to: str, closed: str, loads: list[Load]) -> None:
         """Drains a node while the third is closed, and switches it off and on."""
