@@ -22,7 +22,7 @@ pub mod met;
 pub mod mqueue;
 pub mod nameless;
 pub mod namespace;
-mod network;
+pub mod network;
 pub mod offset;
 pub mod once;
 pub mod opened;

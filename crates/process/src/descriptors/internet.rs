@@ -2,13 +2,14 @@
 
 use crate::descriptors::kind::{Captured, Found, Kind, Making};
 use crate::descriptors::socket::{Socket, portable};
-use crate::descriptors::{Look, Refusal, loopback};
+use crate::descriptors::{Look, Refusal, loopback, network};
 use crate::error::RestoreError;
 use crate::hint::Hint;
 use crate::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::Pid;
+use dunlin_sys::namespace::open_of_socket;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::net::{TcpRow, parse_groups, parse_tcp};
 use dunlin_sys::sockdiag::{self, SockDiag};
@@ -17,7 +18,6 @@ use dunlin_sys::socket::multicast::Multicast;
 use dunlin_sys::socket::tcp::{self, State};
 use dunlin_sys::socket::{self, DATAGRAM, FAMILY_V4, FAMILY_V6, STREAM, options, udp};
 use std::collections::HashSet;
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -164,13 +164,14 @@ pub fn look(host: i32, fd: BorrowedFd<'_>, inside: Option<Inside>) -> io::Result
         ip_options: options::ip_options(fd),
         filter,
         multicast: match what.kind {
-            DATAGRAM => multicast_of(&ProcDir::process(host), fd)?,
+            DATAGRAM => network::read_tables(host, fd, |dir| multicast_of(dir, fd))?,
             _ => Multicast::default(),
         },
         shutdown: match (what.kind, remote) {
-            (DATAGRAM, Some(_)) => shutdown_of(host, fd)?,
+            (DATAGRAM, Some(_)) => shutdown_of(fd)?,
             _ => 0,
         },
+        network: network::id_of(fd)?,
     })))
 }
 
@@ -219,9 +220,9 @@ fn are_options_same(fd: BorrowedFd<'_>, seen: &Socket, volatile: bool) -> bool {
 
 /// The directions of a connected UDP socket that were shut down. Only the kernel's socket diagnosis shows that, see
 /// sock_diag(7).
-fn shutdown_of(host: i32, fd: BorrowedFd<'_>) -> io::Result<u8> {
+fn shutdown_of(fd: BorrowedFd<'_>) -> io::Result<u8> {
     let inode = rustix::fs::fstat(fd)?.st_ino;
-    let network = File::open(ProcDir::process(host).path("ns/net"))?;
+    let network = open_of_socket(fd)?;
     let mut diag = socket::in_network(network.as_fd(), SockDiag::open)??;
     for six in [false, true] {
         let all = diag.list(socket::UDP as u8, six, &[sockdiag::ESTABLISHED])?;
@@ -240,13 +241,12 @@ pub(super) fn multicast_of(dir: &ProcDir, fd: BorrowedFd<'_>) -> io::Result<Mult
 
 fn opening_to(host: i32, fd: BorrowedFd<'_>) -> io::Result<Option<SocketAddr>> {
     let inode = rustix::fs::fstat(fd)?.st_ino;
-    let rows = tcp_rows(host)?;
+    let rows = network::read_tables(host, fd, tcp_rows)?;
     Ok(rows.into_iter().find(|row| row.inode == inode).map(|row| row.remote))
 }
 
 /// The TCP sockets in a process's network namespace.
-pub fn tcp_rows(host: i32) -> io::Result<Vec<TcpRow>> {
-    let dir = ProcDir::process(host);
+fn tcp_rows(dir: &ProcDir) -> io::Result<Vec<TcpRow>> {
     let mut rows = parse_tcp(&dir.text("net/tcp")?);
     // This table does not exist if the kernel has no IPv6.
     rows.extend(parse_tcp(&dir.text("net/tcp6").unwrap_or_default()));
@@ -362,6 +362,7 @@ mod tests {
             filter: None,
             multicast: Default::default(),
             shutdown: 0,
+            network: 0,
             options: Vec::new(),
         }
     }

@@ -4,7 +4,7 @@
 
 use crate::descriptors::kind::{Captured, Found, Frozen, Kind, Making};
 use crate::descriptors::nameless::Nameless;
-use crate::descriptors::network::{is_in_own_network, network_of};
+use crate::descriptors::network::{is_in_nest_network, is_in_own_network, network_of};
 use crate::descriptors::unix::UnixState;
 use crate::descriptors::{
     Look, Refusal, ended::EndedStatus, epoll, event, fifo::Fifo, file, inotify::Inotify, mqueue, nameless,
@@ -201,7 +201,7 @@ impl DescriptionKind {
     }
 }
 
-/// The destination makes all TCP and UDP sockets of a move in one namespace, and any other in that of its process.
+/// The destination makes a socket in the namespace of its process, or a TCP or UDP socket in that of the nest.
 fn refuse_stray(look: &Look<'_>, kind: &DescriptionKind) -> io::Result<Option<&'static str>> {
     if !look.target().starts_with(b"socket:") || look.around.own_networks().is_empty() {
         return Ok(None);
@@ -214,10 +214,8 @@ fn refuse_stray(look: &Look<'_>, kind: &DescriptionKind) -> io::Result<Option<&'
         {
             None
         }
+        DescriptionKind::Socket(_) if is_in_nest_network(look)? => None,
         _ if !is_of_process => Some("it belongs to another network namespace than its process"),
-        DescriptionKind::Socket(_) if !is_own || look.around.own_networks().len() > 1 => {
-            Some("a relative that moves along has another network namespace")
-        }
         DescriptionKind::Unix(it) if is_own && it.name.as_ref().is_some_and(|name| name.original.is_some()) => {
             Some("it listens at a name of the file root, in a network namespace of its own")
         }

@@ -42,7 +42,8 @@ pub(super) fn refuse_other_end(look: &Look<'_>, socket: &Socket) -> io::Result<O
     {
         return Ok(None);
     }
-    match TcpEnd::find(look.around.diagnosis()?, remote, local)?.map_or(0, |end| end.socket.inode) {
+    let diagnosis = look.around.diagnosis_of(socket)?;
+    match TcpEnd::find(diagnosis.as_fd(), remote, local)?.map_or(0, |end| end.socket.inode) {
         0 => Ok(None),
         inode => look.refuse_users(inode.into(), "its other end", HINT),
     }

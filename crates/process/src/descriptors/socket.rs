@@ -43,6 +43,9 @@ pub struct Socket {
     /// Of a connected UDP socket: the sum of 1 if receiving was shut down, and 2 if sending was.
     #[serde(default)]
     pub shutdown: u8,
+    /// The id of its network namespace, which is that of the nest or of its process.
+    #[serde(default)]
+    pub network: u64,
 }
 
 /// A socket option and its value, see getsockopt(2).

@@ -2,6 +2,7 @@
 
 use super::Surroundings;
 use crate::confinement::landlock;
+use crate::descriptors::socket::Socket;
 use crate::files::proc_fd;
 use crate::hint::Hint;
 use crate::memory::shared::{self, Memory};
@@ -12,18 +13,19 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::ipc::saved::ObjectId;
 use dunlin_sys::ipc::{ObjectKind, mqueue};
-use dunlin_sys::namespace::in_ipc;
 use dunlin_sys::namespace::users::owner_of;
+use dunlin_sys::namespace::{in_ipc, in_network};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::procfs::maps::Mapping;
 use dunlin_sys::procfs::status::Status;
+use dunlin_sys::socket::unix;
 use rustix::fs::StatVfsMountFlags;
 use rustix::thread::CapabilitySet;
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
@@ -164,6 +166,17 @@ impl Surroundings<'_> {
             })
             .collect()
         })
+    }
+
+    /// A socket of sock_diag(7) in the network of a TCP socket.
+    pub fn diagnosis_of(&self, socket: &Socket) -> io::Result<OwnedFd> {
+        if self.own_networks().is_empty() {
+            return self.diagnosis()?.try_clone_to_owned();
+        }
+        let link = PathBuf::from(format!("net:[{}]", socket.network));
+        let member = self.own_networks().get(&link).copied();
+        let dir = ProcDir::process(member.unwrap_or_else(|| self.nest.init()));
+        in_network(File::open(CarriedKind::Network.path(&dir))?.as_fd(), unix::diagnosis)
     }
 
     /// The user namespaces between the nest's and a process.

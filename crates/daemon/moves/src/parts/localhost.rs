@@ -7,6 +7,7 @@ use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_network::sockets::endpoints::is_v6_only;
+use dunlin_process::descriptors::network::is_in_nest;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::{MoveId, Pid};
 use dunlin_relays::Relays;
@@ -42,9 +43,13 @@ struct AtSource {
 
 impl AtSource {
     fn note(&mut self, running: &[Source]) {
-        for source in running.iter().filter(|it| it.plan.image.traits.own_network().is_none()) {
-            self.sessions.insert(source.plan.image.lineage.sid);
-            for (.., socket) in owner(source).sockets().filter(|it| it.3.listening) {
+        for source in running {
+            let plan = &source.plan;
+            if plan.image.traits.own_network().is_none() {
+                self.sessions.insert(plan.image.lineage.sid);
+            }
+            let sockets = owner(source).sockets().map(|(.., socket)| socket);
+            for socket in sockets.filter(|socket| socket.listening && is_in_nest(plan, socket)) {
                 let addresses = socket
                     .local
                     .into_iter()

@@ -7,7 +7,7 @@ use crate::records::{Left, WaitingProcess};
 use crate::{Needs, namespace};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
-use dunlin_checkpoint::restore::Blank;
+use dunlin_checkpoint::restore::{Blank, make_namespaces};
 use dunlin_cluster::relocation::source::Plan;
 use dunlin_nest::Nest;
 use dunlin_network::datapath::Datapath;
@@ -17,7 +17,8 @@ use dunlin_network::sockets::leaving::{EarlyLook, EarlyLooks, Leaving, Owner, Pl
 use dunlin_network::sockets::recovery::{self, SocketRecord};
 use dunlin_peers::failure::log;
 use dunlin_process::descriptors::Common;
-use dunlin_process::descriptors::socket::FrozenSocket;
+use dunlin_process::descriptors::network::{SocketsNetwork, is_in_nest};
+use dunlin_process::descriptors::socket::{FrozenSocket, Socket};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::obstacle::obstacle;
@@ -52,6 +53,7 @@ impl Part for SocketsPart {
             nest: self.nest.clone(),
             datapath: self.datapath.clone(),
             plan: *plan,
+            network: SocketsNetwork::default(),
             planned: Vec::new(),
             sealed: Sealed::default(),
             early: EarlyLooks::default(),
@@ -64,6 +66,7 @@ impl Part for SocketsPart {
             nest: self.nest.clone(),
             datapath: self.datapath.clone(),
             arriving: Arriving::default(),
+            network: SocketsNetwork::default(),
             own_network: None,
             member: None,
             frozen: Vec::new(),
@@ -77,6 +80,7 @@ struct AtSource {
     nest: Nest,
     datapath: Datapath,
     plan: Plan,
+    network: SocketsNetwork,
     planned: Vec<PlannedSocket>,
     sealed: Sealed,
     early: EarlyLooks,
@@ -84,11 +88,23 @@ struct AtSource {
 }
 
 impl AtSource {
-    /// The sockets of a move are all in the nest's network, or all in another namespace.
-    fn choose_datapath<'a>(&mut self, mut sources: impl Iterator<Item = &'a Source>) -> Result<(), CaptureError> {
-        let Some(member) = sources.find(|it| it.plan.image.traits.own_network().is_some()) else {
+    /// Finds the network of the sockets, and its datapath. Sockets that were opened since an earlier call must be there too.
+    fn choose_network(&mut self, sources: &[&Source]) -> Result<(), CaptureError> {
+        let plans = Vec::from_iter(sources.iter().map(|source| &source.plan));
+        if !self.network.admit_all(&plans).is_empty() {
+            return Err(CaptureError::Changed(
+                "a socket was opened in a second network namespace",
+            ));
+        }
+        let Some(id) = self.network.id() else {
             return Ok(());
         };
+        let is_member = |source: &&&Source| source.plan.image.traits.own_network() == Some(id);
+        let Some(member) = sources.iter().find(is_member) else {
+            self.leaving.use_network_of(self.nest.init_pid());
+            return Ok(());
+        };
+        self.leaving.use_network_of(member.host);
         let failed = |source: std::io::Error| CaptureError::Kernel {
             what: "opening its private network",
             source: source.into(),
@@ -108,9 +124,8 @@ impl AtSource {
 impl SourcePart for AtSource {
     fn prepare(&mut self, outlook: &Outlook<'_>) -> Result<usize, CaptureError> {
         let hosts;
-        let sources = || outlook.examined.iter().copied();
-        (self.planned, hosts) = planned(sources().map(owner));
-        self.choose_datapath(sources())?;
+        (self.planned, hosts) = planned(outlook.examined.iter().copied().map(owner));
+        self.choose_network(&outlook.examined)?;
         if self.planned.iter().any(|(.., socket)| socket.listening) {
             self.datapath.load_porter();
         }
@@ -150,6 +165,7 @@ impl SourcePart for AtSource {
     fn parked(&mut self, stopped: &[Frozen], captured: &mut Captured) -> Result<(), CaptureError> {
         let early = take(&mut self.early);
         if have_sockets(stopped) {
+            self.choose_network(&Vec::from_iter(stopped.iter().map(|frozen| &frozen.source)))?;
             let owners: Vec<Owner<'_>> = stopped.iter().map(|frozen| owner(&frozen.source)).collect();
             captured.sockets = self
                 .leaving
@@ -192,6 +208,7 @@ struct AtDestination {
     nest: Nest,
     datapath: Datapath,
     arriving: Arriving,
+    network: SocketsNetwork,
     /// The namespace of all its sockets, unless that is the nest's.
     own_network: Option<File>,
     /// The PID on the machine of a process in its private network, if it has one.
@@ -204,6 +221,18 @@ struct AtDestination {
 }
 
 impl AtDestination {
+    /// Notes the network of a socket that is made next. No datapath serves a namespace with only a loopback device.
+    fn admit(&mut self, socket: &Socket, common: &Common) -> Result<(), ArrivalError> {
+        if !self.network.admits(socket.network) {
+            return Err(other("its sockets are in two network namespaces"));
+        }
+        if let (None, Some(own)) = (&self.own_network, common.namespace(socket.network)) {
+            self.own_network = Some(own.try_clone()?);
+            self.datapath = Datapath::NONE;
+        }
+        Ok(())
+    }
+
     fn network(&self) -> std::io::Result<OwnedFd> {
         Ok(match &self.own_network {
             Some(own) => own.try_clone()?.into(),
@@ -216,13 +245,11 @@ impl DestinationPart for AtDestination {
     /// Those that the process shares with an earlier one exist already.
     fn prepare(&mut self, plan: &ProcessPlan, common: &mut Common) -> Result<(), ArrivalError> {
         let traits = &plan.image.traits;
-        if let Some(own) = traits.own_network().and_then(|id| common.namespace(id)) {
-            if !self.datapath.is_scoped() {
-                let joined = traits
-                    .private_address()
-                    .map(|it| self.datapath.join_private(own.as_fd(), it));
-                self.datapath = joined.transpose()?.unwrap_or(Datapath::NONE);
-            }
+        if let Some(address) = traits.private_address()
+            && let Some(own) = traits.own_network().and_then(|id| common.namespace(id))
+            && !self.datapath.is_scoped()
+        {
+            self.datapath = self.datapath.join_private(own.as_fd(), address)?;
             self.own_network = Some(own.try_clone()?);
         }
         let sockets = || plan.image.files.sockets();
@@ -234,6 +261,7 @@ impl DestinationPart for AtDestination {
             let hint = "choose another node, or have the program use IPv4 alone";
             return Err(Box::new(obstacle(plan.image.lineage.pid, "network", "an IPv6 socket", why, hint)).into());
         }
+        sockets().try_for_each(|(_, socket)| self.admit(socket, common))?;
         let network = self.network()?;
         let made = self
             .arriving
@@ -242,6 +270,16 @@ impl DestinationPart for AtDestination {
     }
 
     fn freeze(&mut self, sent: &mut Sent<'_>, common: &mut Common) -> Result<(), ArrivalError> {
+        for socket in sent.sockets.iter().filter_map(|frozen| frozen.changed.as_ref()) {
+            // A process that has joined in the freeze gets its namespaces only after this.
+            let mut plans = sent.processes.iter().map(|(plan, _)| *plan);
+            if self.network.id().is_none()
+                && let Some(plan) = plans.find(|plan| !is_in_nest(plan, socket))
+            {
+                make_namespaces(plan, common)?;
+            }
+            self.admit(socket, common)?;
+        }
         self.frozen = take(&mut sent.sockets);
         if let Some(belongings) = &sent.network {
             self.datapath.take_belongings(belongings).map_err(other)?;

@@ -31,6 +31,7 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::EXAMINATION;
 use dunlin_tasks::processes::{census, fence};
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 /// Why processes are looked at, and for whom.
@@ -228,10 +229,10 @@ impl Preflight {
             let deadline = Instant::now() + CONNECTION_ENDS_WITHIN;
             obstacles.extend(internet::parted(each, |pid, number, socket| {
                 let member = process_set.iter().find(|(member, _)| *member == pid);
-                let (Some((_, host)), Ok(diagnosis)) = (member, around.diagnosis()) else {
+                let (Some((_, host)), Ok(diagnosis)) = (member, around.diagnosis_of(socket)) else {
                     return false;
                 };
-                let is_free = || !loopback::needs_peer(diagnosis, (*host, number), socket);
+                let is_free = || !loopback::needs_peer(diagnosis.as_fd(), (*host, number), socket);
                 timers::wait_until(
                     deadline.saturating_duration_since(Instant::now()),
                     Duration::from_millis(1),

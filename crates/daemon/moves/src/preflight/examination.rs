@@ -211,7 +211,8 @@ impl Preflight {
         notes: &mut Notes,
     ) -> Result<Vec<Obstacle>, Failure> {
         let hidden = hidden_features(&self.tasks.config);
-        let mut all = self.path_obstacles(sources.iter().map(|source| &source.plan), to);
+        let plans = Vec::from_iter(sources.iter().map(|source| &source.plan));
+        let mut all = self.path_obstacles(&plans, to);
         for source in sources.iter_mut() {
             let aimed = source.unless_ended(|source| source.aim(machine, (&hidden, self.tasks.nest.init_pid()), notes));
             all.extend(aimed.map_err(|error| not_examined(source.pid, error))?);

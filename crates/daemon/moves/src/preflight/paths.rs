@@ -2,16 +2,18 @@
 
 use crate::preflight::Preflight;
 use dunlin_network::sockets::endpoints;
+use dunlin_process::descriptors::network::{SocketsNetwork, is_in_nest};
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Slot;
 
 impl Preflight {
-    /// An obstacle for each process that needs the path to `to`, if that is blocked.
-    pub(super) fn path_obstacles<'a>(&self, plans: impl Iterator<Item = &'a Plan>, to: Slot) -> Vec<Obstacle> {
+    /// An obstacle for each process that needs the path to `to`, if that is blocked, or a second network beside it.
+    pub(super) fn path_obstacles(&self, plans: &[&Plan], to: Slot) -> Vec<Obstacle> {
+        let strays = SocketsNetwork::default().admit_all(plans);
         let Some(blockage) = self.datapath.blockage(to) else {
-            return Vec::new();
+            return strays;
         };
         let hint = blockage.hint.unwrap_or_default();
         let refuse = |plan: &Plan| {
@@ -24,16 +26,18 @@ impl Preflight {
                 hint.as_str(),
             ))
         };
-        plans.filter_map(refuse).collect()
+        plans.iter().copied().filter_map(refuse).chain(strays).collect()
     }
 }
 
 /// The first thing of a process that gets packets from other nodes.
 fn need_of(plan: &Plan) -> Option<String> {
-    let traits = &plan.image.traits;
-    if traits.own_network().is_some() {
-        return traits.private_address().map(|_| "its private network".into());
+    if plan.image.traits.private_address().is_some() {
+        return Some("its private network".into());
     }
-    let mut all = plan.image.files.sockets().flat_map(|(_, socket)| endpoints::of(socket));
+    let sockets = plan.image.files.sockets().map(|(_, socket)| socket);
+    let mut all = sockets
+        .filter(|socket| is_in_nest(plan, socket))
+        .flat_map(endpoints::of);
     all.next().map(|endpoint| endpoint.to_string())
 }

@@ -66,6 +66,7 @@ mod tests {
             filter: None,
             multicast: Default::default(),
             shutdown: 0,
+            network: 0,
             options: Vec::new(),
         }
     }

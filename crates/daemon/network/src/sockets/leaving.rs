@@ -97,6 +97,8 @@ pub struct Leaving {
     taken: Vec<Taken>,
     callers: Callers,
     closer: Option<Closer>,
+    /// The PID on the machine of a process in the network of the sockets. Their owners may have left that network.
+    member: i32,
 }
 
 impl Leaving {
@@ -113,6 +115,11 @@ impl Leaving {
             callers: Callers::take_up(datapath, by),
             ..Leaving::default()
         }
+    }
+
+    /// Names a process in the network of the sockets. Call it before they are held or captured.
+    pub fn use_network_of(&mut self, host: i32) {
+        self.member = host;
     }
 
     /// Prepares [`Leaving::hold_ports`]. It halts the processes for a moment, so no connection may be held yet.
@@ -133,7 +140,7 @@ impl Leaving {
     /// enough, [`Leaving::capture`] reports that.
     pub fn hold_ports(&mut self, datapath: &Datapath, by: MoveId, planned: &[PlannedSocket]) -> Result<(), LeaveError> {
         let listening: Vec<_> = planned.iter().filter(|(.., socket)| socket.listening).collect();
-        let Some((_, pid, host, number, _)) = listening.first() else {
+        let Some((_, pid, _, number, _)) = listening.first() else {
             return Ok(());
         };
         let endpoints = listening
@@ -141,7 +148,9 @@ impl Leaving {
             .flat_map(|(.., socket)| endpoints::of(socket))
             .collect();
         self.hold_more(datapath, by, endpoints)?;
-        self.callers.open(datapath, *host).map_err(kernel(*pid, *number))?;
+        self.callers
+            .open(datapath, self.member)
+            .map_err(kernel(*pid, *number))?;
         let ports: BTreeSet<u16> = listening
             .iter()
             .filter_map(|(.., socket)| Some(socket.local?.port()))
@@ -325,11 +334,12 @@ impl Leaving {
         let Some(first) = listening.first() else {
             return Ok(false);
         };
-        self.callers.open(datapath, first.host).map_err(first.kernel())?;
+        self.callers.open(datapath, self.member).map_err(first.kernel())?;
         let ports: BTreeSet<u16> = listening.iter().map(|taken| taken.look.port).collect();
+        let member = self.member;
         let hears_all = |port| {
             let mut same = listening.iter().filter(|taken| taken.look.port == port);
-            same.all(|taken| !may_have_overflowed(taken.host, taken.fd.as_fd()))
+            same.all(|taken| !may_have_overflowed(member, taken.fd.as_fd()))
         };
         // Check handshakes first, and complete connections after that. In this order, none is missed between the two.
         if let Some((port, from)) = self.callers.half_way(&ports, hears_all).map_err(first.kernel())? {

@@ -10,10 +10,10 @@ use dunlin_process::descriptors::Files;
 use dunlin_process::descriptors::socket::{Caller, FrozenSocket, SocketOption, SocketState};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_sys::foothold::take_descriptor;
+use dunlin_sys::namespace::open_of_socket;
 use dunlin_sys::procfs::{ProcDir, socket_inode};
 use dunlin_sys::socket::{self, FAMILY_V4, FAMILY_V6, STREAM, tcp};
 use serde::{Deserialize, Serialize};
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -76,7 +76,7 @@ pub fn speak(datapath: &Datapath, host: i32, kept: &[SocketRecord]) -> io::Resul
             tcp::finish(fd.as_fd(), &finish(socket.buffers, &socket.options))?;
         }
         if !socket.callers.is_empty() {
-            let network = File::open(ProcDir::process(host).path("ns/net"))?;
+            let network = open_of_socket(fd.as_fd())?;
             let entrance = datapath.entrance(network.as_fd())?.ok_or(io::ErrorKind::Unsupported)?;
             let callers = socket.callers.iter().map(callers::portable);
             entrance.go_on(fd.as_fd(), &callers.collect::<io::Result<Vec<_>>>()?)?;
