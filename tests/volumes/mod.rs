@@ -13,6 +13,7 @@ mod outsiders;
 mod plain;
 mod protections;
 mod refusals;
+mod rivals;
 mod service;
 mod verified;
 mod watches;

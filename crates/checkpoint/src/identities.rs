@@ -7,6 +7,7 @@ mod calls;
 mod devices;
 pub(crate) mod held;
 mod installation;
+mod rivals;
 mod subject;
 mod translation;
 mod volumes;
@@ -61,7 +62,7 @@ pub(crate) fn read(
     let volumes = Vec::from_iter(volumes);
     let mut held = held::read(host, &image.files, &Vec::new());
     if !volumes.is_empty() {
-        held.extend(held::read_deleted(host, image, &Vec::new())?);
+        held.extend(held::read_remade(host, image, &Vec::new())?);
     }
     Ok(FileNumbering {
         volumes,

@@ -2,6 +2,7 @@
 //!
 //! The numbers of a file are read before the freeze, where that is possible.
 
+use super::rivals::copies;
 use dunlin_process::descriptors::nameless::{Nameless, Origin};
 use dunlin_process::descriptors::{DescriptionKind, Files};
 use dunlin_process::files::{FileId, FileRef, identify};
@@ -54,10 +55,15 @@ fn deleted(files: &Files) -> BTreeMap<u64, (i32, FileId)> {
     each.collect()
 }
 
-/// At the source: what a process that uses volumes sees of its deleted files, unless that is `known`.
-pub(crate) fn read_deleted(host: i32, image: &ProcessImage, known: &HeldNumbers) -> io::Result<HeldNumbers> {
+/// At the source: what a process that uses volumes sees of its deleted files and its [`copies`], unless that is `known`.
+pub(crate) fn read_remade(host: i32, image: &ProcessImage, known: &HeldNumbers) -> io::Result<HeldNumbers> {
     let mut new = deleted(&image.files);
-    new.retain(|key, _| known.binary_search_by_key(key, |it| it.0).is_err());
+    let is_new = |key: &u64| known.binary_search_by_key(key, |(known, _)| *known).is_err();
+    new.retain(|key, _| is_new(key));
+    for (key, (descriptor, file)) in copies(&image.files).into_iter().filter(|(key, _)| is_new(key)) {
+        let numbers = numbers_of(host, descriptor).filter(|(_, inode)| *inode == file.inode);
+        new.extend(numbers.map(|(device, inode)| (key, (descriptor, FileId(device, inode)))));
+    }
     let rules = LazyCell::new(|| super::rules_of(host, image));
     let mut renumberings = BTreeMap::new();
     let each = new.into_iter().map(|(key, (descriptor, FileId(device, inode)))| {
@@ -151,5 +157,14 @@ impl Held {
             each.filter_map(|(key, (descriptor, _))| Some((numbers_of(host, descriptor)?, *self.there.get(&key)?))),
         );
         (changed, refusal)
+    }
+
+    /// After [`Held::changed`]: the numbers here of each of the [`copies`], with those that it had, and the file.
+    pub fn of_copies<'f>(&self, host: i32, files: &'f Files) -> Vec<(Numbers, Numbers, &'f FileRef)> {
+        let each = copies(files).into_iter().filter_map(|(key, (descriptor, file))| {
+            let seen = *self.there.get(&key)?;
+            Some((numbers_of(host, descriptor)?, seen, file))
+        });
+        each.collect()
     }
 }

@@ -4,6 +4,7 @@ use super::calls::Program;
 use super::devices::{Pairing, VIEW};
 use super::held::Held;
 use super::installation::{Calls, DOING, Installation};
+use super::rivals;
 use super::subject::{Arriving, Subject, is_code, tables};
 use super::volumes::VolumeRules;
 use dunlin_process::descriptors::{DescriptionKind, Kit};
@@ -194,7 +195,9 @@ impl Translation {
             true => self.pairing.rules(seen),
             false => Vec::new(),
         };
-        devices.splice(..0, self.volumes.rules(all_seen, &self.files_apart(subject)));
+        let of_volumes = self.volumes.rules(all_seen, &self.files_apart(subject));
+        let volume_rules = of_volumes.len();
+        devices.splice(..0, of_volumes);
         if !essence
             .seccomp
             .iter()
@@ -217,17 +220,25 @@ impl Translation {
                 .is_some()
         };
         let databases = essence.identities.iter().filter(|(number, _)| !is_in_volume(*number));
-        let files = BTreeSet::from_iter(databases.filter_map(each).chain(held)).into_iter();
+        let copies = self.held.of_copies(subject.host, subject.files);
+        let own = copies.iter().filter(|(.., file)| file.volume.is_none());
+        let own = own.map(|(here, seen, _)| (*here, *seen));
+        let files = BTreeSet::from_iter(databases.filter_map(each).chain(held).chain(own)).into_iter();
         let may_be_renumbered = |device| {
             devices
                 .iter()
                 .any(|rule| rule.device == device && rule.renumbering != 0)
         };
         let files = files.filter(|(here, shown)| table::shown(&devices, *here) != *shown || may_be_renumbered(here.0));
+        let claims = Vec::from_iter(copies.iter().map(|(here, seen, _)| (*here, *seen)));
+        // A file of a volume can have the inode number of a rival, and is told apart by its mount.
+        let (of_volumes, of_disks) = devices.split_at(volume_rules);
         let next = Table {
             rules: files
                 .map(|(here, shown)| Rule::of_file(here, shown))
-                .chain(devices.iter().copied())
+                .chain(of_volumes.iter().copied())
+                .chain(rivals::rules(&claims, &devices))
+                .chain(of_disks.iter().copied())
                 .collect(),
             had_database: !essence.identities.is_empty(),
         };

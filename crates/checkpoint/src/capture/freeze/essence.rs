@@ -44,8 +44,8 @@ impl Source {
         essence.identities = self.subject().read();
         essence.held = held::read(self.host, &self.plan.image.files, &self.plan.numbering.held);
         if !self.plan.numbering.volumes.is_empty() {
-            let deleted = held::read_deleted(self.host, &self.plan.image, &self.plan.numbering.held)?;
-            essence.held.extend(deleted);
+            let remade = held::read_remade(self.host, &self.plan.image, &self.plan.numbering.held)?;
+            essence.held.extend(remade);
         }
         (essence.file_pages, essence.file_pages_dropped, essence.guards) = (pages.changed, pages.dropped, pages.guards);
         essence.hot_pages = self.hot_pages(&essence.threads);
