@@ -411,6 +411,11 @@ fn state(
                 if relations_of(look)?.peer == Some(0) {
                     return Ok(Ok(UnixState::Alone));
                 }
+                let is_call =
+                    relations.is_named || rustix::net::getpeername(look.handle()?)?.and_then(name_of).is_some();
+                if !is_frozen && is_call && back == Some(inode) && shared::may_join_later(look)? {
+                    return Ok(Ok(UnixState::Connected(peer)));
+                }
                 return look.refuse(
                     "it is connected with a socket that does not move along",
                     Hint::Texts(

@@ -7,6 +7,7 @@ use crate::descriptors::unix::{
 };
 use crate::descriptors::{Look, Refusal};
 use crate::hint::Hint;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::unix_name::name_of;
 use dunlin_sys::socket::{self, unix};
 use rustix::net::sockopt::socket_peercred;
@@ -92,7 +93,7 @@ fn capture_named<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
     let is_of_tree =
         socket_peercred(look.handle()?).is_ok_and(|it| look.around.moving.contains(&it.pid.as_raw_nonzero().get()));
     let refusal = match refuse_users(look, peer)? {
-        None if is_elsewhere && !is_of_tree && (peer == 0 || !moves_along(look, peer)?) => look
+        None if is_elsewhere && !is_of_tree && !may_join_later(look)? && is_still_outside(look, peer)? => look
             .refuse::<()>("it is connected with a socket that does not move along", HINT)?
             .err(),
         refusal => refusal,
@@ -102,6 +103,22 @@ fn capture_named<K>(look: &Look<'_>) -> Found<Option<Captured<K>>> {
         Some(refusal) if !look.around.may_split() => passing(Err(refusal)),
         refusal => Ok(Ok(refusal.map(Captured::Shared))),
     }
+}
+
+/// Whether the other end may belong to a child that is too young for a plan. Processes that cannot be parted take all their
+/// children along, so the freeze decides.
+pub(super) fn may_join_later(look: &Look<'_>) -> io::Result<bool> {
+    const MAX_DEPTH: usize = 16;
+    let peer = socket_peercred(look.handle()?).ok();
+    let peer = peer.map(|credentials| credentials.pid.as_raw_nonzero().get());
+    let parent = |host: &i32| Some(ProcDir::process(*host).stat().ok()?.ppid);
+    let mut lineage = std::iter::successors(peer, parent).take(MAX_DEPTH);
+    Ok(!look.around.may_split() && lineage.any(|host| look.around.moving.contains(&host)))
+}
+
+/// A running program may have got the other end since the list of the moving sockets was made, or have closed it.
+fn is_still_outside(look: &Look<'_>, peer: u64) -> io::Result<bool> {
+    Ok(peer == 0 || !moves_along(look, peer)? && relations_of(look)?.peer != Some(0))
 }
 
 fn refuse_users(look: &Look<'_>, peer: u64) -> io::Result<Option<Refusal>> {
