@@ -1,12 +1,14 @@
 //! Finds out whether a socket belongs to the move although no table has it, and what a hidden queue refers to.
 
 use crate::descriptors::Look;
-use crate::descriptors::holders::has_descriptors_queued;
 use crate::descriptors::kind::{Found, Frozen};
 use crate::descriptors::unix::{UnixMessage, passing, sender};
 use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::holders;
+use dunlin_sys::holders::{self, Descriptor};
+use dunlin_sys::procfs::ProcDir;
+use dunlin_sys::socket::unix::has_descriptors;
 use dunlin_sys::socket::unix::hidden::{self, Unread};
+use rustix::fs::FileType;
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::AsFd;
@@ -17,7 +19,7 @@ pub(super) fn moves_along(look: &Look<'_>, inode: u64) -> io::Result<bool> {
         return Ok(true);
     }
     let descriptors = look.around.moving.iter().copied().flat_map(holders::descriptors);
-    for receiver in descriptors.filter(has_descriptors_queued) {
+    for receiver in descriptors.filter(awaits_descriptors) {
         look.around.halts.add(receiver.process)?;
         // A running program may have closed it, and some kernels show no queue. The socket then counts as one that stays.
         let sent = take_descriptor(receiver.process, receiver.number)
@@ -29,12 +31,17 @@ pub(super) fn moves_along(look: &Look<'_>, inode: u64) -> io::Result<bool> {
     Ok(false)
 }
 
+fn awaits_descriptors(socket: &Descriptor) -> bool {
+    let info = || ProcDir::process(socket.thread).text(&format!("fdinfo/{}", socket.number));
+    socket.kind == FileType::Socket && info().is_ok_and(|info| has_descriptors(&info))
+}
+
 /// Gives the messages of a hidden queue the form in which they travel.
 ///
 /// Linux makes no descriptor of what waits in such a queue. So a moving process must still have each description.
 pub(super) fn portable(look: &Look<'_>, queue: Vec<Unread>, frozen: &mut dyn Frozen) -> Found<Vec<UnixMessage>> {
-    let has_descriptors = queue.iter().any(|unread| !unread.descriptions.is_empty());
-    let places = if has_descriptors { places(look) } else { HashMap::new() };
+    let has_any = queue.iter().any(|unread| !unread.descriptions.is_empty());
+    let places = if has_any { places(look) } else { HashMap::new() };
     let mut messages = Vec::new();
     for unread in queue {
         let mut descriptors = Vec::new();
