@@ -112,7 +112,10 @@ fn memory_goes_ahead_beside_a_volume_and_in_a_view() {
         assert!(report[field].as_f64().unwrap() > 0.0, "{report}");
     }
     let told = events(&lab, "moved");
-    assert!(told.last().unwrap().contains("ms for files (longest pause "), "{told:?}");
+    assert!(
+        told.last().unwrap().contains("ms for files (longest pause "),
+        "{told:?}"
+    );
     is_intact(&lab, busy);
 }
 

@@ -34,6 +34,7 @@ pub mod parallel;
 pub mod relaying;
 pub mod semaphores;
 pub mod settings;
+pub mod sockets_network;
 pub mod space;
 pub mod steps;
 pub mod stops;

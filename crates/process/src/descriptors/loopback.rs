@@ -42,7 +42,7 @@ pub(super) fn refuse_other_end(look: &Look<'_>, socket: &Socket) -> io::Result<O
     {
         return Ok(None);
     }
-    let diagnosis = look.around.diagnosis_of(socket)?;
+    let diagnosis = look.around.diagnosis_of(socket.network)?;
     match TcpEnd::find(diagnosis.as_fd(), remote, local)?.map_or(0, |end| end.socket.inode) {
         0 => Ok(None),
         inode => look.refuse_users(inode.into(), "its other end", HINT),

@@ -2,7 +2,6 @@
 
 use super::Surroundings;
 use crate::confinement::landlock;
-use crate::descriptors::socket::Socket;
 use crate::files::proc_fd;
 use crate::hint::Hint;
 use crate::memory::shared::{self, Memory};
@@ -168,12 +167,12 @@ impl Surroundings<'_> {
         })
     }
 
-    /// A socket of sock_diag(7) in the network of a TCP socket.
-    pub fn diagnosis_of(&self, socket: &Socket) -> io::Result<OwnedFd> {
+    /// A socket of sock_diag(7) in the network namespace with this id.
+    pub fn diagnosis_of(&self, network: u64) -> io::Result<OwnedFd> {
         if self.own_networks().is_empty() {
             return self.diagnosis()?.try_clone_to_owned();
         }
-        let link = PathBuf::from(format!("net:[{}]", socket.network));
+        let link = PathBuf::from(format!("net:[{network}]"));
         let member = self.own_networks().get(&link).copied();
         let dir = ProcDir::process(member.unwrap_or_else(|| self.nest.init()));
         in_network(File::open(CarriedKind::Network.path(&dir))?.as_fd(), unix::diagnosis)

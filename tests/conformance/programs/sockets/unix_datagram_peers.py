@@ -13,7 +13,7 @@ def bound(name):
     return end
 
 
-left, right, first, second, third, lone, closed = map(bound, "left right first second third lone closed".split())
+left, right, first, second, third, lone, closed = map(bound, ["left", "right", "first", "second", "third", "lone", "closed"])
 left.connect("right")
 right.connect("left")
 first.connect("second")

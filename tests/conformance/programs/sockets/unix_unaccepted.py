@@ -35,7 +35,7 @@ def call_four_times(listener):
 
 
 def answer(listener, callers):
-    talking, silent, ending, closed = accepted = [listener.accept()[0] for _ in range(4)]
+    talking, _silent, ending, closed = accepted = [listener.accept()[0] for _ in range(4)]
     same("who has called", [peer(end) for end in accepted], [ME] * 4)
     same("the long message", talking.recv(len(LONG), socket.MSG_WAITALL) == LONG, True)
     words, (file,), _, _ = socket.recv_fds(talking, 10, 1)

@@ -17,11 +17,11 @@ use dunlin_network::sockets::leaving::{EarlyLook, EarlyLooks, Leaving, Owner, Pl
 use dunlin_network::sockets::recovery::{self, SocketRecord};
 use dunlin_peers::failure::log;
 use dunlin_process::descriptors::Common;
-use dunlin_process::descriptors::network::{SocketsNetwork, is_in_nest};
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::obstacle::obstacle;
+use dunlin_process::sockets_network::{SocketsNetwork, is_in_nest};
 use dunlin_process::steps;
 use dunlin_proto::ids::MoveId;
 use dunlin_sys::links;

@@ -229,7 +229,7 @@ impl Preflight {
             let deadline = Instant::now() + CONNECTION_ENDS_WITHIN;
             obstacles.extend(internet::parted(each, |pid, number, socket| {
                 let member = process_set.iter().find(|(member, _)| *member == pid);
-                let (Some((_, host)), Ok(diagnosis)) = (member, around.diagnosis_of(socket)) else {
+                let (Some((_, host)), Ok(diagnosis)) = (member, around.diagnosis_of(socket.network)) else {
                     return false;
                 };
                 let is_free = || !loopback::needs_peer(diagnosis.as_fd(), (*host, number), socket);

@@ -2,9 +2,9 @@
 
 use crate::preflight::Preflight;
 use dunlin_network::sockets::endpoints;
-use dunlin_process::descriptors::network::{SocketsNetwork, is_in_nest};
 use dunlin_process::image::Plan;
 use dunlin_process::obstacle::obstacle;
+use dunlin_process::sockets_network::{SocketsNetwork, is_in_nest};
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Slot;
 
