@@ -10,7 +10,7 @@ use dunlin_peers::speed::Speed;
 use dunlin_process::memory::forked;
 use dunlin_process::memory::working_set::{self, LEAST_PAGES, WATCHED_FOR};
 use dunlin_proto::control::{MoveMode, MoveRequest};
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::processes::capacity::Memory;
 use std::time::Duration;
@@ -58,6 +58,11 @@ impl Mover {
     /// found; the move itself then tells why.
     pub(super) fn choose_mode(&self, request: &MoveRequest, members: &[(Pid, i32)]) -> Option<Choice> {
         let to = self.tasks.peers.slot_of(&request.to).filter(|to| *to != self.here)?;
+        self.choose_mode_to(to, members)
+    }
+
+    /// The same for the slot of another node.
+    pub(super) fn choose_mode_to(&self, to: Slot, members: &[(Pid, i32)]) -> Option<Choice> {
         // No page is lent during a move, so it must be short.
         if members.iter().any(|it| self.preflight.may_borrow(it.1)) {
             return Some(demand("it may borrow memory"));

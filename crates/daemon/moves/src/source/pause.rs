@@ -53,13 +53,17 @@ impl Mover {
         let processes = dirs(&members);
         let other = to.filter(|to| *to != self.here);
         let link = other.and_then(|to| Some((to, self.speeds.to(&self.tasks.peers, to)?)));
-        let is_ahead = is_large(memory_bytes(&processes), link.map(|(_, speed)| speed)) && !reads_directly(&members);
+        // The plan of a drain cannot watch each of its programs.
+        let watched = link.filter(|_| !matches!(asker, Asker::Drain { .. }));
+        let is_ahead = match watched.and_then(|(to, _)| self.choose_mode_to(to, &members)) {
+            Some(choice) => choice.mode != MoveMode::Demand,
+            None => is_large(memory_bytes(&processes), link.map(|(_, speed)| speed)) && !reads_directly(&members),
+        };
         let extent = Extent::of(&processes, is_ahead);
         let mut forecast = self.forecaster.freeze(&extent, link);
-        // The plan of a drain cannot watch each of its programs.
-        let watched = link.filter(|_| !is_ahead && !matches!(asker, Asker::Drain { .. }));
         let on_demand = |(_, speed)| wait_for(pages_used(&processes), memory_bytes(&processes), speed);
-        let stall = self.forecaster.stall(&extent, other).or_else(|| watched.map(on_demand));
+        let measured = self.forecaster.stall(pid, &extent, other);
+        let stall = measured.or_else(|| watched.filter(|_| !is_ahead).map(on_demand));
         forecast.add("waits for pages", stall.unwrap_or_default());
         Some(forecast)
     }

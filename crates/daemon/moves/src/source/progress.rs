@@ -224,7 +224,8 @@ impl<'a> Progress<'a> {
         if let Some((extent, waits)) = self.extent.zip(waits) {
             let pause = Duration::from_secs_f64(waits.pause_ms / 1e3);
             let forecaster = &context.mover.forecaster;
-            forecaster.learn(&extent, context.plan.destination, freeze, pause.saturating_sub(freeze));
+            let stall = pause.saturating_sub(freeze);
+            forecaster.learn(context.request.pid, &extent, context.plan.destination, freeze, stall);
         }
         if std::mem::replace(&mut self.is_reported, true) {
             match waits {

@@ -6,7 +6,7 @@
 
 use dunlin_peers::speed::Speed;
 use dunlin_proto::control::PauseForecast;
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, sizes, socket_inode};
 use std::collections::{BTreeSet, VecDeque};
@@ -94,6 +94,7 @@ impl Extent {
 
 struct Measured {
     at: Instant,
+    root: Pid,
     to: Slot,
     units: f64,
     is_sent_ahead: bool,
@@ -108,10 +109,11 @@ pub struct Forecaster(Mutex<VecDeque<Measured>>);
 
 impl Forecaster {
     /// Notes a move whose freeze has waited for no pages, and the waits for pages after it.
-    pub fn learn(&self, extent: &Extent, to: Slot, freeze: Duration, stall: Duration) {
+    pub fn learn(&self, root: Pid, extent: &Extent, to: Slot, freeze: Duration, stall: Duration) {
         let mut all = lock(&self.0);
         all.push_front(Measured {
             at: Instant::now(),
+            root,
             to,
             units: extent.units(),
             is_sent_ahead: extent.is_sent_ahead(),
@@ -138,9 +140,11 @@ impl Forecaster {
         all.iter().filter(is_similar).filter_map(figure).take(LATEST).collect()
     }
 
-    /// The waits for pages after a freeze, if similar moves have sent their memory in the same way.
-    pub fn stall(&self, extent: &Extent, to: Option<Slot>) -> Option<Duration> {
-        let stall_of = |earlier: &Measured| (earlier.is_sent_ahead == extent.is_sent_ahead()).then_some(earlier.stall);
+    /// The waits for pages after a freeze, if this program has sent its memory in the same way before. They depend on what it
+    /// does, so those of other programs tell nothing.
+    pub fn stall(&self, root: Pid, extent: &Extent, to: Option<Slot>) -> Option<Duration> {
+        let is_alike = |earlier: &Measured| earlier.root == root && earlier.is_sent_ahead == extent.is_sent_ahead();
+        let stall_of = |earlier: &Measured| is_alike(earlier).then_some(earlier.stall);
         median(self.similar(extent, to, stall_of))
     }
 
@@ -202,7 +206,7 @@ mod tests {
         let forecaster = Forecaster::default();
         for (processes, to, ms) in [(50, 2, 80), (50, 2, 900), (50, 2, 70), (50, 3, 5000), (1, 2, 3000)] {
             let freeze = Duration::from_millis(ms);
-            forecaster.learn(&tree(processes), Slot(to), freeze, freeze / 10);
+            forecaster.learn(Pid(65), &tree(processes), Slot(to), freeze, freeze / 10);
         }
         let speed = Speed {
             round_trip: Duration::from_secs(100),
@@ -212,7 +216,8 @@ mod tests {
         assert_eq!((of(50).pause_ms().round(), of(50).earlier_moves), (80.0, 3));
         assert!((110.0..121.0).contains(&of(75).pause_ms()));
         assert_eq!((&*of(500).parts[0].0, of(500).earlier_moves), ("the link", 0));
-        let stall = |processes| forecaster.stall(&tree(processes), Some(Slot(2)));
+        let stall = |processes| forecaster.stall(Pid(65), &tree(processes), Some(Slot(2)));
+        assert_eq!(forecaster.stall(Pid(129), &tree(50), Some(Slot(2))), None);
         assert_eq!((stall(50), stall(500)), (Some(Duration::from_millis(8)), None));
     }
 }
