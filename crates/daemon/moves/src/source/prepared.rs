@@ -205,6 +205,8 @@ impl PreparedMove {
         if let Some(offer) = offer {
             offer.repeat(running, rounds.is_once, rounds.tell);
         }
+        self.process_set.await_backlog();
+        let running = &mut self.process_set.running;
         let mut ahead = running.iter_mut().filter(|source| source.is_sent_ahead());
         ahead.try_for_each(|source| source.unless_ended(Source::relist))?;
         let last = rounds.catch_up(running)?.or(last);

@@ -18,6 +18,7 @@ use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_nest::tasks::{has_ended, is_inner_init};
 use dunlin_peers::failure::{failure, nest_failure};
+use dunlin_peers::timers;
 use dunlin_process::confinement::no_keeper;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
@@ -35,12 +36,15 @@ use dunlin_tasks::processes::{fence, newcomers};
 use dunlin_tasks::surrogates::job_control::LastApplied;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// How often to look for new children while a tree is stopped. A tree that still has new ones is a fork bomb.
 const MAX_ROUNDS: usize = 64;
-/// How many moments without young children the freeze of one process waits for.
+/// How many moments without young children a freeze waits for.
 const MAX_LOOKS: usize = 4;
+/// How long a tree waits for each, and how often it looks.
+const PLANNED_WITHIN: Duration = Duration::from_millis(100);
+const PLANNED_POLL: Duration = Duration::from_millis(2);
 /// If the children that cannot make keepers have more memory, all memory of the tree goes ahead.
 const MOST_UNKEPT_BYTES: u64 = 8 << 20;
 
@@ -152,19 +156,25 @@ impl ProcessSet {
         !self.avoids_children || newcomers::await_gap(&self.members)
     }
 
-    /// Repeats the last `look` before the freeze until it begins and ends without a young child that is in the way. On a busy
-    /// machine, it can take longer than the gap between two children.
+    /// Repeats the last `look` before the freeze until it begins and ends without a child that is in the way, or that would lengthen
+    /// the freeze. On a busy machine, it can take longer than the gap between two children.
     pub(crate) fn between_children<T>(&self, look: impl Fn() -> T) -> T {
         for _ in 1..MAX_LOOKS {
-            if self.await_children() {
+            if self.await_children() && self.is_all_planned_within(PLANNED_WITHIN) {
                 let found = look();
-                if !self.avoids_children || !newcomers::has_young_child(&self.members) {
+                let is_hindered = self.avoids_children && newcomers::has_young_child(&self.members);
+                if !is_hindered && self.is_all_planned_within(Duration::ZERO) {
                     return found;
                 }
             }
         }
         self.await_children();
         look()
+    }
+
+    /// A latecomer costs the freeze many times as much as a planned process, so a moment without one is worth a short wait.
+    fn is_all_planned_within(&self, patience: Duration) -> bool {
+        !self.is_open() || timers::wait_until(patience, PLANNED_POLL, || self.is_complete())
     }
 
     fn fence_relatives(&self) -> Result<(), MoveOutcome> {

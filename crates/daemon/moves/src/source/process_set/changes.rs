@@ -36,6 +36,9 @@ const ENDS_WITHIN: Duration = Duration::from_secs(5);
 /// How long a move may wait for large forks to end, and how often it looks.
 const FORKS_END_WITHIN: Duration = Duration::from_secs(10);
 const FORKS_POLL: Duration = Duration::from_millis(20);
+/// More latecomers than these may be a backlog, which gets so much time for each.
+const FEW_LATECOMERS: u32 = 4;
+const BACKLOG_PER_WORKER: Duration = Duration::from_millis(100);
 const POLL: Duration = Duration::from_micros(200);
 
 /// The private memory of those processes that have executed no program, and so may share it with their parents.
@@ -90,6 +93,16 @@ impl ProcessSet {
         let limit = grouping.ok().and_then(|grouping| grouping.quota?.limits.memory_bytes);
         let free = Memory::of(&self.mover.tasks.config).map_or(0, |memory| memory.available);
         bytes > limit.map_or(free, |limit| limit.min(free)) / PART_OF_ROOM
+    }
+
+    /// Lets a server work off the backlog that the sending of its memory has caused, because each worker would lengthen the freeze.
+    /// The wait is in proportion to their number.
+    pub(crate) fn await_backlog(&self) {
+        let count = || self.newcomers().map_or(0, |more| more.len() as u32);
+        if self.is_open() {
+            let patience = (BACKLOG_PER_WORKER * count()).min(FORKS_END_WITHIN);
+            timers::wait_until(patience, FORKS_POLL, || count() <= FEW_LATECOMERS);
+        }
     }
 
     /// Fails if the new processes keep sharing too much memory with their parents. The next attempt plans them, which keeps it
