@@ -3,7 +3,7 @@
 use crate::support::agent::Agent;
 use crate::support::{Workshop, until};
 use dunlin_lab::{Lab, Options};
-use dunlin_proto::control::ExitStatus;
+use dunlin_proto::control::{ExitStatus, ProgramRequest, Reply, Request};
 use std::time::Duration;
 
 const SIGKILL: i32 = 9;
@@ -152,4 +152,24 @@ fn only_the_end_of_a_writer_waits_for_a_pipe_that_cannot_grow() {
         parent.ask("len(os.read(r, 4096)), waiter.join(), os.read(r, 32 << 20)[-4:]"),
         "(4096, None, b'last')"
     );
+}
+
+/// `compose up` decides by this whether a job has completed.
+#[test]
+fn inspect_never_shows_an_end_without_its_status() {
+    let lab = Lab::up("inspect-end", &Options::default());
+    for _ in 0..20 {
+        let word = lab.node("n1").run_detached(&["sleep", "0.02"]).to_string();
+        let found = loop {
+            match lab
+                .node("n2")
+                .ask(&Request::Programs(ProgramRequest::Inspect(word.clone())))
+            {
+                Reply::Inspected(found) if found.node.is_none() => break found,
+                Reply::Inspected(_) => {}
+                other => panic!("{other:?}"),
+            }
+        };
+        assert!(found.run.is_some_and(|run| run.end.is_some()), "process {word}");
+    }
 }

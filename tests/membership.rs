@@ -204,6 +204,19 @@ fn a_node_gets_a_new_key_while_programs_move() {
 }
 
 #[test]
+fn each_renewal_makes_one_key() {
+    let lab = Lab::up("renewed-once", &Options::default());
+    let (began, mut renewals) = (Instant::now(), 0);
+    // The daemon looks every 3 s whether a renewal has been left unfinished.
+    while began.elapsed() < Duration::from_secs(7) {
+        said(&lab.dunlin(&["--node", "n2", "cluster", "renew"]));
+        renewals += 1;
+    }
+    let log = std::fs::read_to_string(lab.layout().daemon_log("n2")).unwrap();
+    assert_eq!(log.matches("this node has a new key").count(), renewals);
+}
+
+#[test]
 fn a_node_that_is_off_is_removed() {
     let lab = Lab::up("bury", &Options::default());
     // A child of n2 is on n1, which dies.

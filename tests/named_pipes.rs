@@ -79,16 +79,8 @@ fn pipes_that_were_opened_away_from_home_or_in_a_volume_keep_their_files() {
         it.lab.move_process(agent.pid, node);
         check_pipes(&mut agent);
     }
-    let refused = format!("{:?}", it.lab.dunlin(&["move", &agent.pid.to_string(), "n1"]));
-    assert!(
-        refused.contains("does not move") && refused.contains("bytes"),
-        "{refused}"
-    );
-    does(&mut agent, &["content = os.read(both, 1 << 20)"]);
     it.lab.move_process(agent.pid, "n1");
-    does(&mut agent, &["os.write(w, content)"]);
     check_pipes(&mut agent);
-    is_refused(&it, &agent, &[], "would overtake");
     must(&it.lab, &["volumes", "add", &agent.pid.to_string(), OWN]);
     for node in ["n2", "n3", "n1"] {
         it.lab.move_process(agent.pid, node);
@@ -154,4 +146,71 @@ fn pipes_in_a_shared_directory_outlive_killed_daemons() {
     crate::support::until("no hidden file is left", || {
         agent.ask("[it for it in os.listdir() if '.dunlin' in it]") == "[]"
     });
+}
+
+/// make(1) keeps the free tokens of its jobs in such a pipe.
+fn queue_at_home(name: &str) -> (Apart, Agent) {
+    let it = Apart::new(name);
+    let mut agent = it.agent("queue");
+    does(
+        &mut agent,
+        &["os.mkfifo('queue'); queue = os.open('queue', os.O_RDWR); os.write(queue, b'old')"],
+    );
+    (it, agent)
+}
+
+#[track_caller]
+fn check_queue(agent: &mut Agent, when: &str) {
+    let turn = "os.write(queue, b' new'), os.read(queue, 99), os.write(queue, b'old')";
+    assert_eq!(agent.ask(turn), "(4, b'old new', 3)", "{when}");
+}
+
+#[test]
+fn a_program_that_reads_and_writes_a_pipe_takes_its_bytes_from_home_and_back() {
+    let (it, mut agent) = queue_at_home("fifo-queue");
+    for node in ["n2", "n1", "n3", "n2", "n1"] {
+        must(&it.lab, &["can-move", &agent.pid.to_string(), node, "--trial"]);
+        check_queue(&mut agent, "after a trial");
+        it.lab.move_process(agent.pid, node);
+        check_queue(&mut agent, node);
+    }
+}
+
+#[test]
+fn the_bytes_of_a_pipe_at_home_outlive_killed_daemons() {
+    let (it, mut agent) = queue_at_home("fifo-queue-kills");
+    for of_source in [true, false] {
+        kill_in_moves(&it.lab, agent.pid, of_source, 89, |when, make_move| {
+            make_move();
+            check_queue(&mut agent, when);
+        });
+    }
+}
+
+/// The view of such a reader passes its bytes on when it closes the pipe, but a move has copied them.
+#[test]
+fn a_move_gives_no_copy_of_its_bytes_to_a_reader_at_home() {
+    let (it, mut agent) = queue_at_home("fifo-queue-copies");
+    it.lab.move_process(agent.pid, "n2");
+    let mut other = it.agent("other");
+    let path = agent.ask("os.path.abspath('queue')");
+    does(
+        &mut other,
+        &[&format!("idle = os.open({path}, os.O_RDONLY | os.O_NONBLOCK)")],
+    );
+    for node in ["n3", "n2", "n1"] {
+        // A rendezvous looks for readers ten times a second, and tells nobody what it has found.
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        must(&it.lab, &["can-move", &agent.pid.to_string(), node, "--trial"]);
+        check_queue(&mut agent, "after a trial");
+        it.lab.move_process(agent.pid, node);
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        check_queue(&mut agent, node);
+        let waiting = other.ask("int.from_bytes(fcntl.ioctl(idle, 0x541B, bytes(4)), 'little')");
+        assert_eq!(
+            waiting,
+            if node == "n1" { "3" } else { "0" },
+            "after the move to {node}"
+        );
+    }
 }

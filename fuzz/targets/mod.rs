@@ -3,6 +3,7 @@
 //! A target may not panic, whatever it is given. What it can parse it also writes and parses again, with the same result.
 //! `scripts/fuzz` runs one of them under a fuzzer. `crates/node/tests/parsers.rs` runs all with a few inputs.
 
+mod checkpoints;
 mod machines;
 mod messages;
 mod segments;
@@ -33,7 +34,7 @@ pub struct Target {
     pub examples: fn() -> Vec<Vec<u8>>,
 }
 
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     Target {
         name: "messages",
         run: messages::run,
@@ -93,6 +94,12 @@ pub const TARGETS: [Target; 11] = [
         run: stat_calls,
         mebibytes: 8,
         examples: || vec![b"\xb8\x04\0\0\0\x0f\x05\xc3\x48\x89\xf8\x0f\x05\xc3\xcc\xcc".into()],
+    },
+    Target {
+        name: "checkpoints",
+        run: checkpoints::run,
+        mebibytes: 8,
+        examples: checkpoints::examples,
     },
     Target {
         name: "volume-states",

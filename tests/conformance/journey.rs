@@ -21,6 +21,8 @@ pub enum Extent {
     Usual,
     /// Around the lab in every way, for `scripts/soak`.
     All,
+    /// Only to sleep and back, for `scripts/soak`.
+    Sleep,
 }
 
 impl Extent {
@@ -28,7 +30,8 @@ impl Extent {
         match std::env::var("DUNLIN_JOURNEYS").as_deref() {
             Ok("short") => Extent::Short,
             Ok("all") => Extent::All,
-            Ok(other) => panic!("DUNLIN_JOURNEYS is {other:?}; hint: set it to short or all, or not at all"),
+            Ok("sleep") => Extent::Sleep,
+            Ok(other) => panic!("DUNLIN_JOURNEYS is {other:?}; hint: set it to short, all or sleep, or not at all"),
             Err(_) => Extent::Usual,
         }
     }
@@ -39,14 +42,14 @@ impl Extent {
             (Ok(count), ..) => count.parse().expect("DUNLIN_LOOKS is a number"),
             (_, Extent::All, _) => 8,
             (_, Extent::Usual, Way::Plain) => 2,
-            (_, Extent::Short | Extent::Usual, _) => 0,
+            (_, Extent::Short | Extent::Usual | Extent::Sleep, _) => 0,
         }
     }
 
     fn legs(self, way: Way) -> &'static [&'static str] {
         match (self, way) {
             (Extent::All, _) | (Extent::Usual, Way::Plain) => &LEGS,
-            (Extent::Short | Extent::Usual, _) => &LEGS[..1],
+            (Extent::Short | Extent::Usual | Extent::Sleep, _) => &LEGS[..1],
         }
     }
 }
@@ -71,6 +74,8 @@ impl Way {
             Way::Plain => true,
             _ if Extent::asked() == Extent::Short => false,
             Way::UserPrecopy => true,
+            // A sleep takes the tree in any way.
+            Way::UserTree if Extent::asked() == Extent::Sleep => false,
             // If the program needs its tree, the other two journeys move the tree already.
             Way::UserTree if program.only_as_tree || program.only_alone => false,
             // A tree of one process moves much as the process alone. `scripts/soak` makes that journey, too.
@@ -135,6 +140,7 @@ pub fn make(lab: &Lab, workshop: &Workshop, program: &Program, way: Way) -> Resu
         .catch_up()
         .map_err(|why| format!("while it was looked at: {why}"))?;
     match &program.expect {
+        _ if Extent::asked() == Extent::Sleep => super::sleep::sleeps(lab, program, &mut checked)?,
         Expectation::Moves | Expectation::StartsAnew | Expectation::Forbidden => {
             for to in Extent::asked().legs(way) {
                 moves(lab, program, way, to, &mut checked).map_err(|why| format!("to {to}: {why}"))?;

@@ -10,6 +10,7 @@ mod looks;
 mod output;
 mod page;
 mod program;
+mod sleep;
 
 /// Defines one test for each area. The name of the test is the name of the directory.
 macro_rules! areas {

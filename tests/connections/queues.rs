@@ -55,7 +55,7 @@ fn a_refusal_loses_no_urgent_caller_and_no_empty_datagram() {
     let pid = agent.pid;
     let refusal = || format!("{:?}", lab.move_as(request(pid, "n2")).unwrap_err());
     let said = refusal();
-    assert!(said.contains("has not accepted"), "{said}");
+    assert!(said.contains("urgent byte"), "{said}");
     does(&mut agent, &["far = door.accept()[0]"]);
     // This attempt reads the datagrams before it fails.
     let said = refusal();

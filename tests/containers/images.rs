@@ -288,3 +288,10 @@ fn a_layer_goes_to_a_node_once_and_a_damaged_one_is_not_kept() {
     );
     assert_eq!(it.exec("test ! -e /etc/group; md5sum /large"), sum);
 }
+
+#[test]
+fn a_layer_may_end_with_the_last_byte_of_its_last_file() {
+    let it = Dock::new("box-unpadded", "shell");
+    it.sh("echo note >note; tar cf whole.tar note; head -c 517 whole.tar >cut.tar; umoci raw add-layer --image layout:shell cut.tar");
+    has(said(&it.run(&["--", "cat", "/note"]), 0), "note\n");
+}

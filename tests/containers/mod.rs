@@ -2,10 +2,12 @@
 
 mod busy;
 mod commands;
+mod compose;
 mod enclosed;
 mod escapes;
 mod failover;
 mod images;
+mod jobs;
 mod layers;
 mod listing;
 mod mounts;

@@ -77,10 +77,11 @@ fn nginx_outlives_its_first_node() {
 
 mod soak {
     use super::*;
+    use crate::sleep::kill_daemons_in;
+    use dunlin_lab::Options;
 
-    #[test]
-    fn postgresql_outlives_its_first_node() {
-        let it = Dock::new("box-postgres", "postgres");
+    /// Returns its address when it has the tables of pgbench.
+    fn start_postgresql(it: &Dock) -> String {
         it.lab
             .node("n1")
             .run(&["install", "-d", "-o", "999", "/srv/base"])
@@ -101,8 +102,37 @@ mod soak {
                 &format!("until pg_isready -h {outside}; do sleep .2; done"),
             ],
         );
+        postgres_client(&it.lab, "/usr/bin/pgbench", &["-i", "-q", "postgres"]);
+        outside
+    }
+
+    #[test]
+    fn postgresql_commits_a_transaction_from_before_the_reboot_of_the_only_node() {
+        let options = Options {
+            nodes: 1,
+            ..Options::default()
+        };
+        let it = Dock::with("box-alone", "postgres", &options);
+        let outside = start_postgresql(&it);
+        let mut session = Outside::start(&it.lab, &["psql", "-qtAh", &outside, "-U", "postgres"]);
+        session.say("begin; create table kept as select 7 as number; select 'begun';");
+        assert_eq!(session.line(), "begun");
+        let mut load = Outside::start(&it.lab, &["sh", "-c", &postgres::load(&outside, 20)]);
+        for _ in 0..3 {
+            must(&it.lab, &["reboot", "n1"]);
+        }
+        session.say("commit; select number from kept;");
+        assert_eq!(session.line(), "7");
+        postgres::saw_no_error(&load.last_words());
+        let ask = |query| postgres_client(&it.lab, "/usr/bin/psql", &["-tAc", query]);
+        assert_eq!([ask(postgres::SUMS), ask("table kept")], ["t\n", "7\n"]);
+    }
+
+    #[test]
+    fn postgresql_outlives_its_first_node() {
+        let it = Dock::new("box-postgres", "postgres");
+        let outside = start_postgresql(&it);
         let bench = |words: &[&str]| postgres_client(&it.lab, "/usr/bin/pgbench", words);
-        bench(&["-i", "-q", "postgres"]);
         let mut load = Outside::start(&it.lab, &["sh", "-c", &postgres::load(&outside, 20)]);
         tour(&it, || has(bench(&["-n", "-t", "5", "postgres"]), "processed: 5/5"));
         postgres::saw_no_error(&load.last_words());
@@ -131,6 +161,29 @@ mod soak {
             });
         });
         no_connection_was_broken(&it.lab);
+    }
+
+    fn sleep_with_kills(name: &str, command: &str) {
+        let it = Dock::new(name, "nginx");
+        it.start(&["-p", "80:80"]);
+        until("it serves", || page(&it) == "hello\n");
+        it.lab.until("it has its workers", |rows| rows.len() == 3);
+        let pids = Vec::from_iter(it.lab.ps().iter().map(|row| row.pid));
+        kill_daemons_in(&it.lab, [command, "box"], 23, |when| {
+            assert_eq!(page(&it), "hello\n", "{when}");
+            it.lab
+                .until(when, |rows| rows.iter().map(|row| row.pid).eq(pids.clone()));
+        });
+    }
+
+    #[test]
+    fn a_container_outlives_daemons_that_are_killed_while_it_falls_asleep() {
+        sleep_with_kills("box-sleeps", "hibernate");
+    }
+
+    #[test]
+    fn a_container_outlives_daemons_that_are_killed_while_it_wakes() {
+        sleep_with_kills("box-wakes", "wake");
     }
 
     #[test]

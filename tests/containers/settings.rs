@@ -107,7 +107,14 @@ fn a_health_check_tells_its_fault_and_gives_way_to_a_move() {
     ));
     it.image = format!("docker-archive:{}", it.workshop.path("checked").display());
     it.start(&["--restart", "always", "--", "sleep", "1000"]);
-    let becomes = |state: &str| until(state, || it.inspect()["container"]["health"]["state"] == state);
+    // A node that the container has left must not go on telling what it saw last.
+    let becomes = |state: &str| {
+        for node in ["n1", "n2", "n3"] {
+            let inspect = || must(&it.lab, &["--node", node, "inspect", "box"]);
+            let health = || serde_json::from_str::<serde_json::Value>(&inspect()).unwrap()["health"].take();
+            until(&format!("{state} for {node}"), || health()["state"] == state);
+        }
+    };
     it.exec("echo 'echo no answer; exit 7' >/check");
     until("status tells", || {
         let status = it.lab.dunlin(&["--node", "n2", "status"]).stdout;

@@ -441,12 +441,13 @@ fn the_next_daemon_knows_that_a_failed_move_has_seen_an_empty_datagram() {
         &mut program,
         &[
             "a, b = socket.socketpair(type=socket.SOCK_DGRAM); a.send(b'x'); a.send(b'')",
-            // Only the freeze refuses this pipe, when it has read the sockets.
-            "os.mkfifo('pipe'); both = os.open('pipe', os.O_RDWR); os.write(both, b'x')",
+            // Only the freeze refuses a pipe whose bytes have no reader, when it has read the sockets.
+            "os.mkfifo('pipe'); both = os.open('pipe', os.O_RDWR); writer = os.open('pipe', os.O_WRONLY)",
+            "os.write(writer, b'x'); os.close(both)",
         ],
     );
     assert!(!it.lab.dunlin(&["move", &pid, "n2"]).status.success());
-    does(&mut program, &["os.close(both)"]);
+    does(&mut program, &["os.close(writer)"]);
     it.lab.signal_daemon("n1", 9);
     it.lab.start_daemon("n1");
     let refusal = format!("{:?}", it.lab.dunlin(&["move", &pid, "n2"]));

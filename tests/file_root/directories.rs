@@ -3,6 +3,7 @@
 use super::written::{lab, refusal, sh};
 use crate::services::next;
 use crate::support::commands::{must, shut_down, start};
+use crate::support::outside::PYTHON;
 use crate::support::{until, until_it_says};
 use dunlin_lab::Lab;
 use dunlin_proto::ids::Pid;
@@ -148,6 +149,28 @@ fn only_its_own_names_count_in_a_common_directory() {
     must(lab, &["drain", "n1"]);
     let look = format!("for it in {directories}; do cat $it/both $it/mine $it/n[12]; done; cat /tmp/data/*");
     assert_eq!(sh(lab, "n2", &look), "n2\nown\nn2\n".repeat(5) + "one\ntwo\n");
+}
+
+#[test]
+fn a_file_follows_with_the_lock_that_its_mapping_keeps() {
+    const HOLDS: &str = "import ctypes, fcntl, time; file = open(\"/tmp/own/data\", \"w+b\"); file.truncate(9); \
+        fcntl.flock(file, fcntl.LOCK_EX); ctypes.CDLL(None).mmap(None, 9, 3, 1, file.fileno(), None); file.close(); \
+        print(\"ready\", flush=True); time.sleep(999)";
+    let it = lab("own-mapped-lock");
+    let lab = &it.lab;
+    // A mapping on overlayfs keeps no lock.
+    for node in ["n1", "n2"] {
+        sh(lab, node, "mkdir /tmp/own; mount -t tmpfs tmpfs /tmp/own");
+    }
+    let script = format!("exec {PYTHON} -c '{HOLDS}'");
+    let pid = start(lab, "n1", &["--cwd", "/"], &script);
+    until_it_says(lab, pid, "ready");
+    let state = |node| sh(lab, node, "flock -n -s /tmp/own/data echo free || echo locked");
+    assert_eq!(state("n1"), "locked\n");
+    must(lab, &["drain", "n1"]);
+    assert_eq!(state("n2"), "locked\n");
+    must(lab, &["stop", &pid.to_string()]);
+    assert_eq!(state("n2"), "free\n");
 }
 
 #[test]

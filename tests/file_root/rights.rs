@@ -1,6 +1,7 @@
 //! A program has the same rights to its files on every node.
 
 use super::{Apart, does};
+use crate::support::commands::must;
 
 #[test]
 fn a_user_gains_no_file_and_loses_none() {
@@ -130,4 +131,29 @@ fn a_refused_truncation_leaves_the_content() {
     );
     assert!(agent.ask("open('kept', 'w')").contains("Permission denied"));
     assert_eq!(it.at_home("cmp sleep /bin/sleep; cat kept"), "text\n");
+}
+
+#[test]
+fn a_worker_takes_along_what_it_has_opened_as_root_and_gains_no_file_of_the_destination() {
+    let it = Apart::new("root-key");
+    for (node, key) in [("n1", "the key of n1"), ("n2", "n2's"), ("n3", "the key of n3")] {
+        let script = format!("umask 077; printf \"{key}\" >/etc/dunlin-test.key");
+        must(&it.lab, &["--node", node, "run", "sh", "-c", &script]);
+    }
+    let mut agent = it.agent("worker");
+    does(
+        &mut agent,
+        &[
+            "import mmap; os.chdir('/'); key = os.open('/etc/dunlin-test.key', os.O_RDONLY); os.read(key, 4)",
+            "mapped = mmap.mmap(key, 0, prot=mmap.PROT_READ); os.setgid(1234); os.setuid(1234)",
+        ],
+    );
+    must(&it.lab, &["drain", "n1"]);
+    must(&it.lab, &["lab", "off", "n1"]);
+    let read = agent.ask("os.read(key, 99), mapped[:]");
+    assert_eq!(read, "(b'key of n1', b'the key of n1')");
+    for path in ["'/etc/dunlin-test.key'", "f'/proc/self/fd/{key}'"] {
+        let answer = agent.ask(&format!("open({path})"));
+        assert!(answer.starts_with("PermissionError"), "{path}: {answer}");
+    }
 }

@@ -3,6 +3,8 @@
 unset BASH_ENV
 set -o pipefail
 repository=$(dirname "${BASH_SOURCE[0]}")/../..
+# scripts/prepare may have put Compose there.
+PATH=$PATH:$repository/target/tools/bin
 
 # Three machines as the page on installing leaves them.
 cluster() {
@@ -28,7 +30,7 @@ grows() {
 
 # Makes NAME.tar from this machine's packages.
 image() {
-  "$repository/scripts/make-image" layout "$1" && tar -C layout -cf "$1.tar" .
+  "$repository/scripts/make-image" "$1.layout" "$1" && tar -C "$1.layout" -cf "$1.tar" .
 }
 
 # Undoes `lab up --cpus`, in either version of control groups.

@@ -8,6 +8,7 @@ mod same_ports;
 mod world;
 
 use crate::dependencies::until_depends;
+use crate::support::commands::must;
 use crate::support::until;
 use dunlin_lab::{Lab, Options};
 use world::{BARE_LINK, Host, PYTHON, SOCKETS, Talk, dial, dial_from_nest, lab, paths, serve, sh};
@@ -210,6 +211,30 @@ fn one_command_gives_an_outside_address_that_moves_between_gateways() {
         said(&lab.dunlin(&["--node", "n2", "gateway"])).contains("no outside address")
     });
     assert!(!has_it("n2"));
+}
+
+#[test]
+fn a_gateway_that_has_rebooted_knows_all_ports_before_it_takes_the_address() {
+    let lab = lab("gateway-ports", 3, "n1,n2");
+    let (outside, client) = (lab.layout().outside().0.to_string(), lab.layout().client().0);
+    let _server = serve(&lab, "n3", "8001");
+    let has_it = |node| sh(&lab, node, "ip -brief address").contains(&format!("{outside}/"));
+    must(&lab, &["drain", "n1"]);
+    must(&lab, &["lab", "off", "n1"]);
+    // The news that n3 sends of its own accord comes late.
+    let rule = format!(
+        "ip daddr {} tcp dport 7117 reject with tcp reset",
+        lab.layout().address(1)
+    );
+    let table = format!("table inet late {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
+    sh(&lab, "n3", &format!("nft '{table}'"));
+    must(&lab, &["lab", "on", "n1"]);
+    must(&lab, &["drain", "n1", "--undo"]);
+    until("n1 has the address again", || has_it("n1") && !has_it("n2"));
+    assert_eq!(
+        dial(&lab, "client", &outside, "8001", "tcp"),
+        Ok(format!("nest {client}"))
+    );
 }
 
 #[test]

@@ -89,6 +89,12 @@ fn the_rules_of_the_programs_machine_and_of_the_gateway_both_count() {
     let (four, six) = lab.layout().client();
     output_rules(&lab, "n1", "meta skuid 1234 th dport 9001 reject");
     output_rules(&lab, "n2", "meta skuid 1234 th dport 9002 reject");
+    // A link that has just come up has only a tentative address.
+    sh(
+        &lab,
+        "n2",
+        "sysctl -q net.ipv6.conf.eth0.dad_transmits=1000; ip -6 addr flush dev eth0; ip addr add fe80::2/64 dev eth0",
+    );
     // The answer of a rule does not always find a socket without a route.
     for (client, proto, by_own_rule) in [
         (four.to_string(), "tcp", "ECONNREFUSED"),

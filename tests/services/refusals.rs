@@ -71,7 +71,7 @@ fn a_node_is_removed_with_its_services_only_by_force() {
     must(&lab, &["lab", "off", "n1"]);
     refused(&lab, "--node n2 cluster remove n1", &[": app", "drain it", "--force"]);
     until("the environment can be saved", || {
-        let shown = lab.dunlin(&["--node", "n2", "inspect", "app"]).stdout;
+        let shown = lab.dunlin(&["--node", "n2", "inspect", "app", "--show-secrets"]).stdout;
         String::from_utf8_lossy(&shown).contains("KEY=secret")
     });
     must(&lab, &["--node", "n2", "cluster", "remove", "n1", "--force"]);

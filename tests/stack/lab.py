@@ -42,8 +42,8 @@ class Lab:
         self.command = [binary, "--lab", self.name]
         self.state, self.disks = Path("/run/dunlin/lab", self.name), Path("/var/lib/dunlin/lab", self.name)
 
-    def up(self):
-        self.must("lab", "up", "--own-files", "--disk", "1G", "--gateway", ",".join(NODES))
+    def up(self, disk="1G"):
+        self.must("lab", "up", "--own-files", "--disk", disk, "--gateway", ",".join(NODES))
         status = self.json("lab", "status")
         self.inside, self.outside = status["inside_address"], status["outside_address"]
 

@@ -47,7 +47,7 @@ use dunlin_process::descriptors::glimpse::Glimpse;
 use dunlin_process::descriptors::met::Met;
 use dunlin_process::error::CaptureError;
 use dunlin_process::files::sandbox::Sandbox;
-use dunlin_process::image::{Lineage, Plan, ProcessImage, Traits};
+use dunlin_process::image::{Lineage, MappedLock, Plan, ProcessImage, Traits};
 use dunlin_process::machine::origin::FirstMachine;
 use dunlin_process::machine::{Machine, xsave};
 use dunlin_process::memory::listing::Lister;
@@ -100,6 +100,7 @@ pub struct Source {
     relisted: Option<mappings::Relisted>,
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
+    mapped_locks: Vec<MappedLock>,
     readings: Readings,
     pages: file_pages::PlannedPages,
     /// The open fdinfo files of the first `glimpses`, if any.
@@ -132,6 +133,7 @@ struct Observed {
     files: Files,
     listing: Vec<(Mapping, VmFlags)>,
     glimpses: Vec<Glimpse>,
+    mapped_locks: Vec<MappedLock>,
     threads: (BTreeMap<i32, Pid>, bool),
     traits: Traits,
     resident_bytes: u64,
@@ -239,7 +241,7 @@ impl Source {
             let mut files = descriptors::read(&owner, &glimpses, None, met, &mut obstacles)?;
             locks::look(&owner, &glimpses, &files, &mut obstacles)?;
             obstacles.extend(dunlin_process::descriptors::without_counts(pid, &files));
-            obstacles.extend(mapped_locks::look((pid, host), &listing, around)?);
+            let mapped_locks = mapped_locks::look((pid, host), (&space, &listing), around, &mut obstacles)?;
             add_mapped(&owner, carried, &[], &mut files.nameless, met, &mut obstacles)?;
             obstacles.extend(relatives::beside_sandbox(around, pid, &dir, &files));
             let stat = dir.stat()?;
@@ -261,6 +263,7 @@ impl Source {
                 space,
                 listing,
                 glimpses,
+                mapped_locks,
             };
             obstacles.extend(tasks::cannot_execute(pid, &observed.traits, stat.flags));
             if obstacles.is_empty() {
@@ -333,6 +336,7 @@ impl Source {
             listing: observed.listing,
             readings: Readings::of(host, &observed.glimpses),
             glimpses: observed.glimpses,
+            mapped_locks: observed.mapped_locks,
             pages: file_pages::PlannedPages::new(for_file_pages, registers),
             infos: Vec::new(),
             planned_files: Files::default(),

@@ -204,7 +204,7 @@ impl Blank {
         let number = exe.is_some().then_some(EXE);
         if let Some(fd) = exe {
             let wanted = Wanted {
-                fd,
+                fd: fd.into(),
                 number: EXE,
                 close_on_exec: true,
             };
@@ -286,8 +286,9 @@ impl Blank {
             kit.options = blank.tracee.options;
             mappings::rejoin(blank, &load.essence.mapped_descriptions, blanks, kit)?;
         }
-        steps::mark("correcting mappings");
         let essences = Vec::from_iter(loads.iter().map(|load| load.essence));
+        mappings::relock(blanks, &essences, kit)?;
+        steps::mark("correcting mappings");
         for (blank, essence) in blanks.iter_mut().zip(&essences) {
             blank.correct(essence, kit)?;
         }

@@ -125,7 +125,23 @@ impl Target {
         })
     }
 
-    /// The same for a request about a program.
+    /// The same, and shows its notes as its progress.
+    pub fn ask_with_progress(&self, request: &Request) -> Result<Reply, Failed> {
+        let mut line = crate::progress::ProgressLine::new();
+        self.follow(request, |reply| {
+            match reply {
+                Reply::Note(stage) => line.show_text(&stage),
+                Reply::Warning(problem) => {
+                    line.clear();
+                    exit::say(&format!("warning: {}", plain_problem(&problem)));
+                }
+                _ => {}
+            }
+            Ok(())
+        })
+    }
+
+    /// Like [`Target::ask_and_warn`], for a request about a program.
     pub fn ask_about(&self, request: ProgramRequest) -> Result<Reply, Failed> {
         self.ask_and_warn(&Request::Programs(request))
     }

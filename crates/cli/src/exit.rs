@@ -101,11 +101,15 @@ impl From<Failure> for Failed {
             FailureKind::NotFound => NO_PROGRAM,
             FailureKind::NotExecutable => NOT_EXECUTABLE,
             FailureKind::Invalid => USAGE,
-            FailureKind::Forbidden | FailureKind::MoveFailed | FailureKind::Other => FAILED,
+            FailureKind::Forbidden | FailureKind::MoveFailed | FailureKind::Unhealthy | FailureKind::Other => FAILED,
+        };
+        let harmless = match failure.kind {
+            FailureKind::Unhealthy => crate::text::plain_lines,
+            _ => plain,
         };
         let hint = failure
             .hint
-            .map(|h| format!("\nhint: {}", plain(&h)))
+            .map(|h| format!("\nhint: {}", harmless(&h)))
             .unwrap_or_default();
         Failed::new(code, plain(&failure.message) + &hint)
     }
@@ -175,6 +179,17 @@ pub fn print_json(data: &impl serde::Serialize) -> Outcome {
 pub fn json_line(data: &impl serde::Serialize) -> String {
     let text = serde_json::to_string(data).expect("our own types have string keys and finite depth");
     plain_json(&text) + "\n"
+}
+
+/// Goes on after a failure. It returns the last one, and prints the others.
+pub fn try_all(outcomes: impl Iterator<Item = Outcome>) -> Outcome {
+    let mut result = print("");
+    for failed in outcomes.filter(Result::is_err) {
+        if let Err(earlier) = std::mem::replace(&mut result, failed) {
+            say(&earlier.message);
+        }
+    }
+    result
 }
 
 #[cfg(test)]

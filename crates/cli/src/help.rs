@@ -12,7 +12,20 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Run programs",
         &[
-            "run", "shell", "logs", "attach", "wait", "stop", "restart", "kill", "rm",
+            "run",
+            "shell",
+            "logs",
+            "attach",
+            "wait",
+            "stop",
+            "restart",
+            "kill",
+            "rm",
+            "hibernate",
+            "wake",
+            "checkpoint",
+            "restore",
+            "checkpoints",
         ],
     ),
     (
@@ -23,7 +36,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Watch the cluster",
         &["status", "ps", "inspect", "nodes", "events", "top", "web"],
     ),
-    ("Volumes and containers", &["volumes", "images", "exec"]),
+    ("Volumes and containers", &["compose", "volumes", "images", "exec"]),
     (
         "Set up a cluster",
         &[
@@ -41,10 +54,22 @@ dunlin run -d --name web --image oci-archive:nginx.tar
 dunlin run -d --replace --name pg --restart always --env-file pg.env -v /srv/pg:/data --image oci-archive:pg.tar
 dunlin shell --name work
 dunlin logs --follow --tail 20 db
+dunlin logs --timestamps --since 10m db
 dunlin attach work
 dunlin wait job
 dunlin stop --timeout 60 db
 dunlin restart db
+dunlin hibernate db
+dunlin hibernate --all
+dunlin hibernate --cluster
+dunlin wake db
+dunlin checkpoint sim
+dunlin restore sim --on n2
+dunlin checkpoints
+dunlin checkpoints verify
+dunlin checkpoints rm db
+dunlin checkpoints export sim --passphrase-file secret
+dunlin checkpoints import --passphrase-file secret
 dunlin rm job
 dunlin rm --force --volumes web
 dunlin kill -s HUP web
@@ -76,6 +101,14 @@ dunlin volumes scrub /srv/db
 dunlin volumes force /srv/db n2 --lose-writes
 dunlin volumes prune /srv/db
 dunlin volumes release /srv/db
+dunlin compose up -d
+dunlin compose -f stack.yaml up -d --copies 2
+dunlin compose ps
+dunlin compose -p wiki ps
+dunlin compose logs --follow web
+dunlin compose exec db psql
+dunlin compose pull
+dunlin compose down --volumes
 dunlin images
 dunlin images pull registry.example/nginx:stable
 dunlin images rm registry.example/nginx:stable

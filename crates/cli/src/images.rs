@@ -100,7 +100,7 @@ pub fn get(reference: &str, target: &Target) -> Result<String, Failed> {
 }
 
 /// The image that a reference means in this cluster, unless it must be pulled.
-fn find(store: &Store, reference: &str, target: &Target) -> Result<Option<Image>, Failed> {
+pub fn find(store: &Store, reference: &str, target: &Target) -> Result<Option<Image>, Failed> {
     if names::is_local(reference) {
         return store.find_local(reference).map_err(about(reference));
     }
@@ -120,7 +120,7 @@ fn find(store: &Store, reference: &str, target: &Target) -> Result<Option<Image>
 }
 
 /// Fetches an image, and makes it the one that all nodes take for its name.
-fn pull(store: &Store, reference: &str, target: &Target) -> Result<Image, Failed> {
+pub fn pull(store: &Store, reference: &str, target: &Target) -> Result<Image, Failed> {
     let name = names::full(reference);
     if !names::is_local(&name) {
         exit::say(&format!("pulling {}", plain(&name)));
@@ -164,7 +164,7 @@ fn list(all: &[Image], as_json: bool) -> Outcome {
     ))
 }
 
-fn store(target: &Target) -> Result<Store, Failed> {
+pub fn store(target: &Target) -> Result<Store, Failed> {
     Store::open(ask(ContainerRequest::Store, target)?.concat().into()).map_err(about("the images"))
 }
 
@@ -175,6 +175,6 @@ fn ask(request: ContainerRequest, target: &Target) -> Result<Vec<String>, Failed
     }
 }
 
-fn about(what: &str) -> impl FnOnce(io::Error) -> Failed {
+pub fn about(what: &str) -> impl FnOnce(io::Error) -> Failed {
     move |error| Failed::new(FAILED, plain_problem(&Problem::of(&error).about(what)))
 }

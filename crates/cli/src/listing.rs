@@ -3,7 +3,7 @@
 use crate::exit::{self, Failed, Outcome};
 use crate::processes::{self, JsonLoad, cpus};
 use crate::table::{self, Column};
-use crate::text::{bytes, plain, title};
+use crate::text::{age, bytes, plain, title};
 use crate::{Target, terminal};
 use dunlin_proto::control::{HealthState, ProcessRow, ProgramRequest, ProgramRow, Reply, Request};
 use dunlin_proto::ids::Pid;
@@ -141,12 +141,22 @@ impl Program {
             .collect()
     }
 
+    /// For how long it has slept, or else its health, or else the age of its last checkpoint.
+    fn condition(&self) -> Option<String> {
+        let sleeps = self.processes.iter().any(|it| it.state == ProcessRow::ASLEEP);
+        match (self.about.checkpoint_age_seconds.map(age), self.about.health) {
+            (Some(age), _) if sleeps => Some(format!("asleep {age}")),
+            (_, Some(health)) => Some(health_word(health).into()),
+            (age, None) => age.map(|age| format!("saved {age} ago")),
+        }
+    }
+
     /// Its health, restarts, ports, image and volumes in words, as far as it has any.
     pub fn facts(&self) -> String {
         let about = &self.about;
         let list = |what: &str, all: &[String]| (!all.is_empty()).then(|| format!("{what} {}", all.join(" ")));
         let all = [
-            about.health.map(|it| health_word(it).into()),
+            self.condition(),
             about.restarts.map(|it| format!("restarts {it}")),
             list("ports", &self.ports()),
             list("image", about.image.as_slice()),
@@ -173,7 +183,7 @@ impl Program {
             first.map_or(0, |it| it.moves).to_string(),
             plain(&about.user),
             about.restarts.map(|it| it.to_string()).unwrap_or_default(),
-            about.health.map(health_word).unwrap_or_default().into(),
+            self.condition().unwrap_or_default(),
             cut(&self.ports().join(",")),
             cut(about.image.as_deref().unwrap_or_default()),
             cut(&about.volumes.join(",")),
@@ -187,7 +197,11 @@ impl Program {
         json!({
             "pid": self.pid(),
             "name": about.name,
-            "state": if self.processes.is_empty() { "waiting" } else { "running" },
+            "state": match self.processes.first() {
+                None => "waiting",
+                Some(first) if first.state == ProcessRow::ASLEEP => "asleep",
+                Some(_) => "running",
+            },
             "nodes": self.nodes(),
             "processes": Vec::from_iter(self.processes.iter().map(|it| it.pid)),
             "cpu": self.cpu().map(JsonLoad::from),
@@ -199,6 +213,7 @@ impl Program {
             "volumes": about.volumes,
             "health": about.health.map(health_word),
             "restarts": about.restarts,
+            "checkpoint_age_seconds": about.checkpoint_age_seconds,
             "replaced_code": self.has_replaced_code(),
             "waits": about.waits.as_ref().map(|problem| json!({"why": problem.what, "hint": problem.hint})),
         })

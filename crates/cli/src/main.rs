@@ -7,7 +7,9 @@
 mod attach;
 mod background;
 mod balance;
+mod checkpoints;
 mod cluster;
+mod compose;
 mod connect;
 mod dependencies;
 mod doctor;
@@ -24,6 +26,7 @@ mod lent;
 mod limits;
 mod listing;
 mod log;
+mod logs;
 mod manual;
 mod membership;
 mod mode;
@@ -40,6 +43,7 @@ mod run;
 mod segments;
 mod service;
 mod signals;
+mod sleep;
 mod status;
 mod stop;
 mod table;
@@ -176,6 +180,22 @@ enum Command {
         #[arg(short, long, value_name = "SECONDS")]
         timeout: Option<u32>,
     },
+    /// Save programs on the disk of their node, and free their memory
+    ///
+    /// They keep their names, PIDs, ports and connections, also through a reboot of the machine.
+    Hibernate(sleep::SleepArgs),
+    /// Continue programs that `dunlin hibernate` has saved
+    Wake(sleep::WakeArgs),
+    /// Save a program with its volumes on two nodes, while it runs on
+    ///
+    /// Only what has changed since its last checkpoint is written, and the newest two stay. Only root may do this.
+    Checkpoint(checkpoints::CheckpointArgs),
+    /// Bring back a program that has ended, from its checkpoint
+    ///
+    /// Its volumes are rolled back, so they lose all that was written since. It has its old PID and name, and a new log.
+    Restore(checkpoints::RestoreArgs),
+    /// List checkpoints, or verify, delete, export or import them
+    Checkpoints(checkpoints::CheckpointsArgs),
     /// End a service or a container, and start it again
     ///
     /// It keeps its options and its files. A container that has ended starts again too.
@@ -201,17 +221,9 @@ enum Command {
         process: String,
     },
     /// Show the output of a program that was run with -d
-    Logs {
-        /// The process
-        #[arg(value_name = "PID|NAME")]
-        process: String,
-        /// Keep showing new output until the program ends
-        #[arg(short, long)]
-        follow: bool,
-        /// Begin with so many of the last lines
-        #[arg(short = 'n', long, value_name = "LINES")]
-        tail: Option<u64>,
-    },
+    Logs(logs::LogsArgs),
+    /// Run a stack of containers from its compose file
+    Compose(compose::ComposeArgs),
     /// List the directories that move with their programs, or change them
     Volumes(volumes::VolumesArgs),
     /// List the images of this node, fetch or remove one, or remove ended containers
@@ -459,13 +471,19 @@ fn dispatch(cli: Cli) -> exit::Outcome {
         Command::Exec(args) => run::exec(args, target),
         Command::Volumes(args) => volumes::volumes(args, target),
         Command::Stop { process, timeout } => stop::stop(&process, timeout, target),
+        Command::Hibernate(args) => sleep::change(sleep::Change::Hibernate, args, target),
+        Command::Checkpoint(args) => checkpoints::checkpoint(args, target),
+        Command::Restore(args) => checkpoints::restore(args, target),
+        Command::Checkpoints(args) => checkpoints::checkpoints(args, target),
+        Command::Wake(args) => sleep::wake(args, target),
         Command::Restart(args) => programs::restart(args, target),
         Command::Rm(args) => programs::rm(args, target),
         Command::Inspect(args) => programs::inspect(args, target),
         Command::Wait { process } => run::wait(&process, target),
         Command::Shell { name } => run::shell(name, target),
         Command::Attach { process } => attach::attach(&process, target),
-        Command::Logs { process, follow, tail } => run::logs(&process, follow, tail, target),
+        Command::Logs(args) => logs::logs(args, target),
+        Command::Compose(args) => compose::compose(args, target),
         Command::Reboot(args) => reboot::main(args, target),
         Command::Drain(args) => drain::main(args, target),
         Command::Balance { mode } => balance::balance(mode, target),

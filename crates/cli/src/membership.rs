@@ -39,7 +39,7 @@ pub enum ClusterCommand {
         /// The nodes; all that are off, if they are half of the cluster or more
         #[arg(value_name = "NODE", required = true)]
         names: Vec<String>,
-        /// Also delete the services that can start only with the files of these nodes
+        /// Also delete the services that can start only with the files of these nodes, and give up the programs that sleep there
         #[arg(long)]
         force: bool,
     },

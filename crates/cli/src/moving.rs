@@ -134,6 +134,28 @@ pub fn main(args: MoveArgs, target: &Target) -> Outcome {
     }
 }
 
+/// Moves a program whole, unless it is on that node.
+pub fn bring(program: String, to: &str, target: &Target) -> Outcome {
+    let (pid, local, load) = (target.pid(&program)?, false, false);
+    if let Reply::Processes { rows, .. } = target.ask(&Request::Ps { local, load })?
+        && rows.iter().any(|row| row.pid == pid && row.node == to)
+    {
+        return Ok(0);
+    }
+    let args = MoveArgs {
+        process: program,
+        to: to.into(),
+        tree: true,
+        leave_files: false,
+        mode: crate::Mode::Auto,
+        max_pause: None,
+        wait: crate::Until::Drained,
+        json: false,
+        verify: false,
+    };
+    main(args, target)
+}
+
 /// Tells whether a process can be moved.
 pub fn can_move(args: CanMoveArgs, target: &Target) -> Outcome {
     let CanMoveArgs {

@@ -6,7 +6,7 @@ use crate::listing::health_word;
 use crate::text::plain;
 use crate::{Target, signals, stop};
 use clap::Args;
-use dunlin_proto::control::{ContainerRow, Inspection, ProgramRequest, Reply};
+use dunlin_proto::control::{ContainerRow, Health, Inspection, ProgramRequest, Reply};
 use dunlin_proto::register::Restart;
 use serde_json::{Value, json};
 
@@ -16,6 +16,9 @@ pub struct InspectArgs {
     /// The program, also one that has ended
     #[arg(value_name = "PID|NAME", value_parser = crate::process)]
     program: String,
+    /// Show the values of its environment, which may be passwords
+    #[arg(long)]
+    show_secrets: bool,
 }
 
 /// `dunlin restart`.
@@ -48,9 +51,21 @@ pub struct RmArgs {
 
 pub fn inspect(args: InspectArgs, target: &Target) -> Outcome {
     match target.ask_about(ProgramRequest::Inspect(args.program))? {
-        Reply::Inspected(found) => exit::print_json(&json_program(&found)),
+        Reply::Inspected(mut found) => {
+            // No name tells that a variable is harmless: a URL can have a password too.
+            for variable in found.env.iter_mut().flatten().filter(|_| !args.show_secrets) {
+                *variable = hidden(variable);
+            }
+            exit::print_json(&json_program(&found))
+        }
         other => Err(exit::unexpected(other)),
     }
+}
+
+/// `KEY=VALUE` without its value.
+pub fn hidden(variable: &str) -> String {
+    let (key, _) = variable.split_once('=').unwrap_or((variable, ""));
+    format!("{key}=***")
 }
 
 pub fn restart(
@@ -103,6 +118,7 @@ fn json_program(it: &Inspection) -> Value {
     json!({
         "name": it.name,
         "state": match (&it.node, it.service) {
+            (Some(_), _) if run.is_some_and(|it| it.is_asleep) => "asleep",
             (Some(_), _) => "running",
             (None, Some(_)) => "waiting",
             (None, None) => "ended",
@@ -116,6 +132,7 @@ fn json_program(it: &Inspection) -> Value {
         "restart": it.service.map(|(when, _)| match when {
             Restart::OnFailure => "on-failure",
             Restart::Always => "always",
+            Restart::OnLoss => "on-loss",
         }),
         "restarts": it.service.map(|it| it.1),
         "stop_signal": run.map(|it| signals::name(it.stop_signal.unwrap_or(signals::TERM))),
@@ -125,11 +142,16 @@ fn json_program(it: &Inspection) -> Value {
         "env": it.env,
         "cwd": it.cwd,
         "volumes": Vec::from_iter(volumes.map(|it| json!({"path": it.path, "at": it.point, "read_only": it.is_read_only}))),
-        "container": it.container.as_ref().map(json_container),
+        "health": it.health.as_ref().map(json_health),
+        "container": it.container.as_ref().map(|container| json_container(container, it.health.as_ref())),
     })
 }
 
-fn json_container(it: &ContainerRow) -> Value {
+fn json_health(health: &Health) -> Value {
+    json!({"state": health_word(health.state), "failures": health.failures, "fault": health.fault})
+}
+
+fn json_container(it: &ContainerRow, health: Option<&Health>) -> Value {
     json!({
         "directory": it.id.directory(),
         "image": it.image,
@@ -142,10 +164,7 @@ fn json_container(it: &ContainerRow) -> Value {
         "network": if it.published.is_some() { "private" } else { "host" },
         "address": it.address,
         "published": Vec::from_iter(it.published.iter().flatten().map(ToString::to_string)),
-        "health": it.health.as_ref().map(|health| json!({
-            "state": health_word(health.state),
-            "failures": health.failures,
-            "fault": health.fault,
-        })),
+        "networks": it.networks,
+        "health": health.map(json_health),
     })
 }

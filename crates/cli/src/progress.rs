@@ -1,12 +1,12 @@
-//! Shows the progress of a move in one line of the terminal, which is rewritten and finally erased. If standard error
+//! Shows the progress of a move or a checkpoint in one line of the terminal, which is rewritten and finally erased. If standard error
 //! is no terminal, nothing is shown.
 
 use crate::terminal;
-use crate::text::bytes;
+use crate::text::{bytes, plain};
 use dunlin_proto::control::{MovePhase, MoveProgress};
 use std::io::{self, Write};
 
-/// The progress line of one move.
+/// The progress line of one command.
 #[derive(Debug)]
 pub struct ProgressLine {
     style: Option<Style>,
@@ -31,10 +31,26 @@ impl ProgressLine {
 
     /// Shows the current progress.
     pub fn show(&mut self, progress: &MoveProgress, to: &str) {
+        self.rewrite(|width| line_text(progress, to, width));
+    }
+
+    /// The same for a text.
+    pub fn show_text(&mut self, text: &str) {
+        self.rewrite(|width| plain(text).chars().take(width).collect());
+    }
+
+    /// Erases the line, so that another can be printed.
+    pub fn clear(&mut self) {
+        if std::mem::take(&mut self.shown) {
+            let _ = write!(io::stderr(), "\r\x1b[K");
+        }
+    }
+
+    fn rewrite(&mut self, text_within: impl FnOnce(usize) -> String) {
         let Some(style) = self.style else { return };
         let width = terminal::size(io::stderr()).map_or(80, |size| usize::from(size.cols));
         // Leave one column free. Some terminals would wrap a full line, and then it could not be rewritten.
-        let text = line_text(progress, to, width.saturating_sub(1));
+        let text = text_within(width.saturating_sub(1));
         let (on, off) = if style.colour {
             ("\x1b[36m", "\x1b[0m")
         } else {
@@ -47,9 +63,7 @@ impl ProgressLine {
 
 impl Drop for ProgressLine {
     fn drop(&mut self) {
-        if self.shown {
-            let _ = write!(io::stderr(), "\r\x1b[K");
-        }
+        self.clear();
     }
 }
 

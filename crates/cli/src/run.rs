@@ -1,18 +1,23 @@
-//! `dunlin run`, `wait` and `logs`. They connect a program to our standard streams and end as the program does.
+//! `dunlin run` and `wait`. They connect a program to our standard streams and end as the program does.
 //!
 //! The streams belong to the connection to the daemon, so they work wherever the program moves.
 
+mod copies;
 mod environment;
+mod health;
+mod kept;
 mod mounts;
 mod options;
 mod ports;
+mod start;
+
+pub use start::Start;
 
 use crate::background;
 use crate::connect::lost;
 use crate::ended::{self, Named};
 use crate::exit::{self, FAILED, Failed, NOT_THERE, OWN_FAILURE, Outcome, USAGE};
 use crate::relay::{Input, Relay};
-use crate::text::plain_problem;
 use crate::{Target, images, limits, output, terminal};
 use clap::{Args, ValueEnum};
 use dunlin_images::last_of_each_key;
@@ -50,6 +55,9 @@ pub struct RunArgs {
     /// Give the program a terminal of its own [default: if standard input and output are terminals]
     #[arg(short, long)]
     tty: bool,
+    /// That of `dunlin exec`.
+    #[arg(skip)]
+    no_tty: bool,
     /// Start in this directory [default: the current one]
     #[arg(short = 'w', long, visible_alias = "workdir", value_name = "D")]
     cwd: Option<PathBuf>,
@@ -109,6 +117,14 @@ pub struct RunArgs {
     restart: Option<When>,
     #[command(flatten)]
     options: OptionArgs,
+    #[command(flatten)]
+    health: health::HealthArgs,
+    #[command(flatten)]
+    kept: kept::KeptArgs,
+    /// Give the container a read-only copy of a file or a directory of this machine, such as its configuration or a secret. The
+    /// options are uid=, gid= and mode= (repeatable)
+    #[arg(long, value_name = "SOURCE:PATH[:OPTIONS]", requires = "image", value_parser = copies::parse)]
+    copy: Vec<dunlin_images::copied::FileCopy>,
     /// The program and its arguments
     #[arg(trailing_var_arg = true, required_unless_present = "image", value_name = "CMD")]
     command: Vec<OsString>,
@@ -123,6 +139,9 @@ pub struct ExecArgs {
     /// Give the program a terminal of its own [default: if standard input and output are terminals]
     #[arg(short, long)]
     tty: bool,
+    /// Give it no terminal
+    #[arg(short = 'T', long, conflicts_with = "tty")]
+    no_tty: bool,
     /// Start in this directory [default: that of the container]
     #[arg(short = 'w', long, visible_alias = "workdir", value_name = "D")]
     cwd: Option<PathBuf>,
@@ -175,11 +194,19 @@ pub fn run(args: RunArgs, target: &Target) -> Outcome {
     }
 }
 
+impl ExecArgs {
+    /// The container, as the user has named it.
+    pub fn container_mut(&mut self) -> &mut String {
+        &mut self.process
+    }
+}
+
 /// Runs a program in a container that runs already.
 pub fn exec(
     ExecArgs {
         interactive,
         tty,
+        no_tty,
         cwd,
         env,
         env_file,
@@ -194,6 +221,7 @@ pub fn exec(
         RunArgs {
             interactive,
             tty,
+            no_tty,
             cwd,
             env,
             env_file,
@@ -247,25 +275,6 @@ pub fn wait(process: &str, target: &Target) -> Outcome {
     exit_as(status().map_err(Failed::into_program_failure)?)
 }
 
-/// Shows the output of a detached run.
-pub fn logs(process: &str, follow: bool, tail: Option<u64>, target: &Target) -> Outcome {
-    let pid = logged(process, target)?;
-    let mut connection = target.connect()?;
-    let request = Request::Logs { pid, follow, tail };
-    connection.send(&request).map_err(|e| lost(&connection, &e))?;
-    loop {
-        match connection.receive().map_err(|e| lost(&connection, &e))? {
-            Reply::Output { stream, bytes } => {
-                if output::write(stream, &bytes)? == output::Reader::Closed {
-                    return Ok(0);
-                }
-            }
-            Reply::Done => return Ok(0),
-            other => return Err(exit::unexpected(other)),
-        }
-    }
-}
-
 /// The PID under which the log of a program is kept.
 pub fn logged(process: &str, target: &Target) -> Result<Pid, Failed> {
     match ended::find(process, target)? {
@@ -298,44 +307,35 @@ pub fn end_of_log(pid: Pid, tail: Option<u64>, most: usize, target: &Target) -> 
 }
 
 fn session(args: RunArgs, target: &Target) -> Result<Option<ExitStatus>, Failed> {
-    let (removes, mut spec) = (args.rm, spec(args, target.names_daemon())?);
-    limits::check_holders(spec.limits, target)?;
-    let (mut made, mut has_started) = (None, false);
-    if let Some(Container::New { id, image, .. }) = &mut spec.container {
-        (*image, made) = (images::get(image, target)?, Some(*id));
-    }
-    let ended = converse(spec, target, &mut has_started);
-    if let Some(id) = made.filter(|_| !has_started || removes && ended.is_ok()) {
-        images::remove_container(id, target);
-    }
-    ended
-}
-
-fn converse(spec: RunSpec, target: &Target, has_started: &mut bool) -> Result<Option<ExitStatus>, Failed> {
-    let (detach, limits) = (spec.detach, spec.limits);
-    // If the terminal is not ours, the program still gets one, but no input from us.
-    let input = match (&spec.tty, terminal::is_ours()) {
-        (None, _) => Input::Stream,
-        (Some(_), true) => Input::Terminal,
-        (Some(_), false) => Input::None,
-    };
-    let mut connection = target.connect()?;
-    connection
-        .send(&Request::Run(spec))
-        .map_err(|e| lost(&connection, &e))?;
-    let pid = loop {
-        match connection.receive().map_err(|e| lost(&connection, &e))? {
-            Reply::Started { pid } => break pid,
-            Reply::Output { stream, bytes } => drop(output::write(stream, &bytes)?),
-            Reply::Warning(problem) => exit::say(&format!("warning: {}", plain_problem(&problem))),
-            other => return Err(exit::unexpected(other)),
-        }
-    };
-    *has_started = true;
+    let removes = args.rm;
+    let start = Start::of(args, target)?;
+    let (detach, limits, has_terminal) = (start.spec.detach, start.spec.limits, start.spec.tty.is_some());
+    let container = start.container().filter(|_| removes);
+    let (connection, pid) = start.begin(target)?;
     if detach {
         exit::print(&format!("{pid}\n"))?;
         return Ok(None);
     }
+    let status = converse(connection, pid, limits, has_terminal, target)?;
+    if let Some(id) = container {
+        images::remove_container(id, target);
+    }
+    Ok(Some(status))
+}
+
+fn converse(
+    mut connection: Connection,
+    pid: Pid,
+    limits: Limits,
+    has_terminal: bool,
+    target: &Target,
+) -> Result<ExitStatus, Failed> {
+    // If the terminal is not ours, the program still gets one, but no input from us.
+    let input = match (has_terminal, terminal::is_ours()) {
+        (false, _) => Input::Stream,
+        (true, true) => Input::Terminal,
+        (true, false) => Input::None,
+    };
     let (relay, mut is_reader_gone) = (Relay::start(&connection, input)?, false);
     loop {
         match connection.receive().map_err(|e| disconnected(&connection, pid, &e))? {
@@ -357,7 +357,7 @@ fn converse(spec: RunSpec, target: &Target, has_started: &mut bool) -> Result<Op
                     ended::explain(pid, status, target);
                 }
                 background::leave(connection);
-                return Ok(Some(status));
+                return Ok(status);
             }
             other => return Err(exit::unexpected(other)),
         }
@@ -366,7 +366,7 @@ fn converse(spec: RunSpec, target: &Target, has_started: &mut bool) -> Result<Op
 
 fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
     let tty = match args.tty {
-        false if args.detach => None,
+        false if args.detach || args.no_tty => None,
         true if args.interactive && !args.detach && !terminal::is_ours() => {
             let message = "standard input is no terminal that -t could share\nhint: leave -t out, or -i";
             return Err(Failed::new(USAGE, message));
@@ -379,6 +379,10 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
     let (mut options, of_user) = args
         .options
         .resolve(args.image.is_some() || args.container_of.is_some())?;
+    options.health = args.health.resolve();
+    options.kept = args.kept.resolve(&mut options)?;
+    // A further program of a container asks for no new network.
+    options.published.take_if(|_| args.container_of.is_some());
     mounts::check(&args.volume, &options.tmpfs, args.image.is_some()).map_err(|why| Failed::new(USAGE, why))?;
     let points = Vec::from_iter(args.volume.iter().filter_map(|volume| volume.point.clone()));
     let read_only = args.volume.iter().filter(|it| it.is_read_only);
@@ -445,6 +449,8 @@ fn spec(args: RunArgs, has_daemon: bool) -> Result<RunSpec, Failed> {
             name: args.name,
             stays: args.stay,
             apart: args.apart,
+            fingerprint: None,
+            is_job: false,
         },
     })
 }

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 /// The configuration that the packaged unit reads.
 pub const CONFIG: &str = "/etc/dunlin/node.toml";
-/// How long a daemon may take to answer after its unit was started. The first one has the kernel read its BTF.
-const ANSWER_WITHIN: Duration = Duration::from_secs(180);
+/// How long a daemon may take to answer after its unit was started. A failure is noticed at once, so this only ends the wait for
+/// one that hangs. An emulated machine on a busy host needs minutes.
+const ANSWER_WITHIN: Duration = Duration::from_secs(480);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// systemd starts the daemon again without end. After so many starts, a command gives up.
 const FAILED_STARTS: u64 = 3;

@@ -62,6 +62,16 @@ pub fn clock(at_ms: u64) -> String {
     )
 }
 
+/// An age in its largest unit, such as `5m`.
+pub fn age(seconds: u64) -> String {
+    let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')];
+    let (length, unit) = units
+        .into_iter()
+        .find(|(length, _)| seconds >= *length)
+        .unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / length)
+}
+
 /// Formats a size in bytes with up to three digits and a unit.
 pub fn bytes(bytes: u64) -> String {
     let mut value = bytes as f64;

@@ -93,8 +93,19 @@ const MESSAGES: [(&str, u32, &[Root]); 5] = [
     ),
 ];
 
-/// Records that have more beside them than their own types: the journals of address spaces and of segments.
-const BESIDE: [(&str, &str, &str); 2] = [
+/// Records that have more beside them than their own types: checkpoints, and the journals of address spaces and of segments.
+const BESIDE: [(&str, &str, &str); 13] = [
+    ("restore-point", "daemon/moves/src/checkpoints/trees.rs", "StoredTree"),
+    ("checkpoint", "daemon/moves/src/checkpoints/objects.rs", "Belongings"),
+    ("checkpoint", "process/src/image.rs", "Lineage"),
+    ("checkpoint", "daemon/moves/src/checkpoints.rs", "Contents"),
+    ("checkpoint", "daemon/moves/src/payload.rs", "Prepare"),
+    ("checkpoint", "daemon/moves/src/payload.rs", "Prepared"),
+    ("checkpoint", "daemon/moves/src/payload.rs", "Frozen"),
+    ("checkpoint", "daemon/moves/src/payload.rs", "FrozenProcess"),
+    ("checkpoint", "process/src/image.rs", "Plan"),
+    ("checkpoint", "process/src/descriptors/socket.rs", "FrozenSocket"),
+    ("checkpoint", "process/src/descriptors/nameless/bulk.rs", "FilePart"),
     ("uffd", "pager/src/journal.rs", "Record"),
     ("segment", "pager/src/segments/journal.rs", "Record"),
 ];

@@ -23,6 +23,7 @@ pub mod relocation;
 pub mod search;
 pub mod segment;
 pub mod services;
+pub mod sleep;
 pub mod slices;
 pub mod steering;
 pub mod succession;

@@ -7,6 +7,7 @@
 //! A mirror without a standby is a [volume](crate::volumes) like any other, and only such a mirror moves.
 
 use crate::services::is_open;
+use crate::sleep;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
 use dunlin_proto::mirrors::{ImageKind, Mirror, Pairing};
@@ -31,6 +32,7 @@ pub enum MirrorVote {
 impl MirrorVote {
     /// Changes a volume of `table`, unless this term is over. `from` has asked.
     pub fn apply(self, (from, table): (Slot, &Members), term: u64, volume: &mut Volume) {
+        let is_free = is_free(volume, table);
         let Some(mirror) = volume.mirror.as_mut().filter(|mirror| mirror.term == term) else {
             return;
         };
@@ -45,7 +47,7 @@ impl MirrorVote {
                 mirror.bytes = bytes;
                 return;
             }
-            MirrorVote::Succeed => mirror.standby.filter(|node| is_by_owner || *node == from && is_orphan),
+            MirrorVote::Succeed => mirror.standby.filter(|node| is_by_owner || *node == from && is_free),
             MirrorVote::Force if is_orphan && !is_by_owner => Some(from),
             MirrorVote::EndTerm | MirrorVote::Confirm(_) | MirrorVote::Force | MirrorVote::Resize(_) => None,
         };
@@ -53,6 +55,11 @@ impl MirrorVote {
             seize(volume, heir);
         }
     }
+}
+
+/// Whether the standby may take a mirror by itself. A run that sleeps on the owner's disk could not wake without it.
+fn is_free(volume: &Volume, table: &Members) -> bool {
+    !table.is_living(volume.owner) && sleep::node_of_volume(&table.register, volume.id) != Some(volume.owner)
 }
 
 /// Gives a mirror another owner without a move.
@@ -134,7 +141,7 @@ pub fn duty(own: Slot, (volume, mirror): (&Volume, &Mirror), table: &Members, ho
                 is_whole: true,
             };
             let is_heir = mirror.standby == Some(own) && image == Some(current);
-            match is_heir && table.is_living(own) && !table.is_living(volume.owner) {
+            match is_heir && table.is_living(own) && is_free(volume, table) {
                 true => MirrorDuty::Vote(MirrorVote::Succeed),
                 false => MirrorDuty::Wait,
             }

@@ -29,7 +29,7 @@ pub fn is_over(run: RunId, table: &Members, all: &[Option<Sightings>]) -> Option
     if answers().any(|it| it.ended.contains(&run)) {
         return Some(true);
     }
-    if answers().any(|it| it.living.contains(&run)) {
+    if answers().any(|it| it.living.contains(&run)) || crate::sleep::has_run(&table.register, run) {
         return Some(false);
     }
     (answers().filter(|it| it.table == table.number).count() == all.len()).then_some(true)

@@ -3,9 +3,10 @@
 use crate::mirrors::{MirrorVote, end_term, seize};
 use dunlin_proto::ids::{RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
-use dunlin_proto::networks::PublishedPort;
+use dunlin_proto::networks::{Links, PublishedPort};
+use dunlin_proto::projects::Project;
 use dunlin_proto::reboots::Reboots;
-use dunlin_proto::register::{Bearer, Instance, Pull, Register, Service};
+use dunlin_proto::register::{Bearer, Instance, Pull, Register, Service, SleepingRun};
 use dunlin_proto::volumes::{Volume, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -18,7 +19,7 @@ pub const MAX_SERVICE_BYTES: usize = 4 << 20;
 /// How many volumes a user other than root may have.
 pub const MAX_VOLUMES_OF_USER: usize = 16;
 /// How many there may be in all. Each node has a mount and threads for each. Users other than root get half.
-pub const MAX_VOLUMES: usize = 128;
+pub const MAX_VOLUMES: usize = 1024;
 
 /// A change that one node asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +42,8 @@ pub enum Amendment {
     AddVolume(String, Volume),
     /// The owner or the next one ends this epoch of a volume. The owner stays if the next one is no member any more.
     PassVolume(VolumeId, u64, Slot),
+    /// The asker becomes the owner of a plain volume, if its owner in this epoch is dead. It has the files in a checkpoint.
+    SeizeVolume(VolumeId, u64),
     /// A volume ends, unless this epoch is over.
     ReleaseVolume(VolumeId, u64),
     /// This epoch of a maker's IPC objects ends. That node is their next custodian, if the asker may decide that.
@@ -52,13 +55,17 @@ pub enum Amendment {
     /// Instances are over, as was found under the table with this number. Each has this successor, or none.
     ReplaceAll(u64, Vec<(Instance, Option<Service>)>),
     /// The private network with this name is that of this container, and has these ports in place of any other network.
-    Connect(String, String, Vec<PublishedPort>),
+    Connect(String, String, Vec<PublishedPort>, Links),
+    /// The compose project with this name is this one, or is forgotten.
+    Project(String, Option<Project>),
     /// The image with this full name was pulled, unless the register knows of a later pull.
     Pulled(String, Pull),
     /// A vote on a mirror in this term.
     Mirror(VolumeId, u64, MirrorVote),
     /// The record of the reboots with this stamp gets this successor.
     Reboots(crate::reboots::Stamp, Option<Box<Reboots>>),
+    /// These are all runs that sleep on the node's disk.
+    Sleeping(Vec<SleepingRun>),
 }
 
 /// Why a name, a service or a volume is not added.
@@ -154,6 +161,7 @@ impl Amendment {
                     };
                 }
             }
+            Amendment::SeizeVolume(id, epoch) => crate::volumes::seize(register, (*id, *epoch), (from, table)),
             Amendment::Mirror(id, term, vote) => {
                 let same = register.volumes.values_mut().filter(|volume| volume.id == *id);
                 same.for_each(|volume| vote.apply((from, table), *term, volume));
@@ -167,10 +175,14 @@ impl Amendment {
                     register.custodians.push((*maker, next));
                 }
             }
+            Amendment::Sleeping(runs) => crate::sleep::enter(register, from, runs),
             Amendment::Pulled(name, pull) => crate::images::note_pull(register, name, pull),
-            Amendment::Connect(name, container, ports) => {
-                crate::networks::connect(register, name, container, ports).ok_or(Objection::TooManyNetworks)?;
+            Amendment::Connect(name, container, ports, links) => {
+                let connected = crate::networks::connect(register, name, container, ports, links);
+                connected.ok_or(Objection::TooManyNetworks)?;
             }
+            Amendment::Project(name, None) => drop(register.projects.remove(name)),
+            Amendment::Project(name, Some(project)) => set_project(register, name, project)?,
         }
         crate::networks::tidy(register);
         Ok(())
@@ -180,6 +192,27 @@ impl Amendment {
 /// The first of these paths that is at, above or below `path`.
 pub fn overlapping<'a>(mut others: impl Iterator<Item = &'a String>, path: &str) -> Option<&'a String> {
     others.find(|other| Path::new(other).starts_with(path) || Path::new(path).starts_with(other))
+}
+
+/// Each service gets its address now, because a server may look up the names of the others when it starts.
+fn set_project(register: &mut Register, name: &str, project: &Project) -> Result<(), Objection> {
+    let others = register.projects.iter().filter(|(other, _)| *other != name);
+    let taken = BTreeSet::from_iter(others.flat_map(|(_, other)| other.services.values().map(|one| &one.program)));
+    if project
+        .services
+        .values()
+        .any(|service| taken.contains(&service.program))
+    {
+        return Err(Objection::NameTaken);
+    }
+    // A refusal must leave the register as it is, because other amendments share the vote.
+    let mut networks = register.networks.clone();
+    for service in project.services.values().filter(|service| !service.links.is_empty()) {
+        crate::networks::reserve(&mut networks, &service.program, &service.links).ok_or(Objection::TooManyNetworks)?;
+    }
+    register.networks = networks;
+    register.projects.insert(name.into(), project.clone());
+    Ok(())
 }
 
 fn add_volume(register: &mut Register, path: &str, new: &Volume) -> Result<(), Objection> {
@@ -229,5 +262,6 @@ pub(crate) fn tidy(register: &mut Register, nodes: &[ClusterNode]) {
     register
         .services
         .retain(|_, it| it.is_portable || find(&it.files).is_some());
+    crate::sleep::tidy(register, |slot| find(&slot).is_some());
     crate::networks::tidy(register);
 }

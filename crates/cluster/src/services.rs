@@ -3,6 +3,7 @@
 //! The register names one instance and the node that starts it. Its *warden* is that node, or its heir. Only the warden
 //! has the voters name the next instance, and only when this one is over. So no two run at once.
 
+use crate::sleep;
 use crate::succession::Succession;
 use dunlin_proto::control::{ExitStatus, RunRow};
 use dunlin_proto::ids::Slot;
@@ -109,6 +110,7 @@ fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
     let service = &*on_last_node(service, table, fate);
     match fate {
         Fate::Runs(_) => Verdict::Wait,
+        _ if sleep::node_of_instance(&table.register, service.instance).is_some() => Verdict::Wait,
         Fate::Unstarted => match place(service, table) {
             Some(place) if place == (service.node, service.files) => Verdict::Start(pause(service.failures)),
             Some(_) => Verdict::Replace(Some(successor(service, table, service.failures))),
@@ -116,12 +118,25 @@ fn verdict(service: &Service, table: &Members, fate: &Fate) -> Verdict {
         },
         Fate::Unstartable => Verdict::Replace(Some(on_next_node(service, table))),
         Fate::Over(run) => Verdict::Replace(match run.end.as_ref().filter(|_| !run.is_interrupted) {
-            Some(end) if end.status == ExitStatus::Code(0) && service.restart == Restart::OnFailure => None,
+            Some(end) if is_final(end.status, service.restart) => None,
             Some(end) if end.at_ms.saturating_sub(run.started_ms) < STABLE_AFTER.as_millis() as u64 => {
                 Some(after_failure(service, table))
             }
             _ => Some(successor(service, table, 0)),
         }),
+    }
+}
+
+/// Whether a service is over when it ends this way.
+fn is_final(status: ExitStatus, restart: Restart) -> bool {
+    /// Lost memory ends a process by the first, and a node that returns from the dead by the second.
+    const SIGBUS: i32 = 7;
+    const SIGKILL: i32 = 9;
+    match (restart, status) {
+        (Restart::Always, _) | (Restart::OnLoss, ExitStatus::Unknown) => false,
+        (Restart::OnFailure, _) => status == ExitStatus::Code(0),
+        (Restart::OnLoss, ExitStatus::Code(_)) => true,
+        (Restart::OnLoss, ExitStatus::Signal { signal, .. }) => ![SIGBUS, SIGKILL].contains(&signal),
     }
 }
 

@@ -5,7 +5,9 @@
 //! has stored for it misses nothing. Nodes that have forgotten the outcome of the move find it by these two records.
 
 use dunlin_proto::ids::Slot;
-use dunlin_proto::volumes::{CopyKind, Offer, Standing, Volume, VolumeRole};
+use dunlin_proto::members::Members;
+use dunlin_proto::register::Register;
+use dunlin_proto::volumes::{CopyKind, Offer, Standing, Volume, VolumeId, VolumeRole};
 use std::cmp::Ordering;
 
 /// The next step of a node.
@@ -45,6 +47,21 @@ pub fn duty(own: Slot, volume: &Volume, standing: Standing) -> Duty {
             (VolumeRole::Idle, None) if is_owner => Duty::Vote(own),
             (VolumeRole::Idle | VolumeRole::Serving, None) => Duty::Wait,
         },
+    }
+}
+
+/// Gives `heir` the plain volume of a dead owner, unless a program sleeps there with it.
+pub(crate) fn seize(register: &mut Register, (id, epoch): (VolumeId, u64), (heir, table): (Slot, &Members)) {
+    let is_awaited = crate::sleep::node_of_volume(register, id).is_some();
+    let is_lost = |volume: &&mut Volume| {
+        (volume.id, volume.epoch) == (id, epoch) && volume.mirror.is_none() && !table.is_living(volume.owner)
+    };
+    if let Some(volume) = register.volumes.values_mut().find(is_lost)
+        && table.is_living(heir)
+        && !is_awaited
+    {
+        // The destination of a move may be in the next epoch already. It must cede, too.
+        (volume.owner, volume.epoch) = (heir, epoch + 2);
     }
 }
 

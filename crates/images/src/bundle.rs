@@ -3,16 +3,17 @@
 mod data;
 mod mounts;
 mod names;
+mod options;
 
 pub use data::{check_root, make_named_volume};
 pub use mounts::{Staged, bound};
 
-use crate::confinement::{CAPABILITIES, SeccompFilter};
+use crate::confinement::SeccompFilter;
 use crate::settings::{self, HealthCheck, Process, Settings};
 use crate::store::Store;
 use crate::stored::{self, Image, ROOT, VERSION};
 use crate::users;
-use dunlin_proto::containers::{Container, ContainerId, MASKED_PATHS, READ_ONLY_PATHS};
+use dunlin_proto::containers::{Container, ContainerId, ContainerOptions, INIT, MASKED_PATHS, READ_ONLY_PATHS};
 use dunlin_proto::control::{ContainerRow, Inspection, RootUse, RunOptions, RunSpec, Tmpfs, VolumeUse, WindowSize};
 use dunlin_proto::ids::Pid;
 use dunlin_proto::networks::PublishedPort;
@@ -72,6 +73,9 @@ pub struct Bundle {
     /// The open ports of its private network. `None` if it has the cluster's.
     #[serde(default)]
     pub published: Option<Vec<PublishedPort>>,
+    /// Its further options.
+    #[serde(default)]
+    pub options: ContainerOptions,
     /// That of the run which starts it.
     #[serde(skip)]
     pub name: Option<String>,
@@ -119,6 +123,7 @@ impl Bundle {
         let root = File::open(path.join(ROOT))?;
         let (process, entry_point) = first_process((store, image), &root, options)?;
         let mut settings = store.settings(image)?;
+        settings.health_check = HealthCheck::chosen(settings.health_check, &options.health);
         settings.health_check.take_if(|_| options.skips_health_check);
         let mut bundle = Bundle {
             id,
@@ -137,10 +142,13 @@ impl Bundle {
             has_read_only_root: options.root == RootUse::ReadOnly,
             service: spec.disposable().map(|_| spec.clone()),
             published: options.published.clone(),
+            options: options.kept.clone(),
             name: None,
         };
         bundle.volumes.sort();
         bundle.change(nest, spec, &entry_point)?;
+        bundle.add_groups(&root)?;
+        bundle.take_copies(store, &path)?;
         bundle.make_own_volumes(&root);
         names::copy(&File::open(nest)?, &root)?;
         stored::write(&path.join(DESCRIPTION), VERSION, &bundle)?;
@@ -219,7 +227,7 @@ impl Bundle {
             ports: self.settings.iter().flat_map(|it| it.ports.clone()).collect(),
             published: self.published.clone(),
             address: None,
-            health: None,
+            networks: self.options.links.keys().cloned().collect(),
         });
     }
 
@@ -286,6 +294,9 @@ impl Bundle {
         change_environment: impl FnOnce(&mut Vec<Vec<u8>>),
     ) -> io::Result<String> {
         let (Process { args, env, cwd, user }, path) = (&self.process, self.id.directory());
+        let init = [INIT.into(), "--".into()];
+        let has_init = self.options.has_init && first.is_none();
+        let args = [if has_init { &init[..] } else { &[] }, args].concat();
         let mut env = Vec::from_iter(env.iter().map(|it| it.clone().into_bytes()));
         change_environment(&mut env);
         let mount = |point: &str, kind: &str, source: &str, options: &str| json!({"destination": point, "type": kind, "source": source, "options": Vec::from_iter(options.split(','))});
@@ -322,7 +333,7 @@ impl Bundle {
             (mount.point().into(), staged.path.clone(), options)
         });
         // Sorted, so that each mount comes before those below it.
-        let chosen = BTreeSet::from_iter(volumes.chain(of_start));
+        let chosen = BTreeSet::from_iter(volumes.chain(of_start).chain(self.mounts_of_copies()));
         mounts.extend(
             chosen
                 .iter()
@@ -337,8 +348,9 @@ impl Bundle {
             Some(first) => json!({"type": kind, "path": format!("/proc/{first}/ns/{}", kind.trim_end_matches("work"))}),
             None => json!({"type": kind}),
         }));
-        let granted = if user.uid == 0 { &CAPABILITIES[..] } else { &[] };
-        let capabilities = json!({"bounding": CAPABILITIES, "permitted": granted, "effective": granted});
+        let bounding = self.capabilities();
+        let granted = if user.uid == 0 { &bounding[..] } else { &[] };
+        let capabilities = json!({"bounding": bounding, "permitted": granted, "effective": granted});
         let mut all = json!({
             "ociVersion": "1.0.0",
             "root": {"path": format!("{path}/{ROOT}"), "readonly": self.has_read_only_root},
@@ -352,8 +364,10 @@ impl Bundle {
         });
         filter.add_to(&mut all);
         if self.published.is_some() && first.is_none() {
-            all["hostname"] = self.host_name().into();
+            all["hostname"] = self.options.host_name.clone().unwrap_or(self.host_name()).into();
+            all["linux"]["sysctl"] = json!(self.options.sysctls);
         }
+        all["process"]["noNewPrivileges"] = self.options.forbids_new_privileges.into();
         if let Some(profile) = profile {
             all["process"]["apparmorProfile"] = profile.into();
         }

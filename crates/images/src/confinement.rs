@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use std::io;
 use std::path::Path;
 
-pub(crate) const CAPABILITIES: [&str; 11] = [
+/// Those of a container that names no others.
+pub const CAPABILITIES: [&str; 11] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
     "CAP_FOWNER",

@@ -5,6 +5,7 @@
 pub mod apparmor;
 pub mod bundle;
 pub mod confinement;
+pub mod copied;
 mod copy;
 mod inside;
 pub mod layer;

@@ -1,6 +1,7 @@
 //! Reads the configuration of an image. See config.md and conversion.md of the OCI image specification.
 
 use crate::users::{self, User};
+use dunlin_proto::control::HealthOptions;
 use dunlin_proto::signals;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -102,6 +103,31 @@ impl Settings {
 }
 
 impl HealthCheck {
+    /// The check of a run: that of its image, if any, with what the options change.
+    pub fn chosen(of_image: Option<HealthCheck>, options: &HealthOptions) -> Option<HealthCheck> {
+        let base = of_image.unwrap_or(HealthCheck {
+            argv: Vec::new(),
+            interval: DEFAULT_PAUSE,
+            timeout: DEFAULT_PAUSE,
+            start_period: Duration::ZERO,
+            retries: DEFAULT_RETRIES,
+        });
+        let time = |chosen: Option<Duration>, other| {
+            chosen
+                .filter(|time| !time.is_zero())
+                .unwrap_or(other)
+                .min(LONGEST_PAUSE)
+        };
+        let check = HealthCheck {
+            argv: options.argv.clone().unwrap_or(base.argv),
+            interval: time(options.interval, base.interval),
+            timeout: time(options.timeout, base.timeout),
+            start_period: time(options.start_period, base.start_period),
+            retries: options.retries.filter(|retries| *retries > 0).unwrap_or(base.retries),
+        };
+        (!check.argv.is_empty()).then_some(check)
+    }
+
     /// The OCI specification only reserves the field. Docker gives its times in nanoseconds, with 0 for the default.
     pub(crate) fn of(config: &Value) -> Option<HealthCheck> {
         let check = &config["config"]["Healthcheck"];

@@ -40,6 +40,12 @@ impl Store {
         }
     }
 
+    /// A new path beside the store, on its disk and as private, for the caller to use and remove.
+    pub fn scratch_path(&self, purpose: &str) -> PathBuf {
+        self.0
+            .with_file_name(format!("{purpose}-{:016x}", dunlin_sys::random()))
+    }
+
     /// All images, by their names.
     pub fn list(&self) -> io::Result<Vec<Image>> {
         let mut all = Vec::<Image>::new();

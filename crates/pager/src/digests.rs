@@ -7,15 +7,17 @@ use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use dunlin_proto::pages::{DigestKey, PageDigest};
 
 /// Makes digests with one key.
-pub(crate) struct Digester(LessSafeKey);
+pub struct Digester(LessSafeKey);
 
 impl Digester {
-    pub(crate) fn new(key: &DigestKey) -> Digester {
+    /// No program may learn the key.
+    pub fn new(key: &DigestKey) -> Digester {
         let key = UnboundKey::new(&AES_128_GCM, key).expect("the key has 128 bits");
         Digester(LessSafeKey::new(key))
     }
 
-    pub(crate) fn of(&self, page: &[u8]) -> PageDigest {
+    /// The digest of a page.
+    pub fn of(&self, page: &[u8]) -> PageDigest {
         // Nothing is encrypted, and equal pages must have equal digests. So the nonce is always the same.
         let nonce = Nonce::assume_unique_for_key([0; 12]);
         let tag = self.0.seal_in_place_separate_tag(nonce, Aad::from(page), &mut []);

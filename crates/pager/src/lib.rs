@@ -14,7 +14,7 @@
 mod bell;
 mod bits;
 mod compression;
-mod digests;
+pub mod digests;
 pub mod journal;
 mod lane;
 mod latency;

@@ -16,6 +16,8 @@ mod protected;
 mod replies;
 mod session;
 mod shared;
+mod source;
+mod stored;
 mod uplink;
 
 use dunlin_proto::ids::ImageId;
@@ -26,12 +28,15 @@ use image::Image;
 pub use keeper::NewKeeper;
 pub use protected::{Errand, ToTracer};
 pub use shared::SharedMemory;
+pub use source::ImageReader;
+use source::Source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::Shutdown;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
+pub use stored::{EXTENT_PAGES, Extent, StoredPages};
 
 /// Called when the last client has released an image. The store no longer has the image then.
 pub type OnUnused = Box<dyn FnOnce(ImageId) + Send>;
@@ -123,7 +128,7 @@ pub struct ImageStore {
 struct Held {
     /// Of the move that has left the image: log lines about the image belong to it.
     span: tracing::Span,
-    image: Arc<Image>,
+    image: Arc<Source>,
     claims: Claims,
     /// The number of claims ever made.
     times_claimed: u64,
@@ -165,6 +170,28 @@ impl ImageStore {
     pub fn register(&self, new: NewImage) {
         let image = Image::new(new.id, new.mem, new.pagemap, new.owner, new.regions);
         image.set_shared(new.shared);
+        self.hold(new.id, Source::Memory(Box::new(image)), new.had_clients, new.on_unused);
+    }
+
+    /// The same for an image on a disk. It counts as one that [had clients](NewImage::had_clients), because its id outlasts
+    /// daemons and failed wakes.
+    pub fn register_stored(&self, id: ImageId, pages: StoredPages, on_unused: OnUnused) {
+        self.hold(id, Source::Disk(id, pages), true, on_unused);
+    }
+
+    /// Whether this image is served from a disk.
+    pub fn is_stored(&self, id: ImageId) -> bool {
+        lock(&self.images)
+            .get(&id)
+            .is_some_and(|held| held.image.memory().is_none())
+    }
+
+    /// Reads an image of this node without a connection.
+    pub fn reader(&self, id: ImageId) -> Option<ImageReader> {
+        lock(&self.images).get(&id).map(|held| ImageReader(held.image.clone()))
+    }
+
+    fn hold(&self, id: ImageId, image: Source, had_clients: bool, on_unused: OnUnused) {
         let held = Held {
             span: tracing::Span::current(),
             image: Arc::new(image),
@@ -173,11 +200,10 @@ impl ImageStore {
             connections: 0,
             idle_since: Instant::now(),
             is_settled: false,
-            had_clients: new.had_clients,
+            had_clients,
             pages_sent: Arc::default(),
-            on_unused: new.on_unused,
+            on_unused,
         };
-        let id = new.id;
         tracing::debug!(?id, "an image is served");
         lock(&self.images).insert(id, held);
         self.will_not_come(id);
@@ -196,8 +222,8 @@ impl ImageStore {
 
     /// Names the process that keeps the image's memory from now on.
     pub fn set_keeper(&self, id: ImageId, keeper: NewKeeper) {
-        if let Some(held) = lock(&self.images).get(&id) {
-            held.image.set_keeper(keeper);
+        if let Some(image) = lock(&self.images).get(&id).and_then(|held| held.image.memory()) {
+            image.set_keeper(keeper);
         }
     }
 
@@ -206,13 +232,14 @@ impl ImageStore {
     #[must_use]
     pub fn freeze(&self, id: ImageId, regions: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
         let image = lock(&self.images).get(&id).map(|held| held.image.clone());
-        image.map_or_else(Vec::new, |image| image.freeze(regions))
+        let memory = image.as_deref().and_then(Source::memory);
+        memory.map_or_else(Vec::new, |image| image.freeze(regions))
     }
 
     /// Serves shared memory of a family of processes with one of their images. Returns whether the image exists.
     pub fn set_shared(&self, id: ImageId, shared: Vec<SharedMemory>) -> bool {
         let image = lock(&self.images).get(&id).map(|held| held.image.clone());
-        match image {
+        match image.as_deref().and_then(Source::memory) {
             Some(image) => image.set_shared(shared),
             None => return false,
         }
@@ -350,7 +377,7 @@ impl ImageStore {
 struct Visit {
     store: ImageStore,
     id: ImageId,
-    image: Arc<Image>,
+    image: Arc<Source>,
     pages_sent: Arc<AtomicU64>,
 }
 

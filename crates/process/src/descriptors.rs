@@ -32,6 +32,7 @@ pub mod pipe;
 mod privileged;
 pub mod process;
 pub mod pty;
+mod queued;
 pub mod raw;
 pub mod reaped;
 mod recapture;
@@ -50,6 +51,7 @@ pub mod watches;
 
 pub use holders::{COUNTS_HINT, without_counts};
 pub use kinds::DescriptionKind;
+pub use queued::has_descriptors_in_flight;
 pub use recapture::{Recapture, Unlent};
 pub use table::{AsPlanned, Description, Descriptor, FileLock, Files, LockKind};
 pub use table::{Recipient, unix_sockets};
@@ -76,6 +78,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// The reason why a descriptor cannot move.
 pub type Refusal = Box<Obstacle>;
@@ -171,6 +174,14 @@ impl Look<'_> {
     /// The magic link through which the file can be opened again. See proc_pid_fd(5).
     pub fn link(&self) -> io::Result<PathBuf> {
         Ok(proc_fd(&self.handle()?))
+    }
+
+    /// Whether the listed access mode is that of this very description. A running program may have replaced the descriptor, so
+    /// check this before root opens its file.
+    pub fn has_listed_access(&self) -> io::Result<bool> {
+        use rustix::fs::{OFlags, fcntl_getfl};
+        let differing = fcntl_getfl(self.handle()?)? ^ OFlags::from_bits_retain(self.glimpse.info.flags);
+        Ok(!differing.intersects(OFlags::ACCMODE | OFlags::PATH))
     }
 
     /// The present fdinfo of the description, without POSIX locks, which belong to the process. Use this for what will
@@ -284,8 +295,10 @@ pub struct Common {
     pub mapped: BTreeMap<crate::files::FileRef, (dunlin_sys::rights::Rights, OwnedFd)>,
     /// The files that a drain has copied for them.
     pub copies: crate::files::Copies,
+    /// In a restore: the run whose streams the plans name, and the one whose streams the processes get.
+    pub next_run: Option<(dunlin_proto::ids::RunId, dunlin_proto::ids::RunId)>,
     /// The open file descriptions by key.
-    pub descriptions: BTreeMap<u64, OwnedFd>,
+    pub descriptions: BTreeMap<u64, Arc<OwnedFd>>,
     /// Those of which the daemon has closed its own descriptor.
     pub stowed: BTreeMap<u64, Stowed>,
     /// The files of those descriptions.
@@ -328,8 +341,7 @@ pub struct Common {
     /// Whether sockets of the plan had to be made anew during the freeze.
     pub sockets_remade: bool,
     /// What the processes get for the numbers of their volumes' files, by the volume and the tag of what they have had.
-    pub renumberings:
-        BTreeMap<(dunlin_proto::volumes::VolumeId, u64), std::sync::Arc<crate::numbering::ArrivingNumbers>>,
+    pub renumberings: BTreeMap<(dunlin_proto::volumes::VolumeId, u64), Arc<crate::numbering::ArrivingNumbers>>,
     /// The keys of [tentative](relayed::Relayed::is_tentative) connections that have got no relay.
     pub unrelayed: BTreeSet<u64>,
     /// The unix sockets that are being made.
@@ -379,10 +391,10 @@ impl Common {
     }
 
     /// Adds a new description, or replaces an old one.
-    pub fn keep(&mut self, key: u64, fd: OwnedFd) {
+    pub fn keep(&mut self, key: u64, fd: impl Into<Arc<OwnedFd>>) {
         self.makings += 1;
         self.made.insert(key, self.makings);
-        self.descriptions.insert(key, fd);
+        self.descriptions.insert(key, fd.into());
     }
 
     /// Removes what the move has made for other processes to find, because the move was aborted: files in /dev/shm and
@@ -399,7 +411,7 @@ impl Common {
     /// Takes a descriptor of a description again, if it is stowed.
     pub fn unstow(&mut self, key: u64) -> io::Result<()> {
         if let Some(Stowed { host, number, .. }) = self.stowed.remove(&key) {
-            self.descriptions.insert(key, take_descriptor(host, number)?);
+            self.descriptions.insert(key, take_descriptor(host, number)?.into());
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ mod identity;
 mod mounts;
 mod names;
 mod open;
+mod private;
 mod replaced;
 mod root;
 pub mod sandbox;
@@ -33,6 +34,7 @@ pub(crate) use names::{MEMORY, SHM, TMPFS_MAGIC, is_in_shm, is_memory, is_silly}
 pub use names::{Name, name_of};
 pub use open::reopen;
 pub use open::{FileError, Use};
+pub use private::in_private_directory;
 pub(crate) use replaced::is_installed;
 pub use replaced::{Replaced, is_of_package, soname_of};
 pub use root::{FileRoot, OffsetPlace, Record, RootView};
@@ -109,6 +111,11 @@ impl FileRef {
     /// Whether it is a file of a volume that moves along.
     pub fn is_copied(&self) -> bool {
         self.volume.is_some() && self.served.is_none() && self.carried.is_none()
+    }
+
+    /// Whether it is a regular file.
+    pub fn is_regular(&self) -> bool {
+        FileType::from_raw_mode(self.mode) == FileType::RegularFile
     }
 
     /// Whether it is a directory.

@@ -410,6 +410,17 @@ pub struct MappedDescription {
     pub is_locked: bool,
 }
 
+/// A mapping that alone keeps a lock of flock(2), as a JVM's mapping of its statistics does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MappedLock {
+    /// The first address of the mapping.
+    pub start: u64,
+    /// Equal for all mappings of the move that have one open file description.
+    pub description: u32,
+    /// Whether the lock is exclusive.
+    pub is_exclusive: bool,
+}
+
 /// The state of a process that travels during the freeze.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Essence {
@@ -463,6 +474,9 @@ pub struct Essence {
     /// The mappings whose open file description a process of the move has as a descriptor.
     #[serde(default)]
     pub mapped_descriptions: Vec<MappedDescription>,
+    /// The mappings that keep a lock, and whose descriptor is closed.
+    #[serde(default)]
+    pub mapped_locks: Vec<MappedLock>,
     /// The mappings that have protection keys.
     #[serde(default)]
     pub keyed: Vec<crate::memory::protection::KeyedRange>,

@@ -42,6 +42,7 @@ fn named(description: &Description) -> Option<&FileRef> {
         DescriptionKind::Named(Named {
             file,
             kind: NamedKind::Regular | NamedKind::Directory,
+            ..
         }) => Some(file),
         _ => None,
     }
@@ -84,7 +85,12 @@ fn take_named(tracee: &Tracee, files: &Files, is_meant: fn(&FileRef) -> bool) ->
     let Some(file) = holder.missing().into_iter().find_map(|number| named(files.at(number)?)) else {
         return Ok(());
     };
-    let (why, hint) = match holder.failure {
+    Err(not_taken(tracee.pid, file, holder.failure))
+}
+
+/// The refusal for a lock that a blank has not got. Without a `failure`, another process holds it.
+pub fn not_taken(pid: Pid, file: &FileRef, failure: Option<Errno>) -> RestoreError {
+    let (why, hint) = match failure {
         Some(error) => (
             format!("the destination cannot lock it: {error}"),
             "see whether its mount there supports locks, or choose another node",
@@ -94,8 +100,8 @@ fn take_named(tracee: &Tracee, files: &Files, is_meant: fn(&FileRef) -> bool) ->
             "end that process, or choose another node",
         ),
     };
-    let found = obstacle(tracee.pid, "file", file.as_path().display(), why, hint);
-    Err(RestoreError::Obstacles(vec![found]))
+    let found = obstacle(pid, "file", file.as_path().display(), why, hint);
+    RestoreError::Obstacles(vec![found])
 }
 
 /// A parked process with the locks that it has, or is to get.

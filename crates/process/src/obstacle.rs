@@ -44,9 +44,12 @@ pub fn passing(obstacle: Obstacle) -> Obstacle {
     }
 }
 
-/// An obstacle about a descriptor. `what` is the target of its link in /proc.
+/// An obstacle about a descriptor. `what` is the target of its link in /proc. A negative number stands for none.
 pub fn descriptor(pid: Pid, number: i32, what: impl Display, why: &str, hint: impl Into<Hint>) -> Obstacle {
-    obstacle(pid, "descriptor", format_args!("fd {number} ({what})"), why, hint)
+    match number {
+        0.. => obstacle(pid, "descriptor", format_args!("fd {number} ({what})"), why, hint),
+        _ => obstacle(pid, "descriptor", what, why, hint),
+    }
 }
 
 /// An obstacle about a mapping. `what` is its name in /proc.

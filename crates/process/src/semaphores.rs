@@ -152,6 +152,14 @@ impl Adjuster<'_> {
         Ok(())
     }
 
+    /// Takes the semaphores again that the end of its original has released.
+    pub fn redo(&self, set: &SetAdjustments) -> Result<(), Errno> {
+        match self.call(&Semop::redo(set)) {
+            0 => Ok(()),
+            error => Err(Errno::from_raw_os_error(-error as i32)),
+        }
+    }
+
     /// Lets the process change these sets during `work`, because it may have lost that permission since it has got an
     /// adjustment. All members of its IPC namespace must be stopped.
     pub fn permitted<T>(&self, ids: &[i32], work: impl FnOnce(&Self) -> io::Result<T>) -> io::Result<T> {

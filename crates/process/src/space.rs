@@ -27,6 +27,12 @@ pub struct Space {
 }
 
 impl Space {
+    /// The mapping that begins at this address.
+    pub fn mapping_at(&self, start: u64) -> Option<&Mapping> {
+        let place = self.mappings.binary_search_by_key(&start, |mapping| mapping.start);
+        Some(&self.mappings[place.ok()?])
+    }
+
     /// The files that travel with it, each with a mapping of it, or with none for the program's file.
     pub fn carried(&self) -> impl Iterator<Item = (FileId, Option<&Mapping>)> {
         let mapped = self.mappings.iter().filter_map(|mapping| match mapping.kind {

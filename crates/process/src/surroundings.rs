@@ -74,6 +74,8 @@ pub trait Namespace {
     fn may_split(&self) -> bool;
     /// Whether the processes may leave their semaphore sets and message queues.
     fn may_leave_objects(&self) -> bool;
+    /// Whether they end before their copies are made, as in a hibernation or a restore.
+    fn end_first(&self) -> bool;
     /// The PID of a process that any thread with this user and group may inspect, unless Landlock forbids it. See
     /// [`landlock`](crate::confinement::landlock). The process exists as long as this value.
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid>;

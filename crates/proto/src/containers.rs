@@ -1,7 +1,10 @@
 //! What the command line asks of a daemon about containers.
 
 use crate::ids::Pid;
+use crate::networks::Links;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 /// Each container has a volume in this directory.
 pub const CONTAINERS: &str = "/var/lib/dunlin-containers";
@@ -83,6 +86,45 @@ pub enum Container {
     },
     /// That of this first process.
     Of(Pid),
+}
+
+/// Where a container with `--init` has that program.
+pub const INIT: &str = "/.dunlin-init";
+
+/// The options that a container keeps for each start.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerOptions {
+    /// The shared networks of its private network.
+    pub links: Links,
+    /// Its host name, in place of the name of its run.
+    pub host_name: Option<String>,
+    /// Further lines of its `/etc/hosts`. A name without an address stands for its present machine.
+    pub hosts: Vec<(String, Option<IpAddr>)>,
+    /// The number, the soft and the hard value of resource limits. See getrlimit(2).
+    pub ulimits: Vec<(u32, u64, u64)>,
+    /// Its limit of processes and threads, in place of the default.
+    pub tasks: Option<u32>,
+    /// Its capabilities, in place of the default ones.
+    pub capabilities: Option<BTreeSet<String>>,
+    /// Whether execve(2) gives its programs no further rights.
+    pub forbids_new_privileges: bool,
+    /// Further groups of its user, by names or numbers.
+    pub groups: Vec<String>,
+    /// Settings of its private network, such as `net.core.somaxconn`.
+    pub sysctls: BTreeMap<String, String>,
+    /// Whether [`INIT`] starts its program.
+    pub has_init: bool,
+    /// The files of which it has read-only copies.
+    pub copies: Option<CopiedFiles>,
+}
+
+/// Files and directories that travel as an image of their own, so that any node can make the container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopiedFiles {
+    /// The id of that image. It has an entry for each point, named by its index.
+    pub image: String,
+    /// Where the container has them.
+    pub points: Vec<String>,
 }
 
 /// The answer is `Directories`.

@@ -4,12 +4,14 @@
 //! After a `Run`, the client may also send [`RunInput`] frames at any time. The daemon identifies its client by
 //! `SO_PEERCRED` (unix(7)), never by the content of a message.
 
+mod checkpoints;
 mod drains;
 mod failures;
 mod limits;
 mod moves;
 mod network;
 mod nodes;
+mod processes;
 mod programs;
 mod runs;
 mod segments;
@@ -17,13 +19,15 @@ mod spec;
 
 use crate::events::{ClusterEvent, Seen};
 use crate::ids::{Pid, Slot};
-use crate::load::{Balancing, CpuLoad, Verdict};
+use crate::load::{Balancing, Verdict};
 use crate::problem::Problem;
+use crate::projects::{Project, ProjectRequest};
 use crate::reboots::{RebootReport, RebootRequest};
 use crate::volumes::{VolumeRequest, VolumeRow};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+pub use checkpoints::{CheckpointRequest, CheckpointRow, CheckpointSchedule, Leeway, Passphrase, Sequel};
 pub use drains::{DrainRequest, DrainState, PlannedGroup};
 pub use failures::{Failure, FailureKind, Obstacle};
 pub use limits::{Lent, Limits, Quota};
@@ -32,11 +36,12 @@ pub use moves::{
 };
 pub use network::{OutsideRequest, PathRow};
 pub use nodes::NodeRow;
-pub use programs::{ContainerRow, Health, HealthState, Inspection, ProgramRequest, ProgramRow, VolumeUse};
+pub use processes::ProcessRow;
+pub use programs::{ContainerRow, Health, HealthState, Inspection, ProgramRequest, ProgramRow, Sleep, VolumeUse};
 pub use runs::{Absence, AbsentRow, HealthRow, RunEnd, RunRow, Typing};
 pub use runs::{MAX_STOP_SECONDS, STOP_SECONDS, STOP_SECONDS_WITH_DATA};
 pub use segments::{SegmentRow, SegmentTraffic};
-pub use spec::{Labels, Placement, RootUse, RunOptions, RunSpec, Starter, Tmpfs, WindowSize};
+pub use spec::{HealthOptions, Labels, Placement, RootUse, RunOptions, RunSpec, Starter, Tmpfs, WindowSize};
 
 /// A command of a user.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -140,6 +145,19 @@ pub enum Request {
         #[serde(default)]
         tail: Option<u64>,
     },
+    /// Like `Logs`, with its time in front of each line. That has [`LOG_TIME_BYTES`].
+    TimedLogs {
+        /// The first process of the run.
+        pid: Pid,
+        /// Continue with new output until the run ends.
+        follow: bool,
+        /// Begin with so many of the last lines.
+        tail: Option<u64>,
+        /// Leave out the lines from before this time, in milliseconds since 1970.
+        since_ms: u64,
+    },
+    /// Reads or changes the record of a compose project. Only root may do that. The answer is `Projects`.
+    Projects(ProjectRequest),
     /// Types into the terminal of a detached run. The answer is `Done`.
     Type(Typing),
     /// Lists the runs that are over: all for root, else those of the caller. The answer is `Ended`.
@@ -150,6 +168,8 @@ pub enum Request {
     Containers(crate::containers::ContainerRequest),
     /// Inspects, stops, restarts or removes a program.
     Programs(ProgramRequest),
+    /// Makes, restores, lists or copies checkpoints.
+    Checkpoints(CheckpointRequest),
     /// Asks whether all is well. The answer is `Health`.
     Health,
     /// Asks for the state of this node and its peers. The answer is `Status`.
@@ -176,6 +196,9 @@ pub enum Request {
     /// Has this node leave the cluster. Only root may do that. The answer is `Done`.
     Leave,
 }
+
+/// The length of the time in front of a line of a log, with the space behind it.
+pub const LOG_TIME_BYTES: usize = "2000-01-01T00:00:00.000Z ".len();
 
 /// The most input bytes that the client of a run may send before the daemon takes any ([`Reply::InputTaken`]).
 pub const INPUT_WINDOW_BYTES: u64 = 256 << 10;
@@ -296,6 +319,19 @@ pub enum Reply {
     Restarted(Pid),
     /// The programs of the nodes that answer.
     Programs(Vec<ProgramRow>),
+    /// The answer to `Hibernate` and `Wake`.
+    Slept(Sleep),
+    /// The checkpoints of the nodes that answer.
+    Checkpoints {
+        /// One row for each.
+        rows: Vec<CheckpointRow>,
+        /// The names of the nodes that did not answer.
+        silent: Vec<String>,
+    },
+    /// The next bytes of an export.
+    Chunk(#[serde(with = "crate::bytes")] Vec<u8>),
+    /// All compose projects, by name.
+    Projects(BTreeMap<String, Project>),
     /// Paths on the nodes.
     Directories(Vec<String>),
     /// Volumes, ordered by path.
@@ -391,6 +427,7 @@ impl Reply {
             | Reply::InputTaken { .. }
             | Reply::Progress(_)
             | Reply::Note(_)
+            | Reply::Chunk(_)
             | Reply::Warning(_)
             | Reply::Planned(_)
             | Reply::Left { .. } => false,
@@ -401,6 +438,9 @@ impl Reply {
             | Reply::Inspected(_)
             | Reply::Restarted(_)
             | Reply::Programs(_)
+            | Reply::Slept(_)
+            | Reply::Checkpoints { .. }
+            | Reply::Projects(_)
             | Reply::Health(_)
             | Reply::Reboots(_)
             | Reply::Volumes { .. }
@@ -449,66 +489,6 @@ pub struct GatewayRow {
     pub bytes: u64,
     /// The time since the last packet, in milliseconds.
     pub idle_ms: Option<u64>,
-}
-
-/// A process of the cluster, as `ps` shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessRow {
-    /// The PID on all nodes.
-    pub pid: Pid,
-    /// The parent's PID.
-    pub ppid: Pid,
-    /// The name of the home node.
-    pub home: String,
-    /// The name of the node where it runs.
-    pub node: String,
-    /// The kernel's state letter (`R`, `S`, `D`, `T`, `Z`…), or `F` while the process is frozen: by a move, or because its
-    /// node does not hear from the others, which may have called it dead.
-    pub state: char,
-    /// The number of threads.
-    pub threads: u32,
-    /// The load of its threads. `None` if it was not measured.
-    #[serde(default)]
-    pub cpu: Option<CpuLoad>,
-    /// The resident memory on its node, in bytes.
-    pub rss_bytes: u64,
-    /// How many pages of 4 KiB are still on other nodes, by the name of the node.
-    pub pages_elsewhere: BTreeMap<String, u64>,
-    /// What it has lent by `--borrow`. Those pages count as elsewhere, too.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lent: Option<Lent>,
-    /// Its ports that another node has given to a program while this one was cut off, each with the name of that node. Nobody
-    /// reaches the process there.
-    #[serde(default)]
-    pub lost_ports: BTreeMap<String, String>,
-    /// The shared memory that it has in common with processes of other nodes.
-    #[serde(default)]
-    pub segments: Vec<SegmentRow>,
-    /// The other nodes whose objects it uses, by name. Each has words that scripts can rely on: `pipes`, `sockets`,
-    /// `streams`, `queues`, `system-v`, `connections`.
-    #[serde(default)]
-    pub depends_on: BTreeMap<String, BTreeSet<String>>,
-    /// Whether its executable or one of its libraries has been replaced since its start. That is told only with the load.
-    #[serde(default)]
-    pub has_replaced_code: bool,
-    /// The limits of its run. They are told only with the load.
-    #[serde(default)]
-    pub limits: Limits,
-    /// The number of committed moves.
-    pub moves: u32,
-    /// The name of the real user, or the number if the node knows no name.
-    pub user: String,
-    /// The real user ID.
-    #[serde(default)]
-    pub uid: Option<u32>,
-    /// The saved user ID.
-    #[serde(default)]
-    pub saved_uid: Option<u32>,
-    /// The command line, with spaces between the arguments.
-    pub command: String,
-    /// The name that its user has given it.
-    #[serde(default)]
-    pub name: Option<String>,
 }
 
 /// The state of a node.

@@ -18,6 +18,7 @@ pub mod networks;
 pub mod pages;
 pub mod peer;
 pub mod problem;
+pub mod projects;
 pub mod reboots;
 pub mod register;
 pub mod relocation;

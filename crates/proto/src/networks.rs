@@ -2,6 +2,7 @@
 
 use crate::endpoint::{Endpoint, Family, Proto};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::Ipv4Addr;
 
@@ -45,6 +46,55 @@ pub struct PrivateNetwork {
     pub container: String,
     /// They are taken only while it runs.
     pub ports: Vec<PublishedPort>,
+    /// The shared networks that it is in.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: Links,
+}
+
+/// The shared networks of a container, by name. One without any is in [`DEFAULT_NETWORK`].
+pub type Links = BTreeMap<String, Link>;
+
+/// The shared network of the containers that name no other.
+pub const DEFAULT_NETWORK: &str = "private";
+
+/// The place of a container in a shared network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    /// Its further names there.
+    #[serde(default)]
+    pub aliases: BTreeSet<String>,
+    /// Whether this network leads only to its other containers.
+    #[serde(default)]
+    pub is_internal: bool,
+}
+
+impl PrivateNetwork {
+    fn is_in(&self, network: &str) -> bool {
+        self.links.contains_key(network) || self.links.is_empty() && network == DEFAULT_NETWORK
+    }
+
+    /// Whether the two are in one shared network.
+    pub fn reaches(&self, other: &PrivateNetwork) -> bool {
+        let mut names = self.links.keys().map(String::as_str).chain([DEFAULT_NETWORK]);
+        names.any(|name| self.is_in(name) && other.is_in(name))
+    }
+
+    /// Whether it may call others than containers.
+    pub fn may_leave(&self) -> bool {
+        self.links.is_empty() || self.links.values().any(|link| !link.is_internal)
+    }
+
+    /// The further names by which another container knows it.
+    pub fn aliases_for<'a>(&'a self, other: &PrivateNetwork) -> BTreeSet<&'a str> {
+        let shared = self.links.iter().filter(|(name, _)| other.is_in(name));
+        shared.flat_map(|(_, link)| &link.aliases).map(String::as_str).collect()
+    }
+}
+
+/// Whether a text can be the name of a host or of a shared network. It then stays one word in `/etc/hosts`.
+pub fn is_host_name(name: &str) -> bool {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "_.-".contains(letter);
+    (1..=253).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
 /// Ends each line of an `/etc/hosts` that names a private network.

@@ -46,6 +46,8 @@ pub enum RebootStep {
     Draining,
     /// It runs [`RebootTerms::before`].
     Preparing,
+    /// It puts the programs to sleep that no other node takes.
+    Hibernating,
     /// It reboots, and may be off.
     Rebooting,
     /// It waits until all is well, and takes its programs back.
@@ -94,6 +96,7 @@ impl RebootReport {
             RebootStep::Checking => format!("{node} checks the cluster"),
             RebootStep::Draining => format!("{node} is being drained"),
             RebootStep::Preparing => format!("{node} runs the command"),
+            RebootStep::Hibernating => format!("{node} puts its programs to sleep"),
             RebootStep::Rebooting => format!("{node} reboots"),
             RebootStep::Returning => format!("{node} takes its programs back"),
             RebootStep::Stopped(why) if later.is_empty() => format!("the reboots have stopped at {node}: {why}"),

@@ -1,9 +1,10 @@
 //! What the voters keep beside the members: the drained nodes, the names, the services, the volumes, the custodians, the
-//! private networks and the last pulls of images.
+//! private networks, the compose projects, the last pulls of images and the runs that sleep.
 
+use crate::endpoint::Endpoint;
 use crate::ids::{RunId, Slot};
 use crate::networks::PrivateNetwork;
-use crate::volumes::Volume;
+use crate::volumes::{Volume, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,12 +32,43 @@ pub struct Register {
     /// The private networks of containers, by their host names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: BTreeMap<String, PrivateNetwork>,
+    /// The compose projects, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub projects: BTreeMap<String, crate::projects::Project>,
     /// The last pull from a registry, by the full name of the image.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<String, Pull>,
     /// The last `dunlin reboot`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reboots: Option<Box<crate::reboots::Reboots>>,
+    /// The runs that sleep, in the order of their nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sleeping: Vec<SleepingRun>,
+}
+
+/// A run that sleeps on the disk of its origin, and what the others keep for it while that node is off.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SleepingRun {
+    /// The run.
+    pub bearer: Bearer,
+    /// Its name, or else its PID.
+    pub word: String,
+    /// `None` unless it is a service.
+    pub instance: Option<Instance>,
+    /// Its volumes.
+    pub volumes: BTreeSet<VolumeId>,
+    /// The entries that steer its packets.
+    pub endpoints: BTreeSet<Endpoint>,
+    /// Those of its PIDs that other nodes have given out. They keep them free.
+    #[serde(default)]
+    pub foreign_ids: BTreeSet<crate::ids::Pid>,
+}
+
+impl SleepingRun {
+    /// The node that has its checkpoint.
+    pub fn node(&self) -> Slot {
+        self.bearer.origin
+    }
 }
 
 /// What a registry has given for a name.
@@ -102,6 +134,8 @@ pub enum Restart {
     OnFailure,
     /// Whenever it has ended.
     Always,
+    /// Only if it was lost with its node or its memory, or killed by SIGKILL. That is the rule for a job with checkpoints.
+    OnLoss,
 }
 
 /// One start of a service.

@@ -77,6 +77,8 @@ pub enum VolumeRequest {
     List,
     /// Has a directory follow a program that runs. The answer is `Done`.
     Add(Pid, String),
+    /// Makes a directory a volume, unless it is one. The answer is `Volumes`, without rows.
+    Define(String, Option<MirrorWish>),
     /// Removes the old copies of one volume, or of all. The answer is `Volumes`, with those that were pruned.
     Prune(Option<String>),
     /// Makes a volume a plain directory of its owner. The answer is `Volumes`, with its last row.

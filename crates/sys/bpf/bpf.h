@@ -6,6 +6,8 @@
 
 #define SEC(name) __attribute__((section(name), used))
 #define INLINE static inline __attribute__((always_inline))
+/* The compiler has stored all of `object` before this point, and assumes nothing about it afterwards. */
+#define COMPILER_BARRIER(object) asm volatile("" : : "r"(object) : "memory")
 
 /* The loader learns the properties of a map from the types of these members (BTF). */
 #define UINT(name, value) int(*name)[value]

@@ -15,6 +15,8 @@ struct network {
   __u32 is_assigned;
   __u32 device;   /* the machine's end of its device; 0: it is not on this node */
   __u64 daemons[2]; /* how a daemon finds its namespace */
+  __u64 stride;     /* every so manyth slice of the upper half has further masks for this node; 0: none */
+  __u8 reach[32];   /* a bit for each number that it may talk to; that of 0: it may call others than containers */
 };
 
 struct {
@@ -95,6 +97,14 @@ INLINE int is_assigned(__u32 number)
 {
   struct network *network = map_lookup(&networks, &number);
   return network && network->is_assigned;
+}
+
+INLINE int may_reach(const struct network *network, __u8 number)
+{
+  __u64 byte = number / 8;
+  /* The compiler would drop the bound, which the verifier needs. */
+  asm volatile("" : "+r"(byte));
+  return network->reach[byte & 31] >> (number % 8) & 1;
 }
 
 INLINE int has_networks(void)

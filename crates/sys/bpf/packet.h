@@ -163,13 +163,9 @@ INLINE int parse_plain(struct __sk_buff *skb, struct packet *p, __u32 base)
   return 1;
 }
 
-/* Reads everything that steering needs. The family stays 0 if this is no IP packet, or one that is cut short. The
- * IP header is at the offset `base`. */
-INLINE void parse_at(struct __sk_buff *skb, struct packet *p, __u32 base)
+/* Reads any other packet, with helper calls. */
+INLINE void parse_unusual(struct __sk_buff *skb, struct packet *p, __u32 base)
 {
-  __builtin_memset(p, 0, sizeof *p);
-  if (parse_plain(skb, p, base))
-    return;
   p->kind = OTHER;
   if (skb->protocol == htons(ETH_P_IP)) {
     struct iphdr ip;
@@ -226,6 +222,30 @@ INLINE void parse_at(struct __sk_buff *skb, struct packet *p, __u32 base)
     return;
   }
   parse_transport(skb, p);
+}
+
+/* Leaves the packet's fields as they are, and hides their values from the kernel's verifier. The verifier walks the rest of
+ * a program once for each combination of values that it knows, and that walk takes most of the time of a daemon's start. */
+INLINE void hide_from_verifier(struct __sk_buff *skb, struct packet *p)
+{
+  volatile __u32 *length = &skb->len;
+  __u64 unknown_zero = (__u64)*length - *length;
+  volatile __u64 *words = (__u64 *)p;
+  COMPILER_BARRIER(p);
+#pragma unroll
+  for (int i = 0; i < sizeof *p / sizeof *words; i++)
+    words[i] ^= unknown_zero;
+  COMPILER_BARRIER(p);
+}
+
+/* Reads everything that steering needs. The family stays 0 if this is no IP packet, or one that is cut short. The
+ * IP header is at the offset `base`. */
+INLINE void parse_at(struct __sk_buff *skb, struct packet *p, __u32 base)
+{
+  __builtin_memset(p, 0, sizeof *p);
+  if (!parse_plain(skb, p, base))
+    parse_unusual(skb, p, base);
+  hide_from_verifier(skb, p);
 }
 
 /* The same for an Ethernet frame. */

@@ -11,6 +11,7 @@ enum { NEXT = -1, DROP = 2 };
 /* Kind 253 is for experiments (RFC 4727). Whoever does not know it ignores the option. */
 #define KNOCK 253
 #define LISTENING 10
+#define LOOPBACK 1
 
 /* The kernel's struct bpf_tcp_req_attrs. */
 struct attributes {
@@ -76,7 +77,18 @@ int porter(struct __sk_buff *skb)
     return DROP;
   /* If the connection is in the queue already, the lookup finds its own socket, which does not listen. Do not let it
    * in again. */
-  long failed = socket->state != LISTENING || assign(skb, socket, &knock.attributes, sizeof knock.attributes);
+  long failed = socket->state != LISTENING;
+  if (!failed && skb->ifindex == LOOPBACK) {
+    /* That may be the listener of a route (localhost.bpf.c), which a lookup without a remote port passes by. */
+    sk_release(socket);
+    if (p.family == 4)
+      ends.ipv4.sport = 0;
+    else
+      ends.ipv6.sport = 0;
+    if (!(socket = sk_lookup_tcp(skb, &ends, size, BPF_F_CURRENT_NETNS, 0)))
+      return DROP;
+  }
+  failed = failed || assign(skb, socket, &knock.attributes, sizeof knock.attributes);
   sk_release(socket);
   return failed ? DROP : NEXT;
 }

@@ -9,8 +9,9 @@
 
 /* The hardware address of both ends of a private network's device, as in src/steer/networks.rs. */
 #define PRIVATE_MAC {0x02, 0x64, 0x75, 0x6e, 0x6c, 0x70}
-/* How many ports are tried for a new mask, and how many of those must be unused. */
-#define MASK_TRIES 24
+/* How many ports are tried for a new mask, how many of those are of the node's own slice, and how many must be unused. */
+#define MASK_TRIES 64
+#define OWN_TRIES 12
 #define FRESH_TRIES 4
 
 /* The values of `inwards` for the first fragments that were translated. */
@@ -162,8 +163,9 @@ INLINE int may_yield(const struct flow_key *k, const struct mask *outer)
   return idle > (__s64)(k->peer_port == htons(DNS) ? SECOND / 10 : 30 * SECOND);
 }
 
-/* Makes the mask for an inner key. It has a port of the last third of this node's slice, which the nest leaves alone. */
-INLINE __be16 make_mask(const struct config *c, const struct flow_key *inner)
+/* Makes the mask for an inner key. It has a port of the last third of this node's slice, which the nest leaves alone.
+ * If those are taken, it has one of a slice that no node has. Whoever steers the first packet then learns the way back. */
+INLINE __be16 make_mask(const struct config *c, const struct flow_key *inner, __u32 stride)
 {
   __u32 count = c->slice_width / 3, first = c->slice_first + (c->self + 1) * c->slice_width - count;
   struct flow_key k = *inner;
@@ -171,10 +173,15 @@ INLINE __be16 make_mask(const struct config *c, const struct flow_key *inner)
   k.pad = 0;
   if (!count)
     return 0;
-  __u32 start = random32();
+  __u32 start = random32(), half = c->slices / 2, spare = stride ? half / stride : 0;
 #pragma nounroll
   for (__u32 turn = 0; turn < MASK_TRIES; turn++) {
-    k.port = htons(first + (start + turn) % count);
+    __u32 port = first + (start + turn) % count;
+    if (turn >= OWN_TRIES && spare) {
+      __u32 slice = half + random32() % spare * stride + c->self;
+      port = c->slice_first + slice * c->slice_width + random32() % c->slice_width;
+    }
+    k.port = htons(port);
     struct mask *other = map_lookup(&masks, &k);
     if (other && (turn < FRESH_TRIES || !may_yield(&k, other)))
       continue;
@@ -232,6 +239,8 @@ int private_out(struct __sk_buff *skb)
       return DROP;
   }
   __u8 peer = number_of(c, &p, p.dst);
+  if (peer > STAND_IN ? !may_reach(network, peer) : !may_reach(network, 0) && is_first(&p))
+    return is_first(&p) ? refuse(skb, c, &p) : drop(UNREACHABLE);
   if (peer > STAND_IN)
     return to_private(skb, NEST);
   if (p.kind == OTHER)
@@ -249,7 +258,8 @@ int private_out(struct __sk_buff *skb)
     }
     if (!port && !peer && is_first(&p) && (!is_direct || publication_at(c, &p, p.dport))) {
       is_direct = 0;
-      port = make_mask(c, &k);
+      if (!(port = make_mask(c, &k, network->stride)))
+        return refuse(skb, c, &p);
     }
     is_direct &= !port;
     note_first(&p, MASKED, is_direct ? 0 : number, 0);

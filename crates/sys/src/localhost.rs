@@ -57,17 +57,10 @@ impl Diverter {
         const SOCKMAP: u32 = 15;
         const NO_PREALLOCATION: u32 = 1;
         const SK_LOOKUP: (u32, u32) = (30, 36);
-        /// The classic instruction `ret #0`.
-        const DROP: u64 = 0x06;
         let addresses = Map::make([HASH, 20, 4, MAX_DIVERTED, NO_PREALLOCATION])?;
         let sockets = Map::make([SOCKMAP, 4, 4, 2, 0])?;
         let listeners = in_network(network, || Ok([listen()?, listen()?]))?;
-        let (instructions, is_locked) = (vec![DROP], false);
-        Filter {
-            instructions,
-            is_locked,
-        }
-        .attach(listeners[Diversion::Hold as usize].as_fd())?;
+        Filter::dropping_all().attach(listeners[Diversion::Hold as usize].as_fd())?;
         for (index, listener) in (0u32..).zip(&listeners) {
             sockets.set(&index.to_ne_bytes(), &listener.as_raw_fd().to_ne_bytes())?;
         }

@@ -4,13 +4,13 @@
 
 pub mod callers;
 pub mod filter;
+pub mod marks;
 pub mod multicast;
 pub mod netlink;
 pub mod offload;
 pub mod options;
 pub mod packet;
 pub mod seals;
-pub mod seen_empty;
 pub mod tcp;
 pub mod udp;
 pub mod unix;

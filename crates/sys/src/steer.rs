@@ -21,4 +21,4 @@ pub use tables::Tables;
 
 /// The version of the tables' layout and meaning. A daemon does not take over the tables of another version, but
 /// replaces them, and connections break. Raise it with every change of either; a further table is none.
-pub const LAYOUT: u32 = 4;
+pub const LAYOUT: u32 = 5;

@@ -2,7 +2,17 @@
 //! expects.
 
 use dunlin_sys::steer::{self, Entry, Name};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
+
+/// Each start of a daemon waits for the verifier, which walks some instructions many times.
+const MOST_STEPS: u32 = 150_000;
+
+fn steps_of_verifier(program: &OwnedFd) -> u32 {
+    let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", program.as_raw_fd())).unwrap();
+    let steps = info.lines().find_map(|line| line.strip_prefix("verified_insns:"));
+    steps.unwrap().trim().parse().unwrap()
+}
 
 #[test]
 fn programs_pass_the_verifier_and_tables_return_what_was_set() {
@@ -10,7 +20,8 @@ fn programs_pass_the_verifier_and_tables_return_what_was_set() {
     for has_portals in [false, true] {
         let programs = steer::Programs::of(&tables, has_portals).unwrap();
         for program in steer::Program::ALL {
-            programs.load(program).unwrap();
+            let steps = steps_of_verifier(&programs.load(program).unwrap());
+            assert!(steps < MOST_STEPS, "the verifier took {steps} steps for {program:?}");
         }
     }
     let fds = tables.fds().into_iter().map(|fd| fd.try_clone_to_owned().unwrap());

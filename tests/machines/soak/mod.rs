@@ -9,6 +9,7 @@ mod nfs;
 mod rolling;
 mod round_trips;
 mod site;
+mod sleep;
 mod systemd;
 mod unlike;
 mod update;

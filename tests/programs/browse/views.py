@@ -65,7 +65,8 @@ def a_health_check_has_no_card(lab, page):
     with tempfile.TemporaryDirectory() as directory:
         subprocess.run(["sh", "-ec", make], cwd=directory, check=True, stdout=subprocess.DEVNULL)
         image = f"docker-archive:{directory}/checked"
-        box = lab.start("n1", "touch /checks; exec sleep 1000", "--name", "box", "--image", image)
+        # The log counts the checks, because each `dunlin exec` would have a card.
+        box = lab.start("n1", "touch /checks; exec tail -f /checks", "--name", "box", "--image", image)
     page.open(lab.serve())
     page.says(card(box, "n1"), "healthy")
 
@@ -73,7 +74,7 @@ def a_health_check_has_no_card(lab, page):
 
     def has_been_checked_often():
         seen.update(page.texts(".card b"))
-        return len(lab.must("exec", "box", "cat", "/checks")) >= 8
+        return len(lab.must("logs", "box")) >= 8
 
     page.until("eight checks", has_been_checked_often)
     assert seen == {"box"}, seen

@@ -72,7 +72,7 @@ impl<'a> Holding<'a> {
     fn uses(self) -> impl Iterator<Item = (&'a FileRef, Access, Place)> {
         let open = self.files.table.iter().filter_map(move |descriptor| {
             let description = self.files.descriptions.get(descriptor.description as usize)?;
-            let DescriptionKind::Named(Named { file, kind }) = &description.kind else {
+            let DescriptionKind::Named(Named { file, kind, .. }) = &description.kind else {
                 return None;
             };
             let access = match (kind, description.flags & O_ACCMODE) {

@@ -146,6 +146,17 @@ impl Source {
         matches!(self.writes, Writes::Watched(..))
     }
 
+    /// Lets the process run on without its foothold, and returns a tracker for its writes. That has protected nothing yet.
+    pub fn into_tracker(mut self) -> Option<DirtyTracker> {
+        let writes = std::mem::replace(&mut self.writes, Writes::Unwatched);
+        let (pagemap, host) = (self.pagemap.try_clone(), self.host);
+        self.abandon();
+        match writes {
+            Writes::Watchable(uffd) => DirtyTracker::new(uffd, pagemap.ok()?, host).ok(),
+            Writes::Watched(..) | Writes::Unwatched => None,
+        }
+    }
+
     /// Takes the tracking out, to be dropped after the freeze. Ending it takes time for every page.
     pub fn take_watch(&mut self) -> Watch {
         Watch {

@@ -1,7 +1,10 @@
-//! Finds a lock that a mapping keeps, and whose descriptor is closed or stays behind. Linux gives no access to the description
+//! Finds the locks that mappings keep, and whose descriptors are closed or stay behind. Linux gives no access to the description
 //! of a mapping.
 
+use dunlin_process::image::MappedLock;
+use dunlin_process::memory::space::link_of;
 use dunlin_process::obstacle;
+use dunlin_process::space::Space;
 use dunlin_process::surroundings::Surroundings;
 use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
@@ -10,53 +13,94 @@ use dunlin_sys::holders::{self, LockedMapping, TableEntry};
 use dunlin_sys::procfs::fdinfo::{Lock, LockKind, LockedFile, parse_held};
 use dunlin_sys::procfs::maps::{Mapping, VmFlags};
 use dunlin_sys::procfs::{self, ProcDir};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
+use rustix::io::Errno;
+use rustix::process::{Flock, FlockType, fcntl_getlk};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// For the plan, and for the freeze of a process that has closed a file or mapped another since.
+/// Returns the locks that the copy can take again, and adds an obstacle for the first that it cannot. The plan calls this.
+/// The freeze calls it again if the process has such locks, or has closed or mapped a file since.
 pub(super) fn look(
     (pid, host): (Pid, i32),
-    listing: &[(Mapping, VmFlags)],
+    (space, listing): (&Space, &[(Mapping, VmFlags)]),
     around: &Surroundings<'_>,
-) -> io::Result<Option<Obstacle>> {
-    let found = match holders::locked_mappings(host) {
-        Some(locked) => find_native(host, &locked, listing, around)?,
-        None => search(host, files_of(listing, |_| true), around)?,
-    };
-    let found = found.or_else(|| find_in_views(host, listing, around));
-    Ok(found.map(|mapping| refused(pid, mapping)))
-}
-
-/// Searches only for the files that have too many locks for the kernel's help.
-fn find_native<'a>(
-    host: i32,
-    locked: &[LockedMapping],
-    listing: &'a [(Mapping, VmFlags)],
-    around: &Surroundings<'_>,
-) -> io::Result<Option<&'a Mapping>> {
-    if let found @ Some(_) = find_unshown(locked, listing, around) {
-        return Ok(found);
+    obstacles: &mut Vec<Obstacle>,
+) -> io::Result<Vec<MappedLock>> {
+    let locked = holders::locked_mappings(host);
+    let mut portable = Vec::new();
+    for (mapping, description) in unshown(locked.as_deref().unwrap_or_default(), listing, around) {
+        let Some(is_exclusive) = portable_mode(host, mapping, space, around) else {
+            obstacles.push(refused(pid, mapping));
+            return Ok(Vec::new());
+        };
+        portable.push(MappedLock {
+            start: mapping.start,
+            description,
+            is_exclusive,
+        });
     }
-    let uncertain = BTreeSet::from_iter(locked.iter().filter(|it| !it.is_certain).map(|it| it.start));
-    search(host, files_of(listing, |it| uncertain.contains(&it.start)), around)
+    // The BPF program gives up on a file with very many locks. Those files are searched in /proc.
+    let is_uncertain = |mapping: &Mapping| {
+        let is_of_mapping = |it: &LockedMapping| !it.is_certain && it.start == mapping.start;
+        locked.as_ref().is_none_or(|all| all.iter().any(is_of_mapping))
+    };
+    let found = search(host, files_of(listing, is_uncertain), around)?;
+    let found = found.or_else(|| find_in_views(host, listing, around));
+    obstacles.extend(found.map(|mapping| refused(pid, mapping)));
+    Ok(portable)
 }
 
-/// A locked mapping whose description is in no descriptor table of the move.
-fn find_unshown<'a>(
+/// The locked mappings whose descriptions are in no descriptor table of the move, each with the tag of its description.
+fn unshown<'a>(
     locked: &[LockedMapping],
     listing: &'a [(Mapping, VmFlags)],
     around: &Surroundings<'_>,
-) -> Option<&'a Mapping> {
+) -> Vec<(&'a Mapping, u32)> {
     let shown = LazyCell::new(|| {
         let entries = tables_of(&around.moving);
         BTreeSet::from_iter(entries.map(|entry| entry.description_tag()))
     });
-    let mut unshown = locked
-        .iter()
-        .filter(|locked| locked.is_certain && !shown.contains(&locked.description));
-    let found = unshown.find_map(|locked| listing.iter().find(|(mapping, _)| mapping.start == locked.start));
-    found.map(|(mapping, _)| mapping)
+    let is_unshown = |locked: &&LockedMapping| locked.is_certain && !shown.contains(&locked.description);
+    let listed = |locked: &LockedMapping| {
+        let place = listing.binary_search_by_key(&locked.start, |(mapping, _)| mapping.start);
+        Some((&listing[place.ok()?].0, locked.description))
+    };
+    locked.iter().filter(is_unshown).filter_map(listed).collect()
+}
+
+/// Whether the lock of a mapping is exclusive. `None` if the copy cannot take it again.
+///
+/// Without a descriptor, the original cannot share its lock. So the copy must get another file, or come after its end.
+fn portable_mode(host: i32, mapping: &Mapping, space: &Space, around: &Surroundings<'_>) -> Option<bool> {
+    let file = &space.files[space.mapping_at(mapping.start)?.kind.file()? as usize];
+    let is_shared = file.served.is_some() || file.handle.is_some() && !around.end_first();
+    if is_shared || !file.is_regular() {
+        return None;
+    }
+    let link = link_of(&ProcDir::process(host), mapping);
+    // A process that stays and has the file open may have the locked description, or wait for the lock.
+    if !around.openers(holders::identify(&link)?).is_empty() {
+        return None;
+    }
+    let probe = open(
+        &link,
+        OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+        Mode::empty(),
+    )
+    .ok()?;
+    // Nothing tells which record locks are the mapping's. Without any, its lock is one of flock(2).
+    let record = fcntl_getlk(&probe, &Flock::from(FlockType::WriteLock)).ok()?;
+    if record.is_some() {
+        return None;
+    }
+    match flock(&probe, FlockOperation::NonBlockingLockShared) {
+        // A child that this daemon forks meanwhile would keep the lock beyond the close.
+        Ok(()) => flock(&probe, FlockOperation::Unlock).ok().map(|()| false),
+        Err(Errno::WOULDBLOCK) => Some(true),
+        Err(_) => None,
+    }
 }
 
 /// The descriptors of these processes. The kernel lists them, so no copy is taken.
@@ -78,7 +122,7 @@ fn find_in_views<'a>(host: i32, listing: &'a [(Mapping, VmFlags)], around: &Surr
         if !root.is_view(file.0) && root.volume_of(file.0, &mapping.name).is_none() {
             return false;
         }
-        let link = ProcDir::process(host).path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end));
+        let link = link_of(&ProcDir::process(host), mapping);
         let of_view = locked_nodes
             .entry(file.0)
             .or_insert_with(|| served::numbers(&link, LOCKED_NODES));

@@ -86,7 +86,10 @@ impl Translation {
             let fits = |new: &Space| {
                 installation.has_room_in(new) && tables(old).eq(tables(new)) && executed(old).eq(executed(new))
             };
-            let is_remade = |it: &&Mapping| essence.mapped_descriptions.iter().any(|other| other.start == it.start);
+            let is_remade = |it: &&Mapping| {
+                essence.mapped_descriptions.iter().any(|other| other.start == it.start)
+                    || essence.mapped_locks.iter().any(|lock| lock.start == it.start)
+            };
             let remade = old.mappings.iter().filter(|it| is_code(it)).filter(is_remade);
             let mut written = essence
                 .file_pages

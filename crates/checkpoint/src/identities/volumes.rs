@@ -186,8 +186,8 @@ impl VolumeRules {
             let seen = rule_of(earlier, old).unwrap_or(Rule::of_device(old.device, old.device));
             let renumbering = match self.numbers.get(&new.volume) {
                 Some((_, room)) => room.as_ref().map_or(u64::MAX, |room| room.start),
-                // All views show the same numbers.
-                None if !old.is_plain() && !new.is_plain() => seen.renumbering,
+                // All views show the same numbers, and a directory keeps them while its programs sleep.
+                None if old.is_plain() == new.is_plain() => seen.renumbering,
                 None => 0,
             };
             let whole = Rule {
@@ -195,9 +195,10 @@ impl VolumeRules {
                 renumbering,
                 ..Rule::of_device(new.device, seen.shown)
             };
+            let is_used = self.used.iter().any(|used| used.volume == new.volume);
             if !new.is_plain() {
                 rules.push(whole);
-            } else if renumbering != 0 {
+            } else if renumbering != 0 || is_used && new.device != seen.shown {
                 // Such a rule costs each stat(2) on that disk a second call, so only the volume's users get one.
                 let files = apart.iter().filter(|(volume, _)| *volume == new.volume);
                 rules.extend(files.map(|&(_, inode)| Rule {

@@ -20,6 +20,7 @@ use dunlin_sys::ptrace::{Running, Stopped, TraceError};
 use std::fs::OpenOptions;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const AT_EMPTY_PATH: u64 = 0x1000;
@@ -85,7 +86,7 @@ pub(crate) fn start_anew(
         thread,
         at,
         vec![Wanted {
-            fd: program,
+            fd: Arc::new(program),
             number: 3,
             close_on_exec: true,
         }],
@@ -132,7 +133,7 @@ fn enter_file_root(plan: &Plan, dir: &ProcDir, thread: &Stopped, at: u64, kit: &
         return Ok(());
     }
     let wanted = Wanted {
-        fd: namespace.try_clone_to_owned().during(pid, STEP)?,
+        fd: Arc::new(namespace.try_clone_to_owned().during(pid, STEP)?),
         number: 3,
         close_on_exec: true,
     };
@@ -188,9 +189,9 @@ fn enter_clocks(pid: Pid, dir: &ProcDir, thread: &Stopped, at: u64, kit: &Kit<'_
     const STEP: &str = "entering its time namespace";
     if dir.link("ns/time").ok() != dir.link("ns/time_for_children").ok() {
         let wanted = Wanted {
-            fd: std::fs::File::open(dir.path("ns/time_for_children"))
-                .during(pid, STEP)?
-                .into(),
+            fd: Arc::new(OwnedFd::from(
+                std::fs::File::open(dir.path("ns/time_for_children")).during(pid, STEP)?,
+            )),
             number: 3,
             close_on_exec: true,
         };

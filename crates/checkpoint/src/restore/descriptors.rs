@@ -223,8 +223,9 @@ pub fn connect_at_last(blanks: &[Blank], kit: &mut Kit<'_>) -> Result<(), Restor
         let sealed = kit.common.nameless.seal(&blank.files().nameless);
         sealed.during(blank.tracee.pid, "sealing memory")?;
     }
-    // The mappings are corrected later and need this memory.
+    // The mappings are corrected later, and need this memory and these files.
     kit.common = Common {
+        copies: std::mem::take(&mut kit.common.copies),
         tag: std::mem::take(&mut kit.common.tag),
         shared: std::mem::take(&mut kit.common.shared),
         nameless: std::mem::take(&mut kit.common.nameless),

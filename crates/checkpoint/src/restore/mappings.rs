@@ -9,6 +9,7 @@ mod correct;
 mod demand;
 mod descriptions;
 mod forked;
+mod locks;
 mod origin;
 mod properties;
 mod segments;
@@ -18,6 +19,7 @@ pub use correct::{Remade, correct_all, drop_pages};
 pub use demand::{demand, demanded, registered, userfaultfds};
 pub use descriptions::rejoin;
 pub use forked::{Forked, inherit};
+pub use locks::relock;
 pub use origin::map_origin;
 pub use properties::{describe, guard, lock_later_ones, seal};
 
@@ -71,7 +73,7 @@ pub fn map(
     let mut want = |fd: OwnedFd| {
         let number = first + wanted.len() as i32;
         wanted.push(Wanted {
-            fd,
+            fd: fd.into(),
             number,
             close_on_exec: true,
         });

@@ -24,6 +24,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 
 /// The blank has no descriptor yet.
 const NUMBER: i32 = 3;
@@ -171,7 +172,7 @@ fn join(tracee: &Tracee, entry: &str, wanted: File, kit: &Kit<'_>) -> io::Result
     kit.install(
         tracee,
         vec![Wanted {
-            fd: wanted.into(),
+            fd: Arc::new(wanted.into()),
             number: NUMBER,
             close_on_exec: true,
         }],

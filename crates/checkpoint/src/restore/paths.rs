@@ -15,6 +15,7 @@ use dunlin_sys::script::Script;
 use rustix::fs::OFlags;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use std::os::fd::AsFd;
+use std::sync::Arc;
 
 const MSG_CMSG_CLOEXEC: u64 = 0x4000_0000;
 /// The size of `struct cmsghdr`. The descriptor's number follows it.
@@ -36,7 +37,7 @@ pub(crate) fn install_path(blank: &Blank, files: &Files, index: usize, kit: &Kit
     fdpass::send(&here, b"", &[opened.as_fd()], None, false).during(pid, "handing over a path")?;
     let above = files.table.iter().map(|d| d.number + 1).max().unwrap_or(0);
     let wanted = Wanted {
-        fd: there,
+        fd: Arc::new(there),
         number: above,
         close_on_exec: true,
     };

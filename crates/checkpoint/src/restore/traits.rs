@@ -175,7 +175,7 @@ fn lend(blank: &Blank, fd: OwnedFd, kit: &Kit<'_>) -> Result<u64, RestoreError> 
     kit.install(
         &blank.tracee,
         vec![Wanted {
-            fd,
+            fd: fd.into(),
             number,
             close_on_exec: true,
         }],

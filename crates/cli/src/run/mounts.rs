@@ -129,7 +129,7 @@ pub fn tmpfs(word: &str) -> Result<Tmpfs, String> {
 }
 
 /// The same directory always gets the same text.
-fn mount_point(path: &str) -> Result<String, String> {
+pub(super) fn mount_point(path: &str) -> Result<String, String> {
     let whole = PathBuf::from_iter(Path::new(path).components());
     match whole.is_absolute() && whole.parent().is_some() && whole.iter().all(|it| it != "..") {
         true => Ok(whole.to_string_lossy().into()),

@@ -1,14 +1,16 @@
 //! The options of `dunlin run` that it shares with podman.
 
 use super::{mounts, ports};
+use crate::checkpoints::LeewayArgs;
 use crate::exit::{FAILED, Failed, USAGE};
 use crate::signals;
+use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, ValueEnum};
-use dunlin_proto::control::{RootUse, RunOptions, Tmpfs};
+use dunlin_proto::control::{CheckpointSchedule, Leeway, RootUse, RunOptions, Tmpfs};
 use dunlin_proto::mirrors::MirrorWish;
 use dunlin_proto::peer::Starter;
 use std::process::Command;
+use std::time::Duration;
 
 #[derive(Debug, Default, Args)]
 pub struct OptionArgs {
@@ -43,9 +45,6 @@ pub struct OptionArgs {
     /// Give the service a new container at each start, so that it starts on another node when its own dies
     #[arg(long, requires_all = ["image", "restart"], conflicts_with = "read_only")]
     ephemeral: bool,
-    /// Give the container a network of its own, or that of the cluster [default: private]
-    #[arg(long, value_enum, value_name = "KIND", requires = "image")]
-    network: Option<Network>,
     /// Open a port of the container's private network at the cluster's addresses, or only at ADDRESS (repeatable)
     #[arg(short, long, value_name = "[ADDRESS:]PORT:PORT[/udp]", requires = "image", value_parser = ports::published)]
     publish: Vec<ports::Range>,
@@ -59,18 +58,16 @@ pub struct OptionArgs {
     /// Show it one instant of this volume with 2 copies, read-only, while other programs go on writing there (repeatable)
     #[arg(long, value_name = "DIR", conflicts_with_all = ["image", "restart", "on", "volume"], value_parser = crate::volumes::directory)]
     snapshot: Vec<String>,
-    /// End the program that has this --name, and take over its volumes; if the start fails, a service runs again as it was
+    /// Save it with its volumes so often, such as 10m; if its node dies, it goes on from there on another one
+    #[arg(long, value_name = "TIME", requires = "detach", value_parser = humantime::parse_duration)]
+    #[arg(conflicts_with_all = ["restart", "tty", "snapshot", "borrow"])]
+    checkpoint: Option<Duration>,
+    #[command(flatten)]
+    leeway: LeewayArgs,
+    /// End the program that has this --name, and take over its volumes; if the new one does not get healthy, a service or a container
+    /// runs again as it was
     #[arg(long, requires_all = ["name", "detach"])]
     replace: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Network {
-    /// Its own address and 127.0.0.1; programs of the cluster reach it by its --name, and clients only by -p
-    #[value(alias = "bridge")]
-    Private,
-    /// The cluster's addresses, at which all its ports are open
-    Host,
 }
 
 /// Under this name, clap does not take it for a repeatable option.
@@ -93,11 +90,10 @@ fn stop_signal(text: &str) -> Result<i32, String> {
 }
 
 impl OptionArgs {
-    /// Those of `dunlin exec`, which asks for no new network.
+    /// Those of `dunlin exec`.
     pub fn of_user(user: Option<String>) -> OptionArgs {
         OptionArgs {
             user,
-            network: Some(Network::Host),
             ..OptionArgs::default()
         }
     }
@@ -115,17 +111,20 @@ impl OptionArgs {
             (None, self.user)
         };
         let (starter, variables) = of_machine.map(|it| account(&it)).transpose()?.unzip();
-        if self.network == Some(Network::Host) && !self.publish.is_empty() {
-            let message = "-p needs a private network, and --network host opens all ports\nhint: leave one of them out";
-            return Err(Failed::new(USAGE, message));
-        }
         if self.volume_size.is_some() && self.copies != Some(2) {
             let message = "only a volume with two copies has a size\nhint: add --copies 2, or leave --volume-size out";
             return Err(Failed::new(USAGE, message));
         }
-        let is_private = is_container && self.network != Some(Network::Host);
+        let leeway = Leeway::from(self.leeway);
+        if self.checkpoint.is_none() && leeway != Leeway::default() {
+            let message = "--repeat-writes and --lose-writes are about checkpoints\nhint: add --checkpoint TIME";
+            return Err(Failed::new(USAGE, message));
+        }
         let options = RunOptions {
-            published: is_private.then(|| self.publish.concat()),
+            checkpoints: self.checkpoint.map(|interval| CheckpointSchedule { interval, leeway }),
+            published: is_container.then(|| self.publish.concat()),
+            health: Default::default(),
+            kept: Default::default(),
             stop_signal: self.stop_signal,
             stop_seconds: self.stop_timeout,
             starter,

@@ -21,6 +21,10 @@ impl PageMap {
     /// Of the image's pages in `from..to`, only those in `present` (ascending) have content. The others are zeros and
     /// need not be fetched.
     pub fn keep_only(&mut self, image: ImageId, from: u64, to: u64, present: &[(u64, u64)]) {
+        // A pager tells each map of its family, and most have nothing of this image.
+        if !self.away.contains_key(&image) {
+            return;
+        }
         let mut at = from;
         for &(start, end) in present {
             self.settle_source(image, at, start.min(to));

@@ -11,6 +11,7 @@
 
 mod blocks;
 mod duties;
+mod plain;
 #[path = "../simulation/rng.rs"]
 mod rng;
 

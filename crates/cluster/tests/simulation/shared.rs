@@ -24,6 +24,10 @@ pub enum Local {
 }
 
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box for each message would only slow the simulation"
+)]
 pub enum Event {
     Message {
         from: Slot,

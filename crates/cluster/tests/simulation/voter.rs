@@ -10,6 +10,10 @@ use std::net::{IpAddr, SocketAddr};
 
 /// A message of the daemons, or of the inits.
 #[derive(Debug, Clone)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box for each message would only slow the simulation"
+)]
 pub enum Message {
     View(ViewMsg),
     Beat(Beat),

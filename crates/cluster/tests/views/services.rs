@@ -1,17 +1,21 @@
-//! A service on the nodes of the simulation, which are also drained at random.
+//! A service on the nodes of the simulation, which are also drained at random. It falls asleep and wakes, too. For each second seed
+//! it is a job, which saves checkpoints on two nodes and goes on from the newest that a node answers for.
 //!
 //! The promises:
 //! - No two instances run at once. One runs where its node holds a lease.
+//! - An instance is not replaced while the register knows that it sleeps.
+//! - A job goes back beyond a checkpoint only if no living node has that.
 //! - When the faults end, one instance runs, and the name has been in each view.
 
 use crate::{CALM_STEPS, FAULTY_STEPS, World};
 use dunlin_cluster::register::Amendment;
-use dunlin_cluster::services::{Fate, Testimony, Verdict, fate, verdicts, warden};
+use dunlin_cluster::services::{Fate, Testimony, Verdict, fate, prefer_holder, verdicts, warden};
+use dunlin_cluster::sleep;
 use dunlin_cluster::views::{Promises, Round, ViewAction, ViewMsg, Views, successor};
 use dunlin_proto::control::{ExitStatus, Labels, RunEnd, RunRow};
 use dunlin_proto::ids::{Pid, RunId, Slot};
 use dunlin_proto::members::{ClusterNode, Members};
-use dunlin_proto::register::{Instance, Restart, Service};
+use dunlin_proto::register::{Bearer, Instance, Restart, Service, SleepingRun};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -22,6 +26,10 @@ const NAME: &str = "web";
 struct Host {
     running: Option<Instance>,
     rows: Vec<RunRow>,
+    /// The instance whose checkpoint is on its disk.
+    asleep: Option<Instance>,
+    /// The newest checkpoint of the job on its disk.
+    point: u64,
 }
 
 struct Services {
@@ -30,6 +38,10 @@ struct Services {
     /// The requests that are on their way to a voter, and who has asked.
     asked: Vec<(Slot, Amendment)>,
     starts: u64,
+    wakes: u64,
+    restart: Restart,
+    /// How many checkpoints the job has made.
+    points: u64,
     /// Whether a warden takes the silence of a node for "it is not here".
     is_hasty: bool,
 }
@@ -52,6 +64,8 @@ fn row(instance: Instance, node: Slot) -> RunRow {
         is_spread: false,
         is_interrupted: false,
         quota: None,
+        is_asleep: false,
+        has_checkpoint: false,
         is_out_of_memory: false,
         stop_signal: None,
         stop_seconds: None,
@@ -82,6 +96,13 @@ impl Services {
             hosts,
             asked: Vec::new(),
             starts: 0,
+            wakes: 0,
+            restart: if seed.is_multiple_of(2) {
+                Restart::Always
+            } else {
+                Restart::OnLoss
+            },
+            points: 0,
             is_hasty,
         }
     }
@@ -94,8 +115,23 @@ impl Services {
             return;
         }
         let Some(service) = table.register.services.get(NAME) else {
-            return self.asked.push((own, Amendment::Add(NAME.into(), portable(1, own))));
+            let service = Service {
+                restart: self.restart,
+                ..portable(1, own)
+            };
+            return self.asked.push((own, Amendment::Add(NAME.into(), service)));
         };
+        let sleeping = Vec::from_iter(self.hosts[&own].asleep.map(|instance| SleepingRun {
+            bearer: Bearer::new(row(instance, own).run, 0),
+            word: NAME.into(),
+            instance: Some(instance),
+            volumes: Default::default(),
+            endpoints: Default::default(),
+            foreign_ids: Default::default(),
+        }));
+        if !sleep::is_entered(&table.register, own, &sleeping) {
+            self.asked.push((own, Amendment::Sleeping(sleeping)));
+        }
         let testify = |slot: Slot| {
             let (node, host) = (&self.world.nodes[&slot], &self.hosts[&slot]);
             (node.machine.is_some() && (slot == own || !network.is_cut(own, slot))).then(|| Testimony {
@@ -103,9 +139,9 @@ impl Services {
                 run: host
                     .rows
                     .iter()
-                    .find(|row| row.instance == host.running.or(Some(service.instance)))
+                    .find(|row| row.instance == host.running.or(host.asleep).or(Some(service.instance)))
                     .cloned(),
-                has_it: host.running.is_some(),
+                has_it: host.running.or(host.asleep).is_some(),
             })
         };
         let answers = table.nodes.iter().filter(|it| !it.is_away).map(|it| testify(it.slot));
@@ -116,6 +152,8 @@ impl Services {
         else {
             return;
         };
+        let answering = self.hosts.iter().filter(|(slot, _)| testify(**slot).is_some());
+        let newest = answering.map(|(_, host)| host.point).max().unwrap_or(0);
         let network = &mut self.world.network;
         let fate = match fate {
             Fate::Unstarted if !network.is_calm && network.rng.chance(100) => Fate::Unstartable,
@@ -123,11 +161,22 @@ impl Services {
         };
         match verdicts(&table, [(service, &fate)]).remove(0) {
             Verdict::Wait => {}
-            Verdict::Replace(next) => self
-                .asked
-                .push((own, Amendment::ReplaceAll(table.number, vec![(service.instance, next)]))),
+            Verdict::Replace(mut next) => {
+                if let Some(next) = next.as_mut().filter(|_| newest > 0 && !table.is_living(service.node)) {
+                    let holders = self.hosts.iter().filter(|(_, host)| host.point == newest);
+                    prefer_holder(next, &table, &holders.map(|(slot, _)| *slot).collect());
+                }
+                let successors = vec![(service.instance, next)];
+                self.asked.push((own, Amendment::ReplaceAll(table.number, successors)));
+            }
             Verdict::Start(_) => {
+                let mut living = self.hosts.iter().filter(|(slot, _)| table.is_living(**slot));
+                assert!(
+                    self.is_hasty || living.all(|(_, host)| host.point <= newest),
+                    "a checkpoint is passed over"
+                );
                 let host = self.hosts.get_mut(&own).unwrap();
+                host.point = newest;
                 host.running = Some(service.instance);
                 host.rows.push(row(service.instance, own));
                 self.starts += 1;
@@ -144,7 +193,7 @@ impl Services {
             0..10 => {
                 let instance = host.running.take();
                 for row in host.rows.iter_mut().filter(|row| row.instance == instance) {
-                    let (status, at_ms, node) = (ExitStatus::Code(1), 0, String::new());
+                    let (status, at_ms, node) = (ExitStatus::Signal { signal: 9, core: false }, 0, String::new());
                     row.end = Some(RunEnd { status, at_ms, node });
                 }
             }
@@ -164,7 +213,40 @@ impl Services {
                     host.rows.push(row(instance, slot));
                 }
             }
+            60..80 if self.world.nodes[&slot].is_held(now) && host.asleep.is_none() => {
+                host.asleep = host.running.take()
+            }
+            80..100 => self.wake(slot),
+            100..200 if self.restart == Restart::OnLoss && host.running.is_some() => {
+                self.points += 1;
+                host.point = self.points;
+                if self.world.nodes[&other].machine.is_some() && !self.world.network.is_cut(slot, other) {
+                    self.hosts.get_mut(&other).unwrap().point = self.points;
+                }
+            }
             _ => {}
+        }
+    }
+
+    /// A checkpoint is given up if its service has started anew.
+    fn wake(&mut self, slot: Slot) {
+        let (node, host) = (&self.world.nodes[&slot], self.hosts.get_mut(&slot).unwrap());
+        let may_wake = node.machine.is_some() && node.is_held(self.world.network.now) && node.view.is_living(slot);
+        if let Some(instance) = host.asleep.take_if(|_| may_wake)
+            && node.view.register.services[NAME].instance == instance
+        {
+            host.running = Some(instance);
+            host.rows.push(row(instance, slot));
+            self.wakes += 1;
+        }
+    }
+
+    fn assert_no_sleeper_was_replaced(&self) {
+        let views = Vec::from_iter(self.world.history.0.values());
+        for [before, after] in views.array_windows() {
+            let present = after.register.services.get(NAME).map(|it| it.instance);
+            let sleeping = before.register.sleeping.iter();
+            assert!(sleeping.clone().all(|run| run.instance == present), "{sleeping:?}");
         }
     }
 
@@ -201,8 +283,8 @@ impl Services {
         running.len()
     }
 
-    /// Returns how many instances were started.
-    fn run(mut self) -> u64 {
+    /// Returns how many instances were started, and how many have woken.
+    fn run(mut self) -> [u64; 2] {
         (0..FAULTY_STEPS).for_each(|_| _ = self.step());
         self.world.network.is_calm = true;
         self.world.network.cut.clear();
@@ -213,6 +295,7 @@ impl Services {
                 self.world.restart(*slot);
                 self.world.ask_around(*slot);
                 self.world.return_to(*slot);
+                self.wake(*slot);
                 if self.world.nodes[slot].view.register.drained.contains(slot) {
                     self.asked.push((*slot, Amendment::Drained(false)));
                 }
@@ -230,7 +313,8 @@ impl Services {
                     .values()
                     .map(|view| view.register.services.contains_key(NAME));
                 assert!(names.is_sorted(), "a view has lost the service");
-                return self.starts;
+                self.assert_no_sleeper_was_replaced();
+                return [self.starts, self.wakes];
             }
         }
         let (now, nodes) = (self.world.network.now, self.world.nodes.values());
@@ -246,13 +330,13 @@ impl Services {
 fn a_service_never_runs_twice_and_always_comes_back() {
     let seeds = crate::seeds(300);
     let count = seeds.end - seeds.start;
-    let starts = seeds.map(|seed| {
+    let counts = seeds.map(|seed| {
         println!("DUNLIN_SEED={seed}");
         Services::new(seed, false).run()
     });
-    let starts: u64 = starts.sum();
-    println!("{count} clusters: {starts} starts");
-    assert!(starts > 2 * count, "{starts} starts");
+    let [starts, wakes] = counts.fold([0; 2], |sum, one| [sum[0] + one[0], sum[1] + one[1]]);
+    println!("{count} clusters: {starts} starts, {wakes} wakes");
+    assert!(starts > 2 * count && wakes > count, "{starts} starts, {wakes} wakes");
 }
 
 /// Shows that the simulation would notice a warden that does not wait for a silent node.

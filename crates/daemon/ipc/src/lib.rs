@@ -6,7 +6,7 @@
 //! - [`queue_names`] finds POSIX message queues by name. Both use [`search`].
 //! - [`forward`] sends calls to the node that has the object. [`queue_calls`] reads those on stand-ins.
 //! - [`clients`] passes them to the nest's deputy there, and tells the deputy which callers have ended.
-//! - [`handover`] moves the objects of a drained node.
+//! - [`handover`] moves the objects of a drained node, and [`keepsakes`] copies those of a program that sleeps.
 //! - [`listing`] lists the objects of all nodes, also for [`proc_lists`], and [`attachments`] counts the users of shared memory.
 
 mod attachments;
@@ -14,6 +14,7 @@ mod clients;
 mod custody;
 mod forward;
 mod handover;
+pub mod keepsakes;
 mod keys;
 mod lifecycle;
 mod listing;

@@ -4,6 +4,7 @@ use crate::attachments::{Attachments, CountHere};
 use crate::clients::Clients;
 use crate::forward::Forwarder;
 use crate::handover::Handover;
+use crate::keepsakes::Keepsakes;
 use crate::keys::Keys;
 use crate::listing::Listing;
 use crate::proc_lists;
@@ -31,6 +32,8 @@ use std::time::Duration;
 
 /// Lets programs use the semaphore sets and message queues of all nodes.
 pub struct IpcSubsystem {
+    /// Copies the objects of programs that sleep.
+    pub keepsakes: Keepsakes,
     tasks: Arc<Tasks>,
     attachments: Arc<Attachments>,
     keys: Arc<Keys>,
@@ -65,6 +68,7 @@ impl IpcSubsystem {
             queues: queues.clone(),
         });
         Arc::new(IpcSubsystem {
+            keepsakes: Keepsakes::new(tasks.nest.clone(), queues.clone()),
             tasks: tasks.clone(),
             attachments: attachments.clone(),
             keys: Keys::new(search.clone()),
@@ -78,6 +82,14 @@ impl IpcSubsystem {
             clients,
             queues,
         })
+    }
+
+    /// Whether a process has lately used a System V object of another node, or has an adjustment there.
+    pub fn uses_other_nodes(&self, pid: Pid) -> bool {
+        self.forwarder
+            .origins_of(pid)
+            .iter()
+            .any(|node| *node != self.tasks.peers.own())
     }
 
     /// Has the deputy's adjustments applied when their processes end.

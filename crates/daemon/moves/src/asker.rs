@@ -23,6 +23,15 @@ pub enum Asker {
         /// Whether the files that cannot follow a program stay behind, and are no obstacle.
         leaves_files: bool,
     },
+    /// `dunlin hibernate`.
+    Sleep {
+        /// Whether other programs go along that may need this one, or that it may need.
+        takes_partners: bool,
+        /// Who has asked, if that is not root.
+        user: Option<u32>,
+    },
+    /// A checkpoint after which the processes run on.
+    Checkpoint,
 }
 
 impl Asker {
@@ -41,6 +50,8 @@ impl Asker {
         match self {
             Asker::User { leaves_files, .. } => !leaves_files,
             Asker::Balancer => true,
+            // The numbers of a file root last for one boot.
+            Asker::Sleep { .. } | Asker::Checkpoint => false,
             Asker::Drain { .. } => lasts,
         }
     }
@@ -57,7 +68,10 @@ impl Asker {
     pub(crate) fn permit_users(self, users: impl Iterator<Item = (Pid, [u32; 4])>) -> Result<(), Vec<Obstacle>> {
         let uid = match self {
             Asker::User { caller, .. } if !caller.privileged => caller.uid,
-            Asker::User { .. } | Asker::Balancer | Asker::Drain { .. } => return Ok(()),
+            Asker::Sleep { user: Some(uid), .. } => uid,
+            Asker::User { .. } | Asker::Balancer | Asker::Drain { .. } | Asker::Sleep { .. } | Asker::Checkpoint => {
+                return Ok(());
+            }
         };
         let others = users.filter(|(_, [real, _, saved, _])| *real != uid || *saved != uid);
         let obstacles: Vec<Obstacle> = others.map(|(pid, _)| of_another_user(pid)).collect();

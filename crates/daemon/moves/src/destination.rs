@@ -8,16 +8,22 @@
 mod arrival;
 mod changes;
 mod checks;
+mod claims;
 mod forks;
 mod incoming;
 mod memory;
 mod paging;
 mod preparation;
 mod rebuild;
+mod restoring;
 mod site;
 mod waiting;
+mod waking;
+
+pub(crate) use restoring::Rebirth;
 
 use crate::Needs;
+use crate::checkpoints::Checkpoints;
 use crate::commits::Commits;
 use crate::ends::ExitForwarder;
 use crate::files::SharedFiles;
@@ -45,6 +51,7 @@ use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_relays::Relays;
 use dunlin_shm::SharedMemory;
 use dunlin_storage::roots::FileRoots;
+use dunlin_storage::volumes::Volumes;
 use dunlin_tasks::Tasks;
 use dunlin_transport::Channel;
 use std::os::fd::AsFd;
@@ -54,9 +61,12 @@ use std::sync::Arc;
 pub struct Destination {
     here: Slot,
     tasks: Arc<Tasks>,
+    checkpoints: Arc<Checkpoints>,
     streams: StreamsPart,
+    ipc: Arc<dunlin_ipc::IpcSubsystem>,
     relays: Arc<Relays>,
     roots: Arc<FileRoots>,
+    volumes: Arc<Volumes>,
     segments: Arc<SharedMemory>,
     arrivals: Arc<Arrivals>,
     relatives: Arc<Relatives>,
@@ -68,6 +78,8 @@ pub struct Destination {
     parts: Arc<Parts>,
     ahead: PreCopies,
     transfers: Transfers,
+    /// Held while numbers are given to a restore.
+    claiming: std::sync::Mutex<()>,
 }
 
 impl Destination {
@@ -83,9 +95,12 @@ impl Destination {
         let this = Arc::new(Destination {
             here: Slot(tasks.config.slot),
             tasks: tasks.clone(),
+            checkpoints: needs.checkpoints.clone(),
             streams: StreamsPart::new(needs),
+            ipc: needs.ipc.clone(),
             relays: needs.relays.clone(),
             roots: needs.roots.clone(),
+            volumes: needs.volumes.clone(),
             segments: needs.segments.clone(),
             arrivals: needs.arrivals.clone(),
             relatives: needs.relatives.clone(),
@@ -97,6 +112,7 @@ impl Destination {
             parts,
             ahead: PreCopies::default(),
             transfers: Transfers::default(),
+            claiming: Default::default(),
         });
         let weak = Arc::downgrade(&this);
         this.router.accept_by(Box::new(move |id, home, proposal| {
@@ -109,6 +125,7 @@ impl Destination {
 
     /// Registers these requests.
     pub(super) fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        self.serve_claims(handlers);
         handlers.add(self, |destination, _, Examine { plans }| {
             let _patience = dunlin_peers::patience::Patience::lasting();
             let examined = destination.examine_plans(&plans);

@@ -60,6 +60,10 @@ impl ExitForwarder {
     /// See [`Effects::entry_ended`].
     pub(crate) fn entry_ended(&self, pid: Pid, at: Slot, ending: Ending) {
         if let Ending::Lost = ending {
+            // It is on that node's disk, and its wake makes a new entry.
+            if dunlin_cluster::sleep::foreign_ids(&self.tasks.peers.members.table().register).any(|id| id == pid) {
+                return self.end_departed(pid, ExitStatus::Unknown);
+            }
             self.tasks
                 .events
                 .record(&What::Lost(program(&self.tasks.nest, pid), self.tasks.peers.name(at)));

@@ -1,5 +1,5 @@
 //! What two nodes settle about files before a move: whether their shared directories are one, whether files with
-//! different times have the same content, and which code travels because the destination has another version.
+//! different times have the same content, and which files travel as copies.
 
 use crate::asker::Asker;
 use crate::shared_paths::SharedPaths;
@@ -103,11 +103,28 @@ impl SharedFiles {
         let (hosts, is_kept) = (Vec::from_iter(process_set.iter().map(|it| it.1)), |node| {
             asker.keeps_files(lasts(node))
         });
-        let sandbox = self.roots.sandbox_of(&hosts, is_kept);
+        let sandbox = match asker {
+            Asker::Sleep { .. } => self.roots.staying_sandbox_of(&hosts),
+            _ => self.roots.sandbox_of(&hosts, is_kept),
+        };
         let mut root = sandbox.or_else(|| Some(self.roots.of_process(*hosts.first()?, is_kept)))?;
-        root.take_along(self.volumes.leaving_with(process_set));
+        root.take_along(match asker {
+            Asker::Sleep { .. } => self.volumes.found_by_path(process_set),
+            _ => self.volumes.leaving_with(process_set),
+        });
         root.carry(replaced);
         Some(root)
+    }
+
+    /// Whether a process sees the files of this node, and has no mounts of its own.
+    pub(super) fn are_own(&self, pid: Pid) -> bool {
+        self.roots.has_own_files(pid)
+    }
+
+    /// The name of the other node whose files a process sees.
+    pub(super) fn lender(&self, pid: Pid) -> Option<String> {
+        let node = self.roots.node_of(pid).filter(|node| *node != self.tasks.peers.own());
+        node.map(|node| self.tasks.peers.name(node))
     }
 
     /// What a user should know of the files of a process here that is to move.
@@ -166,8 +183,8 @@ impl SharedFiles {
         Ok(obstacles)
     }
 
-    /// The code and the files of packages that these obstacles name, and that the destination has in another version. The
-    /// next plans can carry them.
+    /// The files that these obstacles name, and that the next plans can carry: code and files of packages that the destination
+    /// has in another version, and files that a process has opened with rights that it has given up since.
     pub(super) fn find_replaced(
         &self,
         plans: &[&Plan],
@@ -175,22 +192,33 @@ impl SharedFiles {
         to: Slot,
     ) -> Result<Vec<FileRef>, Failure> {
         let named = BTreeSet::from_iter(obstacles.iter().map(|found| (found.pid, found.object.as_bytes())));
-        let mut asked = BTreeMap::new();
+        let (mut asked, mut found) = (BTreeMap::new(), Vec::new());
         for plan in plans.iter().filter(|_| !named.is_empty()) {
+            let is_named = |file: &&FileRef| named.contains(&(plan.image.lineage.pid, &file.path[..]));
+            let rights = plan.image.traits.rights();
             let of_packages = files_of(plan).filter(|file| is_of_package(file.as_path()));
-            let all = of_packages.chain(code_of(plan));
-            for file in all.filter(|file| named.contains(&(plan.image.lineage.pid, &file.path[..]))) {
-                asked.entry(file.clone()).or_insert_with(|| plan.image.traits.rights());
+            for file in of_packages.chain(code_of(plan)).filter(is_named) {
+                asked.entry(file.clone()).or_insert_with(|| rights.clone());
             }
+            let data = files_of(plan).filter(|file| !code_of(plan).any(|code| code == *file));
+            let closed = data.filter(is_named).filter(|file| self.is_closed_to(file, &rights));
+            found.extend(closed.cloned());
         }
-        if asked.is_empty() {
-            return Ok(Vec::new());
+        if !asked.is_empty() {
+            let answer = self
+                .tasks
+                .peers
+                .ask(to, &FindOtherVersions(asked.into_iter().collect()));
+            found.extend(answer.map_err(|error| unreachable(&error))?);
         }
-        let answer = self
-            .tasks
-            .peers
-            .ask(to, &FindOtherVersions(asked.into_iter().collect()));
-        answer.map_err(|error| unreachable(&error))
+        Ok(found)
+    }
+
+    /// Whether a user could not open a file of this node again. A file of a shared file system does not count, because a copy
+    /// would not show what other nodes write.
+    fn is_closed_to(&self, file: &FileRef, rights: &Rights) -> bool {
+        let open = || self.in_nest().open(file, OFlags::RDONLY, Use::Content, rights);
+        file.is_regular() && file.handle.is_none() && matches!(open(), Err(FileError::Forbidden(_)))
     }
 
     /// A note for each directory of `shared` that this node does not share with another. It is an obstacle only for a
@@ -283,7 +311,7 @@ fn files_of(plan: &Plan) -> impl Iterator<Item = &FileRef> {
 }
 
 /// The executable of a process, and its libraries.
-fn code_of(plan: &Plan) -> impl Iterator<Item = &FileRef> {
+pub(crate) fn code_of(plan: &Plan) -> impl Iterator<Item = &FileRef> {
     let space = &plan.image.space;
     let executable = space
         .mappings

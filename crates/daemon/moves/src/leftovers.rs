@@ -7,8 +7,10 @@ use crate::Needs;
 use crate::kept_images::parked;
 use crate::records::{IncomingRecord, Left, OutgoingRecord};
 use dunlin_checkpoint::capture::abandoned::{Abandoned, fetch_from_refuge, is_abandoned_clone};
+use dunlin_nest::Nest;
 use dunlin_pager::spaces::SpaceHandle;
 use dunlin_peers::failure::log;
+use dunlin_peers::timers;
 use dunlin_process::error::CaptureError;
 use dunlin_process::tracee::stop::{PATIENCE, stop_all};
 use dunlin_proto::ids::{LAST_OWN_PID, Modulus, Pid, Slot};
@@ -44,6 +46,11 @@ impl ToldOf {
             left: left.map(|left| (left.pid, left.arena)).collect(),
             arriving: members.map(|member| member.pid).collect(),
         }
+    }
+
+    /// Adds the processes of programs that were falling asleep or waking.
+    pub(crate) fn add_sleepers(&mut self, pids: Vec<Pid>) {
+        self.left.extend(pids.into_iter().map(|pid| (pid, None)));
     }
 
     /// Whether a record names this task. The record of a process that has left may be old: a process with the same PID
@@ -242,4 +249,20 @@ fn let_borrower_run_on(pid: Pid, host: i32, patience: Duration, space: Option<Sp
         Ok(()) | Err(CaptureError::Gone) => {}
         Err(error) => tracing::error!(%pid, %error, "a process that was held could not be let run on"),
     }
+}
+
+/// Kills the task with this PID, if there is one.
+pub(crate) fn kill(nest: &Nest, pid: Pid) -> io::Result<()> {
+    if let Some(task) = nest.pidfd(pid)? {
+        // It fails only if the task has ended.
+        let _ = dunlin_sys::pidfd::send(&task, rustix::process::Signal::KILL.as_raw(), None);
+    }
+    Ok(())
+}
+
+/// Waits until tasks that are ending have freed their memory and their PIDs.
+pub(crate) fn await_ends(nest: &Nest, pids: &[Pid]) {
+    const ENDED_WITHIN: Duration = Duration::from_secs(30);
+    let is_gone = |pid: &Pid| !matches!(nest.host_pid(*pid), Ok(Some(_)));
+    timers::wait_until(ENDED_WITHIN, Duration::from_millis(1), || pids.iter().all(is_gone));
 }

@@ -7,10 +7,14 @@
 //! Each move has one thread at its [`source`] and one at its [`destination`], because ptrace(2) binds a process to a
 //! thread. The home decides where its messages arrive ([`router`]). [`recovery`] continues the moves of an earlier
 //! daemon. [`parts`] lists what follows the processes. Only the state machines decide which copy of a process may run.
+//!
+//! A program that sleeps has one node as its source and its destination, with one of the [`checkpoints`] in between. See [`sleepers`].
+//! One that runs on after its checkpoint can be restored on any node. See [`points`].
 
 mod asker;
 mod attempts;
 mod binds;
+mod checkpoints;
 mod commits;
 mod destination;
 pub mod ends;
@@ -27,6 +31,7 @@ mod outcome;
 mod own_files;
 mod parts;
 mod payload;
+mod points;
 mod precopy;
 mod preflight;
 mod records;
@@ -35,12 +40,15 @@ mod relatives;
 mod requests;
 mod router;
 mod shared_paths;
+mod sleepers;
 mod source;
 mod threads;
+mod turns;
 mod upkeep;
 
 pub use asker::Asker;
 pub use asker::of_another_user;
+pub use checkpoints::{no_checkpoint, remove_checkpoints};
 pub(crate) use commits::Commits;
 pub use destination::Destination;
 pub use files::SharedFiles;
@@ -48,9 +56,11 @@ pub use lifecycle::MovesSubsystem;
 pub use memory::borrowing::{GetShortfalls, Shortfall};
 pub use outcome::{MoveOutcome, Report, Reporter};
 pub use own_files::OwnFiles;
+pub use points::{Restoration, RestorePoints, Saved};
 pub use preflight::{Group, Preflight};
 pub use router::Router;
-pub use source::Mover;
+pub use sleepers::Sleepers;
+pub use source::{Bedfellows, Mover};
 pub(crate) use upkeep::TICK;
 
 use crate::ends::ExitForwarder;
@@ -58,7 +68,7 @@ use crate::memory::Arrivals;
 use crate::memory::Keepers;
 use crate::relatives::Relatives;
 use dunlin_nest::Nest;
-use dunlin_network::datapath::Datapath;
+use dunlin_network::NetworkSubsystem;
 use dunlin_peers::transfer;
 use dunlin_relays::Relays;
 use dunlin_relays::streams::{Streams, Terminals};
@@ -89,8 +99,8 @@ pub(crate) struct Needs {
     pub streams: Arc<Streams>,
     /// The terminals of runs.
     pub terminals: Arc<Terminals>,
-    /// Steers the packets of sockets that move.
-    pub datapath: Datapath,
+    /// Steers the packets of sockets that move, and has the private networks of containers.
+    pub network: Arc<NetworkSubsystem>,
     /// The shared memory that processes on several nodes use.
     pub segments: Arc<SharedMemory>,
     /// The pipes and sockets that processes on several nodes use.
@@ -103,8 +113,10 @@ pub(crate) struct Needs {
     pub relatives: Arc<Relatives>,
     /// Passes on the ends of processes that have moved.
     pub ends: Arc<ExitForwarder>,
-    /// Has the deputy's adjustments applied when their processes end.
-    pub watch_deputy: Arc<dyn Fn() -> io::Result<()> + Send + Sync>,
+    /// The programs that sleep here.
+    pub checkpoints: Arc<checkpoints::Checkpoints>,
+    /// The semaphore sets and message queues.
+    pub ipc: Arc<dunlin_ipc::IpcSubsystem>,
 }
 
 /// Opens a namespace of the nest, by its name in /proc.

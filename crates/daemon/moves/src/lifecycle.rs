@@ -1,5 +1,6 @@
 //! [`MovesSubsystem`] builds the parts of this crate, and ties them into the life of the daemon.
 
+use crate::checkpoints::Checkpoints;
 use crate::commits::Commits;
 use crate::ends::ExitForwarder;
 use crate::failover::Failover;
@@ -11,7 +12,7 @@ use crate::parts::Parts;
 use crate::recovery::Recovery;
 use crate::relatives::Relatives;
 use crate::upkeep::Upkeep;
-use crate::{Destination, Mover, Needs, OwnFiles, Preflight, Router, SharedFiles};
+use crate::{Destination, Mover, Needs, OwnFiles, Preflight, RestorePoints, Router, SharedFiles, Sleepers};
 use dunlin_ipc::IpcSubsystem;
 use dunlin_network::NetworkSubsystem;
 use dunlin_peers::RequestHandlers;
@@ -34,6 +35,10 @@ pub struct MovesSubsystem {
     pub mover: Arc<Mover>,
     /// Takes processes in.
     pub destination: Arc<Destination>,
+    /// Puts programs to sleep on this node's disk, and wakes them.
+    pub sleepers: Arc<Sleepers>,
+    /// Makes and restores the checkpoints after which programs run on.
+    pub points: Arc<RestorePoints>,
     /// Finds obstacles.
     pub preflight: Arc<Preflight>,
     /// Carries the messages of moves and of the home.
@@ -67,23 +72,25 @@ impl MovesSubsystem {
         relays: &RelaysSubsystem,
         shm: &ShmSubsystem,
         ipc: &Arc<IpcSubsystem>,
-        network: &NetworkSubsystem,
+        network: &Arc<NetworkSubsystem>,
     ) -> Arc<MovesSubsystem> {
         let (arrivals, ipc) = (Arrivals::new(tasks), ipc.clone());
         let relatives = Relatives::new(tasks, arrivals.clone());
         let ends = ExitForwarder::new(tasks, runs.catalog.clone(), arrivals.clone(), relatives.clone());
         let files = SharedFiles::new(tasks, storage.roots.clone(), storage.volumes.clone());
         let own_files = OwnFiles::new(tasks, storage.roots.clone(), runs.catalog.clone(), files.clone());
+        let checkpoints = Checkpoints::new(tasks, runs.catalog.clone(), arrivals.clone(), network.datapath.clone());
         let needs = &Needs {
+            checkpoints: Arc::new(checkpoints),
             own_files: own_files.clone(),
-            watch_deputy: Arc::new(move || ipc.watch_deputy()),
+            ipc,
             volumes: storage.volumes.clone(),
             roots: storage.roots.clone(),
             catalog: runs.catalog.clone(),
             streams: relays.streams.clone(),
             terminals: relays.terminals.clone(),
             relays: relays.relays.clone(),
-            datapath: network.datapath.clone(),
+            network: network.clone(),
             segments: shm.segments.clone(),
             arrivals: arrivals.clone(),
             keepers: Arc::new(Keepers::new(tasks, arrivals.clone())),
@@ -114,13 +121,21 @@ impl MovesSubsystem {
             upkeep.clone(),
             parts.clone(),
         );
+        let points = RestorePoints::new(tasks, needs, runs.runs.clone(), mover.clone(), destination.clone());
+        let sleepers = Sleepers::new(
+            tasks,
+            runs.runs.clone(),
+            needs.checkpoints.clone(),
+            mover.clone(),
+            destination.clone(),
+        );
         let recovery = Recovery::new(
             tasks,
             needs,
             router.clone(),
             leftovers,
-            mover.clone(),
-            destination.clone(),
+            (mover.clone(), destination.clone()),
+            sleepers.clone(),
             upkeep,
         );
         Arc::new(MovesSubsystem {
@@ -137,6 +152,8 @@ impl MovesSubsystem {
             segments: shm.segments.clone(),
             mover,
             destination,
+            sleepers,
+            points,
             preflight,
             router,
             files,
@@ -174,18 +191,21 @@ impl Subsystem for MovesSubsystem {
         self.loans.serve_peers(handlers);
         self.borrowing.serve_peers(handlers);
         self.failover.serve_peers(handlers);
+        self.points.serve_peers(handlers);
     }
 
     fn restore(&self) -> io::Result<()> {
         self.parts.start()?;
         self.loans.restore()?;
         self.commits.restore()?;
+        self.points.read_shelf()?;
         self.recovery.recover()
     }
 
     fn start(&self) -> io::Result<()> {
         self.recovery.finish()?;
         self.borrowing.start()?;
+        self.points.start()?;
         self.relatives.start()?;
         self.failover.start()?;
         self.tasks.home.carry_out(&*self.router);
@@ -194,6 +214,7 @@ impl Subsystem for MovesSubsystem {
     }
 
     fn members_changed(&self, _: &Members) -> io::Result<()> {
+        self.sleepers.discard_superseded();
         self.failover.follow_members()
     }
 

@@ -46,6 +46,15 @@ impl MoveOutcome {
         }
     }
 
+    /// The first thing that is in the way, in words.
+    pub fn reason(&self) -> String {
+        match self {
+            MoveOutcome::Moved(_) => String::new(),
+            MoveOutcome::Refused(obstacles) => obstacles.first().map(Obstacle::to_string).unwrap_or_default(),
+            MoveOutcome::Failed(failure) => failure.message.clone(),
+        }
+    }
+
     /// Fails with a refusal if there are obstacles.
     pub(crate) fn refuse(obstacles: Vec<Obstacle>) -> Result<(), MoveOutcome> {
         obstacles

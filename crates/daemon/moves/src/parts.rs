@@ -82,11 +82,19 @@ impl Parts {
     }
 
     pub(super) fn at_source(&self, plan: &Plan) -> SourceParts {
-        self.0.iter().map(|part| part.at_source(plan)).collect()
+        let is_sleep = plan.destination == plan.move_id.source;
+        self.of(is_sleep).map(|part| part.at_source(plan)).collect()
     }
 
-    pub(super) fn at_destination(&self, id: MoveId) -> Vec<Box<dyn DestinationPart>> {
-        self.0.iter().map(|part| part.at_destination(id)).collect()
+    pub(super) fn at_destination(&self, id: MoveId, is_sleep: bool) -> Vec<Box<dyn DestinationPart>> {
+        self.of(is_sleep).map(|part| part.at_destination(id)).collect()
+    }
+
+    fn of(&self, is_sleep: bool) -> impl Iterator<Item = &dyn Part> {
+        self.0
+            .iter()
+            .map(Box::as_ref)
+            .filter(move |part| !is_sleep || part.sleeps())
     }
 }
 
@@ -95,6 +103,11 @@ trait Part: Send + Sync {
     fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart>;
 
     fn at_destination(&self, id: MoveId) -> Box<dyn DestinationPart>;
+
+    /// Whether it takes part when a program sleeps and wakes. A program with the state of another part is refused.
+    fn sleeps(&self) -> bool {
+        false
+    }
 
     /// Registers the requests that its two sides send each other.
     fn serve_peers(&self, _: &mut RequestHandlers) {}
@@ -203,6 +216,8 @@ pub(super) struct Outlook<'a> {
 pub(super) struct Stopped<'a, 'b> {
     pub(super) processes: &'a [Frozen],
     pub(super) around: &'a Surroundings<'b>,
+    /// The daemon's descriptors of the descriptions that wait in their unix sockets, each after its key.
+    pub(super) in_flight: &'a [(u64, std::os::fd::OwnedFd)],
 }
 
 /// What the freeze has captured.

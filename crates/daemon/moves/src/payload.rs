@@ -128,7 +128,7 @@ pub struct PreCopied {
 }
 
 /// What the destination needs for its first checks.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Proposal {
     /// The processes, the root first.
     pub pids: Vec<Pid>,

@@ -21,16 +21,19 @@ use crate::own_files::OwnFiles;
 use crate::parts::streams::StreamsPart;
 use dunlin_network::datapath::Datapath;
 use dunlin_process::surroundings::OpenFiles;
-use dunlin_proto::ids::Slot;
+use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_relays::Relays;
 use dunlin_runs::catalog::Catalog;
 use dunlin_shm::SharedMemory;
 use dunlin_storage::volumes::Volumes;
 use dunlin_tasks::Tasks;
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 
 /// Looks at processes that are to move, and reserves them.
 pub struct Preflight {
+    /// The ids of the checkpoints that have processes reserved, or are about to.
+    checkpoints: Mutex<BTreeSet<MoveId>>,
     tasks: Arc<Tasks>,
     here: Slot,
     streams: StreamsPart,
@@ -52,10 +55,11 @@ impl Preflight {
     pub(super) fn new(tasks: &Arc<Tasks>, needs: &Needs, files: Arc<SharedFiles>) -> Arc<Preflight> {
         let open_files = Arc::<OpenFiles>::default();
         Arc::new(Preflight {
+            checkpoints: Default::default(),
             tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
             streams: StreamsPart::new(needs),
-            datapath: needs.datapath.clone(),
+            datapath: needs.network.datapath.clone(),
             segments: needs.segments.clone(),
             relays: needs.relays.clone(),
             catalog: needs.catalog.clone(),

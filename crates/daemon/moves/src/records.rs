@@ -9,6 +9,7 @@ use dunlin_nest::{Nest, Record};
 use dunlin_network::sockets::recovery::SocketRecord;
 use dunlin_process::files::{FileId, Renaming};
 use dunlin_proto::ids::{ImageId, MoveId, Pid};
+use dunlin_proto::relocation::EntryChange;
 use dunlin_sys::rights::Rights;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -127,6 +128,48 @@ impl Record for Unfinished {
     const VERSION: u16 = 1;
 }
 
+/// A program that is falling asleep. It sleeps if its checkpoint has its name, and otherwise runs on.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SavingRecord {
+    pub(crate) id: MoveId,
+    pub(crate) left: Vec<Left>,
+}
+
+impl Record for SavingRecord {
+    const KIND: &'static str = "saving";
+    const VERSION: u16 = 1;
+}
+
+/// A program that is waking. It sleeps on if its checkpoint still exists, and otherwise runs.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct WakingRecord {
+    pub(crate) id: MoveId,
+    /// Its processes.
+    pub(crate) pids: Vec<Pid>,
+    /// All numbers that are reserved for it.
+    pub(crate) ids: Vec<Pid>,
+    /// These two are empty until all processes are rebuilt.
+    pub(crate) waiting: Vec<WaitingProcess>,
+    pub(crate) renamings: Vec<Renaming>,
+    /// For a restore, whose checkpoint stays: how far that is.
+    pub(crate) restore: Option<RestoreRecord>,
+}
+
+/// The processes of a restore run exactly if this says so.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RestoreRecord {
+    /// That of the new run. The catalog gets it after the commit, because a row there counts as a program that runs.
+    pub(crate) row: dunlin_proto::control::RunRow,
+    /// What the homes of their numbers are told.
+    pub(crate) entries: Vec<EntryChange>,
+    pub(crate) is_committed: bool,
+}
+
+impl Record for WakingRecord {
+    const KIND: &'static str = "waking";
+    const VERSION: u16 = 1;
+}
+
 /// All records of one type.
 pub(crate) fn records<T: Record>(nest: &Nest) -> io::Result<Vec<T>> {
     let all = nest.shelf::<T>().all()?;
@@ -136,5 +179,6 @@ pub(crate) fn records<T: Record>(nest: &Nest) -> io::Result<Vec<T>> {
 /// Whether there are records of moves that this version cannot read. Then it is not known which processes are frozen
 /// for those moves.
 pub(crate) fn has_unread_moves(nest: &Nest) -> io::Result<bool> {
-    Ok(nest.shelf::<OutgoingRecord>().has_unread()? || nest.shelf::<IncomingRecord>().has_unread()?)
+    let of_moves = nest.shelf::<OutgoingRecord>().has_unread()? || nest.shelf::<IncomingRecord>().has_unread()?;
+    Ok(of_moves || nest.shelf::<SavingRecord>().has_unread()? || nest.shelf::<WakingRecord>().has_unread()?)
 }

@@ -13,6 +13,7 @@ use crate::memory::keepers::{Kept, image_key};
 use crate::memory::{Arrivals, Keepers};
 use crate::records::{IncomingRecord, OutgoingRecord, Unfinished, has_unread_moves, records};
 use crate::router::Router;
+use crate::sleepers::Sleepers;
 use crate::source::Mover;
 use crate::upkeep::Upkeep;
 use dunlin_cluster::relocation::source::SourceRecord;
@@ -31,6 +32,7 @@ pub struct Recovery {
     leftovers: Arc<Leftovers>,
     mover: Arc<Mover>,
     destination: Arc<Destination>,
+    sleepers: Arc<Sleepers>,
     upkeep: Arc<Upkeep>,
 }
 
@@ -40,8 +42,8 @@ impl Recovery {
         needs: &Needs,
         router: Arc<Router>,
         leftovers: Arc<Leftovers>,
-        mover: Arc<Mover>,
-        destination: Arc<Destination>,
+        (mover, destination): (Arc<Mover>, Arc<Destination>),
+        sleepers: Arc<Sleepers>,
         upkeep: Arc<Upkeep>,
     ) -> Arc<Recovery> {
         Arc::new(Recovery {
@@ -52,6 +54,7 @@ impl Recovery {
             leftovers,
             mover,
             destination,
+            sleepers,
             upkeep,
         })
     }
@@ -76,7 +79,9 @@ impl Recovery {
             self.leftovers.find_frozen(source)?;
         }
         let undecided: BTreeSet<Pid> = sources.iter().flat_map(|source| parked(&source.record)).collect();
-        let told_of = ToldOf::by(&sources, &destinations);
+        let mut told_of = ToldOf::by(&sources, &destinations);
+        let unsettled = self.sleepers.restore()?;
+        told_of.add_sleepers(unsettled.pids());
         let mut withdrawn = self.arrivals.take_up_spaces(&undecided)?;
         let unused = self.unused_images(&sources, &images)?;
         // Do this only now, because it may need pages, and they are served again.
@@ -89,7 +94,7 @@ impl Recovery {
         }
         for record in records::<Unfinished>(&self.tasks.nest)? {
             let is_known = |kept: &IncomingRecord| kept.record.move_id == record.id;
-            if !destinations.iter().any(is_known) {
+            if !destinations.iter().any(is_known) && !unsettled.has(record.id) {
                 self.destination.finish(record.id, true);
             }
         }
@@ -117,6 +122,7 @@ impl Recovery {
             let theirs = pids.iter().filter_map(|pid| withdrawn.remove_entry(pid)).collect();
             self.mover.recover(source, fates, theirs)?;
         }
+        self.sleepers.settle(unsettled, &mut withdrawn)?;
         // These moves have ended, and only the keepers are left.
         self.keepers.end_later(images.into_values().flatten());
         // These processes run on other nodes now. The holders of their pages must learn that this node does not need

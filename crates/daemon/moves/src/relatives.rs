@@ -186,6 +186,11 @@ impl Relatives {
                     continue;
                 }
             };
+            // A restore builds its blank under a PID whose home still remembers the end of the earlier copy.
+            if lock(&self.tasks.busy).contains_key(&pid) {
+                followed.gone.remove(&pid);
+                continue;
+            }
             let Some(is_waited_for) = self.is_child_of_program(pid) else {
                 continue;
             };

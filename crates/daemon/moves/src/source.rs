@@ -17,8 +17,13 @@ mod progress;
 mod queues;
 mod resumed;
 mod retry;
+mod saving;
 mod shared_memory;
+mod sleeplessness;
 mod volumes;
+
+pub(crate) use saving::{Still, Stored, unstored};
+pub use sleeplessness::Bedfellows;
 
 use crate::Needs;
 use crate::commits::Commits;
@@ -50,6 +55,7 @@ pub struct Mover {
     tasks: Arc<Tasks>,
     here: Slot,
     streams: StreamsPart,
+    ipc: Arc<dunlin_ipc::IpcSubsystem>,
     segments: Arc<SharedMemory>,
     arrivals: Arc<Arrivals>,
     keepers: Arc<Keepers>,
@@ -58,7 +64,7 @@ pub struct Mover {
     router: Arc<Router>,
     commits: Arc<Commits>,
     files: Arc<SharedFiles>,
-    preflight: Arc<Preflight>,
+    pub(crate) preflight: Arc<Preflight>,
     upkeep: Arc<Upkeep>,
     parts: Arc<Parts>,
     /// How fast the links to other nodes are.
@@ -80,6 +86,7 @@ impl Mover {
             tasks: tasks.clone(),
             here: Slot(tasks.config.slot),
             streams: StreamsPart::new(needs),
+            ipc: needs.ipc.clone(),
             segments: needs.segments.clone(),
             arrivals: needs.arrivals.clone(),
             keepers: needs.keepers.clone(),

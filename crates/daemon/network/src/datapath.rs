@@ -32,6 +32,7 @@ pub mod park;
 pub mod paths;
 mod portals;
 pub mod private;
+mod sleepers;
 mod wireguard;
 
 pub use beliefs::Undecided;
@@ -57,11 +58,14 @@ use dunlin_sys::steer::{self, Counters, Name, Tables};
 use park::Park;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// How long the entry of a closed connection is kept, for packets that arrive late.
 const CLOSED_FOR: Duration = Duration::from_secs(60);
+/// The epoch of an entry that only fills a gap. All news is later.
+const OLDEST: u64 = 1;
 
 /// The datapath of a node. Clones share one datapath. It serves the sockets of the nest, or those of one [`private`] network.
 #[derive(Clone)]
@@ -93,6 +97,8 @@ pub(crate) struct Inner {
     park: Mutex<Park>,
     /// Where first packets wait for the machine's output rules.
     lobby: output::Lobby,
+    /// The members when the tables were last searched for the sockets of dead nodes, if all of them lived.
+    all_alive: Mutex<Option<Vec<Slot>>>,
     /// Until when to look for packets that were still on their way into the park when a hold ended.
     strays: Mutex<Option<Instant>>,
     hold_ended: Trigger,
@@ -100,6 +106,8 @@ pub(crate) struct Inner {
     path_changed: Trigger,
     /// Fires when the members, the devices, the outside address or the lease may have changed.
     role_changed: Trigger,
+    /// See [`Datapath::resign`].
+    has_resigned: AtomicBool,
     hook: hook::Hook,
     /// What the peers still have to be told.
     news: News,

@@ -14,3 +14,4 @@ pub mod sockets;
 
 pub use lifecycle::NetworkSubsystem;
 pub use ports::notified::Listener;
+pub use ports::published::SavedNetwork;

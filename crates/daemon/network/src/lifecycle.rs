@@ -1,17 +1,18 @@
 //! [`NetworkSubsystem`] builds the parts of this crate, and ties them into the life of the daemon.
 
+use crate::SavedNetwork;
 use crate::datapath::{Datapath, EdgeError, announce, gateway, hook};
 use crate::names;
 use crate::ports::{self, Ports};
 use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::failure;
 use dunlin_peers::timers;
-use dunlin_proto::containers::ContainerId;
+use dunlin_proto::containers::{ContainerId, ContainerOptions};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
-use dunlin_proto::networks::{MAX_PUBLISHED, PublishedPort};
+use dunlin_proto::networks::{Links, MAX_PUBLISHED, PublishedPort};
 use dunlin_proto::problem::Problem;
 use dunlin_sys::links;
 use dunlin_sys::sockdiag::{CLOSED, LISTENING};
@@ -113,18 +114,47 @@ impl NetworkSubsystem {
     }
 
     /// Gives the new namespace of a container its private network. `host` is the PID on the machine of its first process.
-    pub fn connect(&self, host: i32, container: (&str, ContainerId), ports: &[PublishedPort]) -> io::Result<()> {
-        let own = self
-            .ports
-            .as_ref()
-            .ok_or(EdgeError::NoNetwork)
-            .map_err(io::Error::other)?;
-        own.connect(&self.tasks, host, container, ports)
+    pub fn connect(
+        &self,
+        host: i32,
+        container: (&str, ContainerId),
+        ports: &[PublishedPort],
+        links: &Links,
+    ) -> io::Result<()> {
+        self.own_ports()?.connect(&self.tasks, host, container, ports, links)
     }
 
-    /// The lines of `/etc/hosts` for the private networks.
-    pub fn private_hosts(&self) -> String {
-        names::private_hosts(&self.tasks.config, &self.tasks.peers.members.table())
+    /// The private network of the container at this path, if it has one.
+    pub fn save(&self, container: &str) -> Option<SavedNetwork> {
+        let table = self.tasks.peers.members.table();
+        let mut all = table.register.networks.iter();
+        let (name, entry) = all.find(|(_, entry)| entry.container == container)?;
+        Some(SavedNetwork {
+            name: name.clone(),
+            entry: entry.clone(),
+            address: self.datapath.private_address(entry.number)?,
+        })
+    }
+
+    /// Takes the address and the ports for a container that is about to be restored.
+    pub fn reenter(&self, saved: &SavedNetwork) -> io::Result<()> {
+        self.own_ports()?.reenter(&self.tasks, saved)
+    }
+
+    /// Opens the network of a container that was restored. `host` is the PID on the machine of its first process.
+    pub fn reopen(&self, host: i32) -> io::Result<()> {
+        self.own_ports()?.reopen(host)
+    }
+
+    fn own_ports(&self) -> io::Result<&Ports> {
+        let own = self.ports.as_deref();
+        own.ok_or_else(|| io::Error::other(EdgeError::NoNetwork))
+    }
+
+    /// The lines that dunlin keeps in the `/etc/hosts` of a container.
+    pub fn hosts_of(&self, id: ContainerId, options: &ContainerOptions) -> String {
+        let table = self.tasks.peers.members.table();
+        names::container_hosts(&self.tasks.config, &table, id, options)
     }
 
     fn is_gateway(&self) -> bool {

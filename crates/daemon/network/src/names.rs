@@ -11,6 +11,7 @@
 use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::timers::{Next, Timer};
+use dunlin_proto::containers::{ContainerId, ContainerOptions};
 use dunlin_proto::members::Members;
 use dunlin_proto::networks::{HOSTS_MARK, with_private_hosts};
 use dunlin_sys::mutex::lock;
@@ -136,7 +137,7 @@ fn own_hosts(config: &NodeConfig, members: &Members) -> String {
 }
 
 /// The lines for the private networks of containers.
-pub fn private_hosts(config: &NodeConfig, members: &Members) -> String {
+fn private_hosts(config: &NodeConfig, members: &Members) -> String {
     let Some(network) = &config.network else {
         return String::new();
     };
@@ -144,6 +145,35 @@ pub fn private_hosts(config: &NodeConfig, members: &Members) -> String {
     let each = members.register.networks.iter();
     each.map(|(name, it)| format!("{} {name}{HOSTS_MARK}\n", address(it.number)))
         .collect()
+}
+
+/// The lines for a container. One with a private network learns only the names of those that it reaches.
+pub fn container_hosts(config: &NodeConfig, members: &Members, id: ContainerId, options: &ContainerOptions) -> String {
+    let machine = IpAddr::from(steer::machine(config.slot));
+    let line = |address: IpAddr, names: &str| format!("{address} {names}{HOSTS_MARK}\n");
+    let mut text = String::from_iter(
+        options
+            .hosts
+            .iter()
+            .map(|(name, address)| line(address.unwrap_or(machine), name)),
+    );
+    let all = &members.register.networks;
+    let directory = id.directory();
+    let own = all.values().find(|network| network.container == directory);
+    let Some((own, inside)) = own.zip(config.network.as_ref().map(|network| network.inside)) else {
+        return text + &private_hosts(config, members);
+    };
+    for (name, other) in all.iter().filter(|(_, other)| own.reaches(other)) {
+        let host_name = options.host_name.as_deref().filter(|_| other.number == own.number);
+        let names = Vec::from_iter(
+            host_name
+                .into_iter()
+                .chain([name.as_str()])
+                .chain(other.aliases_for(own)),
+        );
+        text += &line(steer::networks::address(inside, other.number).into(), &names.join(" "));
+    }
+    text
 }
 
 /// The name server that the machine's processes ask first, of those that have IPv4.

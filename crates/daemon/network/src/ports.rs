@@ -14,7 +14,7 @@ mod closed;
 mod connected;
 mod lost;
 pub mod notified;
-mod published;
+pub(crate) mod published;
 
 use crate::datapath::Datapath;
 use closed::{Claimants, GetClosed};
@@ -228,6 +228,13 @@ impl Ports {
     fn claimed(&self, from: Slot, ports: &[Endpoint]) -> Option<Verdict> {
         if ports.len() > 2 || !ports.iter().all(is_port) {
             return None;
+        }
+        let table = self.peers.members.table();
+        let mut sleeping = ports
+            .iter()
+            .filter_map(|port| dunlin_cluster::sleep::node_of_endpoint(&table.register, port));
+        if let Some(node) = sleeping.find(|node| *node != from) {
+            return Some(Verdict::Taken(node));
         }
         // A socket may have moved since the last reports. Its packets are steered to the new node already. That node has the
         // port unless it says otherwise.

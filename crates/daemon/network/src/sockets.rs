@@ -22,8 +22,10 @@ mod connection;
 pub mod endpoints;
 pub mod error;
 pub mod leaving;
+mod place;
 pub mod recovery;
 mod taken;
+pub mod windows;
 
 use dunlin_process::descriptors::socket as image;
 use dunlin_process::descriptors::socket::Socket;

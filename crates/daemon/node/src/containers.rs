@@ -13,6 +13,7 @@ mod spares;
 
 pub use spares::Holders;
 
+use crate::launch::decode;
 use dunlin_images::Image;
 use dunlin_images::bundle::{self, Bundle};
 use dunlin_images::confinement::SeccompFilter;
@@ -46,9 +47,9 @@ use std::time::Duration;
 const CLOSED_WITHIN: Duration = Duration::from_secs(5);
 const REMOVED_WITHIN: Duration = Duration::from_secs(120);
 
-/// Has a node remove the directory of a container that is no volume, or of all such.
+/// Has a node remove the directory of a container that is no volume, or of all such, and the images with these ids.
 #[derive(Debug, Serialize, Deserialize)]
-struct ClearContainers(Option<ContainerId>);
+struct ClearContainers(Option<ContainerId>, Vec<String>);
 
 request!(ClearContainers, "clear-containers", ());
 
@@ -123,7 +124,9 @@ impl Containers {
 
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
-        handlers.add(self, |this, _, ClearContainers(only)| this.clear_named(only));
+        handlers.add(self, |this, _, ClearContainers(only, images)| {
+            this.clear_named(only, &images)
+        });
         self.serve_health(handlers);
         self.serve_spares(handlers);
     }
@@ -315,6 +318,7 @@ impl Containers {
             let why = (!with_data).then(|| self.why_kept(id)).flatten();
             why.map(|why| kept.push(why)).is_none()
         });
+        let images = self.unused_copies(rows.iter().filter_map(|row| ContainerId::at(&row.path)));
         let release = |path| {
             timers::retry(
                 CLOSED_WITHIN,
@@ -324,15 +328,39 @@ impl Containers {
             )
         };
         let released = Vec::from_iter(rows.iter().map(|row| Ok(release(&row.path)?.path)));
-        self.clear_named(only)?;
-        for (_, answer) in self.tasks.peers.ask_others(&ClearContainers(only), REMOVED_WITHIN) {
+        self.clear_named(only, &images)?;
+        for (_, answer) in self
+            .tasks
+            .peers
+            .ask_others(&ClearContainers(only, images), REMOVED_WITHIN)
+        {
             answer.map_err(|error| unreachable(&error))?;
         }
         let paths = released.into_iter().collect::<Result<_, Failure>>()?;
         Ok(Removal { paths, kept })
     }
 
-    fn clear_named(&self, only: Option<ContainerId>) -> Result<(), Failure> {
+    /// The images with the copied files of these containers, as far as no service needs them. They may have secrets.
+    fn unused_copies(&self, containers: impl Iterator<Item = ContainerId>) -> Vec<String> {
+        let of_container = |id| Some(self.open(id).ok()?.image_of_copies()?.to_owned());
+        let mut images = Vec::from_iter(containers.filter_map(of_container));
+        if !images.is_empty() {
+            let table = self.tasks.peers.members.table();
+            let launches = table
+                .register
+                .services
+                .values()
+                .filter_map(|service| decode(&service.launch).ok());
+            let needed = Vec::from_iter(launches.flat_map(|launch| launch.spec.images()));
+            images.retain(|image| !needed.contains(image));
+        }
+        images
+    }
+
+    fn clear_named(&self, only: Option<ContainerId>, images: &[String]) -> Result<(), Failure> {
+        for (store, image) in images.iter().filter_map(|id| self.image(id).ok()) {
+            store.remove(&image).map_err(failed)?;
+        }
         self.clear(|id| only.is_none_or(|only| only == id)).map_err(failed)
     }
 

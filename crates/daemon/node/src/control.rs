@@ -6,18 +6,24 @@
 
 mod balancing;
 mod bounds;
+mod checkpoints;
 mod commands;
 pub mod gateway;
 mod health;
+mod jobs;
 mod listing;
 mod membership;
 mod mirrors;
 pub(crate) mod moving;
 mod programs;
+mod progress;
+mod projects;
+mod readiness;
 pub(crate) mod reboots;
 pub(crate) mod remote_run;
 mod renewal;
 mod run;
+mod sleep;
 mod startable;
 mod stopping;
 mod typing;
@@ -27,12 +33,14 @@ mod volumes;
 pub use commands::{forwarded, serve_peers};
 pub use visitors::{Visit, Visitors};
 
-use crate::launcher::Launch;
+use crate::launch::Launch;
 use crate::node::Node;
 use dunlin_peers::failure::{failure, invalid};
 use dunlin_peers::patience::Patience;
 use dunlin_proto::containers::Container;
-use dunlin_proto::control::{Failure, FailureKind, MAX_STOP_SECONDS, ProgramRequest, Reply, Request, RunSpec};
+use dunlin_proto::control::{
+    CheckpointRequest, Failure, FailureKind, MAX_STOP_SECONDS, ProgramRequest, Reply, Request, RunSpec,
+};
 use dunlin_proto::frame;
 use dunlin_proto::ids::Slot;
 use dunlin_proto::peer::{Caller, Starter};
@@ -64,7 +72,11 @@ pub fn serve(node: &Arc<Node>, visit: &Visit) -> io::Result<()> {
         Ok(Request::Containers(request)) => {
             volumes::of_containers(node, &identity, request).map_or_else(Reply::Error, Reply::Directories)
         }
+        Ok(Request::Projects(request)) => projects::serve(node, &identity, request).unwrap_or_else(Reply::Error),
         Ok(Request::Programs(request)) => of_program(node, &identity, request, stream).unwrap_or_else(Reply::Error),
+        Ok(Request::Checkpoints(request)) => {
+            checkpoints::serve(node, Caller::user(identity.uid), request, stream).unwrap_or_else(Reply::Error)
+        }
         Ok(other) => commands::local(node, Caller::user(identity.uid), &other, stream),
     };
     frame::write(&mut &*stream, &last)
@@ -78,6 +90,7 @@ fn patience_for(request: &Request) -> Option<Patience> {
             | Request::CanMove { .. }
             | Request::TryMove { .. }
             | Request::Drain(_)
+            | Request::Projects(_)
             | Request::Programs(ProgramRequest::Restart { .. })
     );
     match only_looks(request) {
@@ -94,6 +107,7 @@ fn only_looks(request: &Request) -> bool {
             | Request::Nodes
             | Request::Ps { .. }
             | Request::Programs(ProgramRequest::List)
+            | Request::Checkpoints(CheckpointRequest::List)
             | Request::Volumes(VolumeRequest::List | VolumeRequest::Copies)
     )
 }
@@ -125,6 +139,14 @@ fn of_program(
             programs::remove(node, user, &program, with_data, stream).map(|()| Reply::Done)
         }
         ProgramRequest::Prune { with_data } => programs::prune(node, user, with_data, stream).map(Reply::Directories),
+        ProgramRequest::Check(spec) => projects::check_service(node, user, *spec).map(|()| Reply::Done),
+        ProgramRequest::AwaitHealth(word) => readiness::await_start(node, caller, &word).map(|()| Reply::Done),
+        ProgramRequest::Hibernate {
+            program,
+            named,
+            recalls,
+        } => sleep::hibernate(node, caller, &program, named.as_deref(), recalls, stream),
+        ProgramRequest::Wake(word) => sleep::wake(node, caller, &word),
         ProgramRequest::List => Ok(Reply::Programs(listing::all(node, caller))),
     }
 }
@@ -149,6 +171,13 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
     {
         return invalid("the stop timeout is out of range", "see `dunlin run --help`");
     }
+    if spec.options.health.argv.is_some() && spec.container.is_none() && spec.restart.is_none() {
+        return invalid(
+            "only a service or a container has a health check",
+            "add -d and --restart",
+        );
+    }
+    jobs::prepare(&caller, &mut spec)?;
     let bounds = bounds::of_caller(stream, caller.uid).map_err(|e| bounds::unreadable(&e))?;
     let predecessor = match spec.options.replaces {
         true => renewal::Predecessor::of(node, &caller, identity.uid, &mut spec)?,
@@ -171,6 +200,7 @@ fn begin(node: &Arc<Node>, caller: Starter, mut spec: RunSpec, stream: &UnixStre
         .iter()
         .try_for_each(|ports| node.network.check_private(ports))?;
     containers.prepare_directories(&mut spec)?;
+    jobs::check_volumes(node, &spec, &caller)?;
     let before = node.tasks.peers.members.table();
     spec.volumes = node
         .storage

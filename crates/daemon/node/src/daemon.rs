@@ -114,6 +114,12 @@ pub fn run(config: NodeConfig) -> Result<(), DaemonError> {
         .map_err(io_error("watching services"))?;
     daemon.node.runs.names.begin().map_err(io_error("watching names"))?;
     crate::control::reboots::begin(&daemon.node).map_err(io_error("watching reboots"))?;
+    daemon
+        .node
+        .moves
+        .sleepers
+        .begin()
+        .map_err(io_error("waking programs"))?;
     let mut polled = [
         PollFd::new(&terminated, PollFlags::IN),
         PollFd::new(&*daemon.nest_gone, PollFlags::IN),

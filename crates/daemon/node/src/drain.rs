@@ -20,7 +20,7 @@ mod shutdown;
 mod state;
 
 use crate::balance::{Balance, MoveTerms};
-use dunlin_moves::MovesSubsystem;
+use dunlin_moves::{MoveOutcome, MovesSubsystem};
 use dunlin_peers::events::What;
 use dunlin_peers::failure::{failure, nest_failure};
 use dunlin_peers::patience::Patience;
@@ -113,12 +113,27 @@ impl Drain {
         if request.is_dry_run {
             return self.plan(scope, tell);
         }
+        // Only a program that runs can leave.
+        for pid in self.moves.sleepers.all() {
+            match self.moves.sleepers.wake(pid) {
+                Err(MoveOutcome::Refused(obstacles)) => return Ok(obstacles),
+                Err(MoveOutcome::Failed(failure)) => return Err(failure),
+                Ok(_) | Err(MoveOutcome::Moved(_)) => {}
+            }
+        }
+        self.empty(scope, &mut |progress| _ = tell(progress))
+    }
+
+    /// The drain of a node whose last programs have fallen asleep. They and their volumes stay.
+    pub fn around_sleepers(self: &Arc<Self>) -> Result<Vec<Obstacle>, Failure> {
+        self.empty(Scope::default(), &mut log_progress)
+    }
+
+    fn empty(self: &Arc<Self>, scope: Scope, tell: &mut dyn FnMut(Progress)) -> Result<Vec<Obstacle>, Failure> {
         self.recording(|| {
             self.set_mark(true)?;
             let stuck = Arc::<Stuck>::default();
-            let ended = self.run_until_deadline(scope, &stuck, &mut |progress| {
-                tell(progress);
-            });
+            let ended = self.run_until_deadline(scope, &stuck, tell);
             ended.unwrap_or_else(|| self.out_of_time(&stuck))
         })
     }

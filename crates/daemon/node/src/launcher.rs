@@ -1,13 +1,14 @@
 //! Starts programs in the nest, for `dunlin run` and for services, and notes the ends of their runs.
 
 use crate::containers::Containers;
+use crate::launch::Launch;
 use dunlin_images::bundle::Bundle;
 use dunlin_moves::machine::hidden_features;
-use dunlin_nest::{Bounds, Grouping, SpawnError, SpawnSpec};
+use dunlin_nest::{Grouping, SpawnError, SpawnSpec};
 use dunlin_peers::events::unix_ms;
 use dunlin_peers::failure::{failure, log};
 use dunlin_proto::containers::Container;
-use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, RunSpec, STOP_SECONDS_WITH_DATA};
+use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Limits, Quota, RunRow, STOP_SECONDS_WITH_DATA};
 use dunlin_proto::ids::{Pid, RunId};
 use dunlin_proto::peer::Starter;
 use dunlin_proto::problem::Problem;
@@ -20,7 +21,6 @@ use dunlin_storage::volumes::Volumes;
 use dunlin_sys::critical::Section;
 use dunlin_sys::spawn::Step;
 use dunlin_tasks::Tasks;
-use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -29,32 +29,6 @@ use std::sync::Arc;
 const MAX_RUNS: usize = 1000;
 /// podman's default, which it also leaves out if the kernel lacks the controller.
 const CONTAINER_TASKS: u32 = 2048;
-
-/// A program, and for whom it is started. The register keeps this for each service.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Launch {
-    /// Its user.
-    pub starter: Starter,
-    /// The limits and priorities of its caller.
-    pub bounds: Bounds,
-    /// What is started.
-    pub spec: RunSpec,
-    /// Whether root has started it, perhaps as another user.
-    #[serde(default)]
-    pub is_by_root: bool,
-}
-
-impl Launch {
-    /// The user who must be allowed to use its volumes.
-    pub fn volume_user(&self) -> u32 {
-        if self.is_by_root { 0 } else { self.starter.uid }
-    }
-}
-
-impl dunlin_nest::Record for Launch {
-    const KIND: &'static str = "launch";
-    const VERSION: u16 = 3;
-}
 
 /// What a program gets on the node where it starts.
 #[derive(Default)]
@@ -149,10 +123,14 @@ impl Launcher {
             id: dunlin_sys::random(),
             limits: Limits { tasks, ..spec.limits },
         };
+        // Only the default limit of tasks is left out on a kernel without that controller.
+        let is_chosen = container
+            .as_ref()
+            .is_some_and(|(bundle, _)| bundle.options.tasks.is_some());
         let confined = container
             .as_ref()
-            .map(|_| with(Some(CONTAINER_TASKS)))
-            .filter(|it| self.tasks.nest.limited_group(*it).is_ok());
+            .map(|(bundle, _)| with(bundle.options.tasks.or(Some(CONTAINER_TASKS))))
+            .filter(|it| is_chosen || self.tasks.nest.limited_group(*it).is_ok());
         let quota = confined.or_else(|| spec.limits.is_set().then(|| with(None)));
         let grouping = Grouping {
             quota,

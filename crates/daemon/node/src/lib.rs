@@ -7,6 +7,7 @@ mod control;
 pub mod daemon;
 mod drain;
 mod forwarding;
+mod launch;
 mod launcher;
 mod node;
 mod policy;

@@ -55,7 +55,7 @@ impl Policy {
             containers.clone(),
         );
         let starters = (launcher.clone(), containers.clone());
-        let supervisor = Supervisor::new(tasks, runs, starters, roots.clone(), moves.files.clone());
+        let supervisor = Supervisor::new(tasks, runs, starters, storage, moves);
         Ok(Arc::new(Policy {
             balance,
             containers,

@@ -106,6 +106,7 @@ pub fn remove(config: &NodeConfig) -> Result<(), RemovalError> {
     logs::remove_all(&config.log_dir).map_err(failed("removing the logs"))?;
     dunlin_runs::catalog::remove_all(&config.disk_dir).map_err(failed("removing the records of runs"))?;
     store::remove_all(&config.disk_dir.join(store::STORE)).map_err(failed("removing the images"))?;
+    dunlin_moves::remove_checkpoints(&config.disk_dir).map_err(failed("removing the checkpoints"))?;
     remove_from_disk(config, &LASTING_FILES)?;
     // The directory stays if it is a mount point or has files of the user's in it.
     match std::fs::remove_dir(state) {

@@ -4,6 +4,7 @@
 
 mod failover;
 mod inquiry;
+mod jobs;
 mod leftovers;
 mod lost_files;
 mod watch;
@@ -12,9 +13,10 @@ pub use failover::mirror_of;
 pub use leftovers::without_row;
 
 use crate::containers::Containers;
-use crate::launcher::{Launch, Launcher, Setting, start_failure};
+use crate::launch::{Launch, decode};
+use crate::launcher::{Launcher, Setting, start_failure};
 use dunlin_cluster::register::Amendment;
-use dunlin_moves::SharedFiles;
+use dunlin_moves::{MovesSubsystem, RestorePoints, SharedFiles};
 use dunlin_nest::Record;
 use dunlin_peers::LOOK_WITHIN;
 use dunlin_peers::failure::{failure, invalid, log, nest_failure};
@@ -27,15 +29,20 @@ use dunlin_proto::members::Members;
 use dunlin_proto::peer::Caller;
 use dunlin_proto::problem::Problem;
 use dunlin_proto::register::{Instance, Restart, Service};
+use dunlin_proto::volumes::Volume;
+use dunlin_runs::Runs;
 use dunlin_runs::RunsSubsystem;
 use dunlin_runs::catalog::Catalog;
 use dunlin_runs::ending::Endings;
 use dunlin_runs::locator::Locator;
 use dunlin_runs::signals::Signals;
+use dunlin_storage::StorageSubsystem;
 use dunlin_storage::roots::FileRoots;
+use dunlin_storage::volumes::Volumes;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::user_name;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -59,6 +66,13 @@ pub struct Supervisor {
     containers: Arc<Containers>,
     roots: Arc<FileRoots>,
     files: Arc<SharedFiles>,
+    runs: Arc<Runs>,
+    volumes: Arc<Volumes>,
+    points: Arc<RestorePoints>,
+    /// The jobs that run here.
+    jobs: Mutex<BTreeMap<Instance, jobs::Job>>,
+    /// The instances that this node has failed to start.
+    unstartable: Mutex<BTreeSet<Instance>>,
     /// The instances that are being started here, and have no row yet.
     starting: Mutex<Vec<Instance>>,
     /// Held while a user other than root adds a service.
@@ -66,9 +80,9 @@ pub struct Supervisor {
 }
 
 /// An entry of [`Supervisor::starting`].
-struct Starting<'a>(&'a Supervisor, Instance);
+struct Starting(Arc<Supervisor>, Instance);
 
-impl Drop for Starting<'_> {
+impl Drop for Starting {
     fn drop(&mut self) {
         lock(&self.0.starting).retain(|other| *other != self.1);
     }
@@ -80,8 +94,8 @@ impl Supervisor {
         tasks: &Arc<Tasks>,
         runs: &RunsSubsystem,
         (launcher, containers): (Arc<Launcher>, Arc<Containers>),
-        roots: Arc<FileRoots>,
-        files: Arc<SharedFiles>,
+        storage: &StorageSubsystem,
+        moves: &MovesSubsystem,
     ) -> Arc<Supervisor> {
         Arc::new(Supervisor {
             tasks: tasks.clone(),
@@ -91,15 +105,20 @@ impl Supervisor {
             endings: runs.endings.clone(),
             launcher,
             containers,
-            roots,
-            files,
+            roots: storage.roots.clone(),
+            files: moves.files.clone(),
+            runs: runs.runs.clone(),
+            volumes: storage.volumes.clone(),
+            points: moves.points.clone(),
+            jobs: Mutex::default(),
+            unstartable: Mutex::default(),
             starting: Mutex::default(),
             adding: Mutex::default(),
         })
     }
 
     /// Registers a service, and starts its first instance here. `files` is the node of its file root.
-    pub fn add(&self, mut launch: Launch, restart: Restart, files: Slot) -> Result<Pid, Failure> {
+    pub fn add(self: &Arc<Self>, mut launch: Launch, restart: Restart, files: Slot) -> Result<Pid, Failure> {
         if !launch.spec.detach {
             return invalid("a service has no caller to talk to", "add -d");
         }
@@ -122,6 +141,7 @@ impl Supervisor {
             files,
             is_portable: match launch.spec.container {
                 Some(_) => !launch.spec.needs_file_root(),
+                None if launch.spec.labels.is_job => true,
                 None => self.files.shared_paths().contains(cwd) || mirror_of(&launch.spec, &table).is_some(),
             },
             restart,
@@ -131,8 +151,14 @@ impl Supervisor {
         };
         let _turn = (service.uid != 0).then(|| (lock(&self.adding), std::thread::sleep(USERS_PAUSE)));
         let starting = self.announce(service.instance);
-        self.tasks.consensus.amend(Amendment::Add(name, service.clone()))?;
-        self.start(&service, &starting).inspect_err(|_| {
+        self.tasks
+            .consensus
+            .amend(Amendment::Add(name.clone(), service.clone()))?;
+        let saved = self.save_start(&name, &service, &launch);
+        saved.and_then(|()| self.start(&service, &starting)).inspect_err(|_| {
+            if launch.spec.labels.is_job {
+                self.points.forget(service.instance);
+            }
             if let Err(error) = self.tasks.consensus.amend(Amendment::Remove(service.instance.service)) {
                 tracing::warn!(error = error.message, "a service that did not start is tried again");
             }
@@ -219,8 +245,12 @@ impl Supervisor {
         let volumes = table.register.volumes.iter();
         let mut lost = volumes.filter(|(_, it)| !table.is_living(it.owner)).peekable();
         lost.peek()?;
-        let needed = decode(&service.launch).ok()?.spec.volumes;
-        let awaited = lost.filter(|(path, _)| needed.contains(path));
+        let spec = decode(&service.launch).ok()?.spec;
+        // The checkpoint of a job has the files. Only a mirror must find its next owner itself.
+        let is_needed = |path, volume: &Volume| {
+            spec.volumes.contains(path) && (spec.options.checkpoints.is_none() || volume.mirror.is_some())
+        };
+        let awaited = lost.filter(|(path, volume)| is_needed(*path, volume));
         let (path, volume) = awaited.min_by_key(|(path, _)| ContainerId::at(path).is_some())?;
         Some((path, volume.owner))
     }
@@ -242,16 +272,21 @@ impl Supervisor {
         each.collect()
     }
 
-    fn announce(&self, instance: Instance) -> Starting<'_> {
+    fn announce(self: &Arc<Self>, instance: Instance) -> Starting {
         lock(&self.starting).push(instance);
-        Starting(self, instance)
+        Starting(self.clone(), instance)
+    }
+
+    /// Whether the register names this instance.
+    fn is_present(&self, instance: Instance) -> bool {
+        let table = self.tasks.peers.members.table();
+        table.register.services.values().any(|it| it.instance == instance)
     }
 
     /// Starts an instance behind the fence. A node that was called dead may still have processes of earlier ones.
-    fn start(&self, service: &Service, _: &Starting<'_>) -> Result<Pid, Failure> {
+    fn start(&self, service: &Service, _: &Starting) -> Result<Pid, Failure> {
         let table = self.tasks.peers.members.table();
-        let is_it = |other: &Service| other.instance == service.instance;
-        if !table.register.services.values().any(is_it) {
+        if !self.is_present(service.instance) {
             return invalid("the service was stopped just now", "start it again");
         }
         let mut launch = decode(&service.launch).map_err(|error| start_failure(&error))?;
@@ -318,7 +353,7 @@ impl Supervisor {
 fn command_of(name: &str, service: &Service) -> io::Result<String> {
     let spec = decode(&service.launch)?.spec;
     let restart = match service.restart {
-        Restart::OnFailure => "on-failure",
+        Restart::OnFailure | Restart::OnLoss => "on-failure",
         Restart::Always => "always",
     };
     let quote = |word: &[u8]| {
@@ -347,11 +382,4 @@ fn encode(launch: &Launch) -> Result<String, Failure> {
         return invalid(message, "start it by `env -i dunlin run`, or by a script");
     }
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
-}
-
-/// Reads [`Service::launch`].
-pub fn decode(digits: &str) -> io::Result<Launch> {
-    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
-    form::decode(&bytes.ok_or(io::ErrorKind::InvalidData)?).map(|(_, launch): (u16, Launch)| launch)
 }

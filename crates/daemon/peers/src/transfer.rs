@@ -32,7 +32,29 @@ const PACKED_BYTES: usize = 24 << 10;
 const ENTER_WITHIN: Duration = Duration::from_secs(3);
 
 /// The source's end of the connection.
-pub struct StateWriter(BufWriter<Channel>, Option<Packer>);
+pub struct StateWriter(BufWriter<Sink>, Option<Packer>);
+
+enum Sink {
+    Peer(Channel),
+    /// The state is to be stored.
+    Memory(Vec<u8>),
+}
+
+impl Write for Sink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self {
+            Sink::Peer(stream) => stream.write(bytes),
+            Sink::Memory(all) => all.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self {
+            Sink::Peer(stream) => stream.flush(),
+            Sink::Memory(_) => Ok(()),
+        }
+    }
+}
 
 impl StateWriter {
     /// Opens the connection of a move that the destination has accepted.
@@ -41,12 +63,31 @@ impl StateWriter {
         // The destination reads a plan only after it has made the process before. So a full buffer does not mean that
         // the peer is dead.
         sockopt::set_tcp_user_timeout(stream.socket(), 0)?;
-        Ok(StateWriter(BufWriter::with_capacity(BUFFER_BYTES, stream), None))
+        Ok(StateWriter(
+            BufWriter::with_capacity(BUFFER_BYTES, Sink::Peer(stream)),
+            None,
+        ))
+    }
+
+    /// Collects the state, for [`StateWriter::collected`].
+    pub fn in_memory() -> StateWriter {
+        StateWriter(BufWriter::new(Sink::Memory(Vec::new())), None)
+    }
+
+    /// What was written to memory before the last flush.
+    pub fn collected(&self) -> &[u8] {
+        match self.0.get_ref() {
+            Sink::Peer(_) => &[],
+            Sink::Memory(all) => all,
+        }
     }
 
     /// Makes writes fail if the destination reads nothing for this time.
     pub fn set_patience(&self, patience: Duration) -> io::Result<()> {
-        self.0.get_ref().set_write_timeout(Some(patience))
+        match self.0.get_ref() {
+            Sink::Peer(stream) => stream.set_write_timeout(Some(patience)),
+            Sink::Memory(_) => Ok(()),
+        }
     }
 
     /// Packs the frames from now on. The destination must have offered that.
@@ -73,7 +114,10 @@ impl StateWriter {
 
     /// Whether the destination's kernel has received everything that was written.
     pub fn is_received(&self) -> bool {
-        let unacknowledged = tcp::unacknowledged(self.0.get_ref().socket().as_fd());
+        let Sink::Peer(stream) = self.0.get_ref() else {
+            return false;
+        };
+        let unacknowledged = tcp::unacknowledged(stream.socket().as_fd());
         // If the kernel does not tell, everything may have been received.
         unacknowledged.unwrap_or(0) == 0
     }
@@ -89,9 +133,14 @@ pub struct StateReader(BufReader<Bounded>, Unpacker);
 
 /// Reads from a connection until a deadline, and at most a number of bytes.
 struct Bounded {
-    stream: Channel,
+    origin: Origin,
     until: Instant,
     bytes_left: u64,
+}
+
+enum Origin {
+    Peer(Channel),
+    Disk(Box<dyn Read + Send>),
 }
 
 fn too_much() -> io::Error {
@@ -107,18 +156,28 @@ impl Read for Bounded {
         if self.bytes_left == 0 {
             return Err(too_much());
         }
-        self.stream.set_read_timeout(Some(left))?;
         let most = buffer.len().min(usize::try_from(self.bytes_left).unwrap_or(usize::MAX));
-        let read = self.stream.read(&mut buffer[..most])?;
+        let read = match &mut self.origin {
+            Origin::Peer(stream) => {
+                stream.set_read_timeout(Some(left))?;
+                stream.read(&mut buffer[..most])?
+            }
+            Origin::Disk(stored) => stored.read(&mut buffer[..most])?,
+        };
         self.bytes_left -= read as u64;
         Ok(read)
     }
 }
 
 impl StateReader {
-    fn new(stream: Channel, most: u64) -> StateReader {
+    /// Reads at most `most` bytes of what a [`StateWriter`] has collected.
+    pub fn stored(bytes: impl Read + Send + 'static, most: u64) -> StateReader {
+        StateReader::new(Origin::Disk(Box::new(bytes)), most)
+    }
+
+    fn new(origin: Origin, most: u64) -> StateReader {
         let bounded = Bounded {
-            stream,
+            origin,
             until: Instant::now(),
             bytes_left: most,
         };
@@ -180,7 +239,7 @@ impl Transfers {
         let stream = waiting
             .remove(&id)
             .ok_or_else(|| io::Error::other("the source has opened no connection for its processes"))?;
-        Ok(StateReader::new(stream, most))
+        Ok(StateReader::new(Origin::Peer(stream), most))
     }
 
     /// Closes the connection of a move that has ended, if it was not taken.
@@ -198,9 +257,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let here = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let there = listener.accept().unwrap().0;
-        let mut reader = StateReader::new(Channel::unencrypted(there), most);
+        let mut reader = StateReader::new(Origin::Peer(Channel::unencrypted(there)), most);
         reader.set_patience(Duration::from_secs(60));
-        (StateWriter(BufWriter::new(Channel::unencrypted(here)), None), reader)
+        let sink = Sink::Peer(Channel::unencrypted(here));
+        (StateWriter(BufWriter::new(sink), None), reader)
     }
 
     #[test]

@@ -33,6 +33,7 @@ mod transfer;
 pub use exits::PendingOutput;
 pub use kinds::acceptor::HeldAcceptors;
 pub use kinds::datagrams::latecomers::HeldDatagrams;
+pub use kinds::fifo::withheld::WithheldBytes;
 pub use lifecycle::RelaysSubsystem;
 
 use dunlin_cluster::relay::{Directions, Exchange};

@@ -17,14 +17,15 @@ use dunlin_proto::ids::{Modulus, Pid, RunId, Slot};
 use dunlin_proto::peer::Caller;
 use dunlin_proto::register::{Bearer, Instance};
 use dunlin_proto::volumes::VolumeId;
+use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::user_name;
 use dunlin_tasks::surrogates::registry::HiddenKind;
 use entries::Entries;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How much of a command line is kept, in characters.
@@ -53,6 +54,8 @@ request!(ListRuns, "runs", Vec<(RunRow, bool)>);
 pub struct Catalog {
     tasks: Arc<Tasks>,
     entries: Watched<Entries>,
+    /// The first processes of the runs that sleep on this node's disk.
+    asleep: Mutex<BTreeSet<Pid>>,
 }
 
 impl Catalog {
@@ -62,6 +65,7 @@ impl Catalog {
         let catalog = Arc::new(Catalog {
             tasks: tasks.clone(),
             entries: Watched::new(Entries::read(&tasks.config, mark.number())?),
+            asleep: Mutex::default(),
         });
         let timer = Timer::new("catalog")
             .after(PRUNE_EVERY)
@@ -105,6 +109,8 @@ impl Catalog {
             is_spread: false,
             is_interrupted: false,
             quota: None,
+            is_asleep: false,
+            has_checkpoint: false,
             is_out_of_memory: false,
             stop_signal: None,
             stop_seconds: None,
@@ -116,6 +122,27 @@ impl Catalog {
     /// Merges a row with what is known here.
     pub fn add(&self, row: &RunRow, binds: bool) {
         self.entries.lock().add(row, binds);
+    }
+
+    /// Notes that a run sleeps on this node's disk, or no longer does. It counts as running meanwhile, and so keeps its name.
+    pub fn set_asleep(&self, row: &RunRow, is_asleep: bool) {
+        if is_asleep {
+            lock(&self.asleep).insert(row.pid);
+            self.add(row, true);
+        } else {
+            lock(&self.asleep).remove(&row.pid);
+        }
+    }
+
+    /// Whether this is the first process of such a run.
+    pub fn is_asleep(&self, pid: Pid) -> bool {
+        lock(&self.asleep).contains(&pid)
+    }
+
+    /// The rows of all such runs.
+    pub fn asleep(&self) -> Vec<RunRow> {
+        let pids = lock(&self.asleep).clone();
+        pids.into_iter().filter_map(|pid| self.bound(pid)).collect()
     }
 
     /// Has all nodes know that these runs do not end of their own accord.
@@ -172,12 +199,17 @@ impl Catalog {
         self.entries.wait_until(NOTED_WITHIN, |it| it.bound(pid).is_none());
     }
 
+    /// Whether a run has ended, and this node has not been rebooted since.
+    pub fn has_ended_in_this_nest(&self, run: RunId) -> bool {
+        self.entries.lock().has_ended_in_this_nest(run.nonce)
+    }
+
     /// The row of a run.
     pub fn get(&self, run: RunId) -> Option<RunRow> {
         self.entries.lock().get(run.nonce).cloned()
     }
 
-    /// The row of the run whose first process has this PID here.
+    /// The row of the run whose first process has this PID here. It stays when that process leaves: see [`Catalog::has`].
     pub fn bound(&self, pid: Pid) -> Option<RunRow> {
         self.entries.lock().bound(pid).cloned()
     }
@@ -212,7 +244,7 @@ impl Catalog {
             .rows()
             .filter(|(row, is_bound)| *is_bound && row.volumes.contains(&volume));
         rows.map(|(row, _)| row.pid)
-            .filter(|pid| self.tasks.hidden.kind(*pid).is_none() && self.has(*pid))
+            .filter(|pid| self.is_asleep(*pid) || self.tasks.hidden.kind(*pid).is_none() && self.has(*pid))
             .collect()
     }
 
@@ -255,6 +287,7 @@ impl Catalog {
         for (row, runs) in others.into_iter().flatten().chain(self.list(caller)) {
             let known = all.entry(row.run).or_insert_with(|| (row.clone(), runs));
             known.0.merge(&row);
+            known.0.is_asleep |= row.is_asleep;
             known.1 = (known.1 || runs) && known.0.end.is_none();
         }
         (all.into_values().collect(), silent)
@@ -281,7 +314,17 @@ impl Catalog {
         let mut all = Vec::from_iter(own.map(|(row, is_bound)| (row, is_bound && self.is_current(row.pid))));
         all.sort_by_key(|(row, runs)| std::cmp::Reverse((*runs, row.started_ms)));
         let latest = all.into_iter().take(MOST_IN_ANSWER);
-        latest.map(|(row, runs)| (row.clone(), runs)).collect()
+        let told = |(row, runs): (&RunRow, bool)| {
+            let is_asleep = runs && self.is_asleep(row.pid);
+            (
+                RunRow {
+                    is_asleep,
+                    ..row.clone()
+                },
+                runs,
+            )
+        };
+        latest.map(told).collect()
     }
 
     fn tell_kills(&self) {
@@ -306,8 +349,10 @@ impl Catalog {
         self.is_home_of(pid) || self.has(pid)
     }
 
-    fn has(&self, pid: Pid) -> bool {
-        matches!(self.tasks.hidden.acts_as(pid), None | Some(HiddenKind::Blank)) && self.tasks.proc.may_have(pid)
+    /// Whether a process is here, is arriving or leaving, or sleeps here.
+    pub fn has(&self, pid: Pid) -> bool {
+        let is_program = matches!(self.tasks.hidden.acts_as(pid), None | Some(HiddenKind::Blank));
+        is_program && self.tasks.proc.may_have(pid) || self.is_asleep(pid)
     }
 }
 

@@ -5,10 +5,12 @@
 
 mod labels;
 
+pub use labels::check_words;
+
 use crate::Runs;
 use crate::catalog::Catalog;
 use dunlin_cluster::table::Whereabouts;
-use dunlin_peers::failure::{failure, nest_failure, no_process, unreachable};
+use dunlin_peers::failure::{failure, invalid, nest_failure, no_process, unreachable};
 use dunlin_peers::timers;
 use dunlin_peers::{LOOK_WITHIN, PeerError, RequestHandlers, request};
 use dunlin_proto::control::{ExitStatus, Failure, FailureKind, ProcessRow};
@@ -175,6 +177,10 @@ impl Locator {
 
     /// Like [`Locator::locate`], but the processes of a dead node are nowhere.
     pub fn find(&self, pid: Pid) -> Result<Place, Failure> {
+        if self.catalog.is_asleep(pid) {
+            let hint = "`dunlin wake` continues it, and `dunlin stop` ends it";
+            return invalid(format!("process {pid} sleeps"), hint);
+        }
         if let Some(pidfd) = self.here(pid).map_err(nest_failure)? {
             return Ok(Place::Here(pidfd));
         }
@@ -314,6 +320,10 @@ impl Locator {
             if let Some(row) = rows.iter_mut().find(|row| row.pid == *pid) {
                 row.segments = segments.clone();
             }
+        }
+        for run in self.catalog.asleep() {
+            rows.retain(|row| row.pid != run.pid);
+            rows.push(ProcessRow::asleep(run, &self.tasks.config.name));
         }
         Ok(rows)
     }

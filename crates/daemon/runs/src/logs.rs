@@ -7,9 +7,11 @@
 
 mod file;
 mod pieces;
+mod times;
 
 pub use file::{Log, Reader};
 pub use pieces::{Piece, PieceRow};
+pub use times::Mark;
 
 use dunlin_peers::config::make_private;
 use dunlin_peers::timers;
@@ -23,6 +25,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
+use times::Marker;
 
 /// The size limit for the log of one run.
 pub const MAX_RUN_BYTES: u64 = 64 << 20;
@@ -55,6 +58,15 @@ struct Kept {
     pid: Option<Pid>,
     key: Key,
     path: PathBuf,
+}
+
+impl Kept {
+    /// The times go first, because only the log leads to them.
+    fn remove(&self) -> io::Result<()> {
+        let directory = self.path.parent().unwrap_or(&self.path);
+        remove(&times::path(directory, self.key))?;
+        remove(&self.path)
+    }
 }
 
 impl Logs {
@@ -99,6 +111,7 @@ impl Logs {
     pub fn discard(&self, nonce: u64) {
         // There may be no log.
         let _ = fs::remove_file(self.path(None, (nonce, 0)));
+        let _ = fs::remove_file(times::path(&self.directory, (nonce, 0)));
     }
 
     /// Removes the pieces of a run's log that nobody writes any more.
@@ -108,18 +121,32 @@ impl Logs {
             .all()?
             .into_iter()
             .filter(|it| it.key.0 == nonce && is_idle(&it.key));
-        own.try_for_each(|it| remove(&it.path))
+        own.try_for_each(|kept| kept.remove())
     }
 
     /// Continues a piece of a log, or begins it.
     pub fn resume(&self, piece: Piece, uid: u32) -> io::Result<Log> {
         self.retire(piece.pid, piece.nonce)?;
+        self.write_piece(&self.path_of(piece), piece, uid)
+    }
+
+    /// Continues the log of a run that has had one since its start. If another log has taken its PID, that one keeps it:
+    /// a restore gives the PID to the next run while init may still have the record of this one.
+    pub(crate) fn resume_named(&self, piece: Piece, uid: u32) -> io::Result<Log> {
+        let is_successor = |kept: &Kept| kept.pid == Some(piece.pid) && kept.key.0 != piece.nonce;
+        match self.all()?.iter().any(is_successor) {
+            true => self.write_piece(&self.path(None, (piece.nonce, piece.since_ms)), piece, uid),
+            false => self.resume(piece, uid),
+        }
+    }
+
+    fn write_piece(&self, path: &Path, piece: Piece, uid: u32) -> io::Result<Log> {
         let file = OpenOptions::new()
             .write(true)
             .truncate(false)
             .create(true)
             .mode(0o600)
-            .open(self.path_of(piece))?;
+            .open(path)?;
         fchown(&file, Some(uid), None)?;
         self.grow(file, (piece.nonce, piece.since_ms), uid)
     }
@@ -131,7 +158,12 @@ impl Logs {
     }
 
     fn grow(&self, file: File, key: Key, uid: u32) -> io::Result<Log> {
-        let log = Log::new(file, uid, self.myself.clone())?;
+        let log = Log::new(
+            file,
+            Marker::new(times::path(&self.directory, key)),
+            uid,
+            self.myself.clone(),
+        )?;
         lock(&self.growing).insert(key, log.growth());
         Ok(log)
     }
@@ -142,7 +174,7 @@ impl Logs {
         for kept in earlier.filter(|kept| kept.pid == Some(pid) && kept.key.0 != nonce) {
             match lock(&self.growing).contains_key(&kept.key) {
                 true => fs::rename(&kept.path, self.path(None, kept.key))?,
-                false => fs::remove_file(&kept.path)?,
+                false => kept.remove()?,
             }
         }
         Ok(())
@@ -160,7 +192,7 @@ impl Logs {
             let count = counts.entry(kept.uid).or_default();
             *count += 1;
             if *count > MAX_ENDED || kept.last.elapsed().is_ok_and(|age| age > KEPT_FOR) {
-                remove(&kept.path)?;
+                kept.remove()?;
             }
         }
         Ok(())
@@ -180,7 +212,7 @@ impl Logs {
             if bytes <= MAX_USER_BYTES {
                 return Ok(());
             }
-            remove(&kept.path)?;
+            kept.remove()?;
             bytes -= kept.bytes;
         }
         if bytes > MAX_USER_BYTES {
@@ -213,7 +245,7 @@ pub fn remove_all(directory: &Path) -> io::Result<()> {
     if !directory.exists() {
         return Ok(());
     }
-    all(directory)?.iter().try_for_each(|kept| remove(&kept.path))?;
+    all(directory)?.iter().try_for_each(Kept::remove)?;
     match fs::remove_dir(directory) {
         Err(e) if !matches!(e.kind(), NotFound | DirectoryNotEmpty | ResourceBusy) => Err(e),
         _ => Ok(()),
@@ -223,9 +255,13 @@ pub fn remove_all(directory: &Path) -> io::Result<()> {
 /// All log files. The one that was written to longest ago comes first.
 fn all(directory: &Path) -> io::Result<Vec<Kept>> {
     let mut all = Vec::new();
+    let mut bytes_of_times = BTreeMap::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name();
+        if let Some(key) = name.to_str().and_then(times::key_of) {
+            bytes_of_times.insert(key, entry.metadata().map_or(0, |data| data.blocks() * 512));
+        }
         let Some((first, rest)) = name.to_str().and_then(|name| name.split_once('-')) else {
             continue;
         };
@@ -243,6 +279,9 @@ fn all(directory: &Path) -> io::Result<Vec<Kept>> {
             key: (nonce, since_ms),
             path: entry.path(),
         });
+    }
+    for kept in &mut all {
+        kept.bytes += bytes_of_times.get(&kept.key).unwrap_or(&0);
     }
     all.sort_by_key(|kept| (kept.last, kept.key));
     Ok(all)

@@ -5,7 +5,7 @@
 use crate::logs::Piece;
 use crate::outbox::{Drain, Outbox};
 use crate::pipes::Pipes;
-use crate::record::{RunRecord, UNKNOWN_PID};
+use crate::record::{RunRecord, Sort, UNKNOWN_PID};
 use crate::{Owner, Run, Runs};
 use dunlin_nest::Entry;
 use dunlin_peers::timers;
@@ -79,7 +79,12 @@ impl Runs {
             UNKNOWN_PID => Outbox::start(Box::new(Discard), || Err(io::ErrorKind::NotFound.into()), || {})?,
             pid => {
                 let (nonce, since_ms) = (id.nonce, record.fostered.map_or(0, |(_, since_ms)| since_ms));
-                Outbox::of_log(self.logs.resume(Piece { pid, nonce, since_ms }, record.uid)?)?
+                let piece = Piece { pid, nonce, since_ms };
+                let log = match (record.sort, record.fostered) {
+                    (Sort::Detached, None) => self.logs.resume_named(piece, record.uid)?,
+                    _ => self.logs.resume(piece, record.uid)?,
+                };
+                Outbox::of_log(log)?
             }
         };
         outbox.release(None);

@@ -12,6 +12,7 @@ mod handover;
 mod images;
 mod mirrors;
 mod paths;
+mod rollbacks;
 mod starts;
 mod users;
 
@@ -20,7 +21,7 @@ pub use images::FETCHED_WITHIN;
 pub use starts::Starting;
 
 use crate::roots::FileRoots;
-use dunlin_files::control::{Fulfilled, VolumeOrder, VolumeStatus};
+use dunlin_files::control::{Fulfilled, Order, VolumeOrder, VolumeStatus};
 use dunlin_peers::events::What;
 use dunlin_peers::failure::{failure, log, unreachable};
 use dunlin_peers::timers::{Next, Timer};
@@ -35,11 +36,12 @@ use dunlin_runs::catalog::Catalog;
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::Tasks;
 use serde::{Deserialize, Serialize};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often a node looks at its volumes without being told to, and at their owners while all is done.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -72,6 +74,8 @@ pub struct Volumes {
     unmounted: Mutex<BTreeMap<VolumeId, String>>,
     /// Why this node has not done its duty.
     undone: Mutex<BTreeMap<VolumeId, String>>,
+    /// The volumes that needed nothing, and since when.
+    settled: Mutex<BTreeMap<VolumeId, (duties::Situation, Instant)>>,
     departures: Mutex<BTreeMap<VolumeId, Weak<Departure>>>,
     mirrors: Mutex<BTreeMap<VolumeId, Arc<mirrors::Part>>>,
     /// The moves without processes that this node is making.
@@ -110,6 +114,7 @@ impl Volumes {
             roots,
             unmounted: Mutex::default(),
             undone: Mutex::default(),
+            settled: Mutex::default(),
             departures: Mutex::default(),
             handovers: Mutex::default(),
             moves: OnceLock::new(),
@@ -169,7 +174,7 @@ impl Volumes {
     }
 
     /// The path and the entry of a volume.
-    fn find(&self, id: VolumeId) -> io::Result<(String, Volume)> {
+    pub fn find(&self, id: VolumeId) -> io::Result<(String, Volume)> {
         let table = self.tasks.peers.members.table();
         let found = table.register.volumes.iter().find(|it| it.1.id == id);
         found
@@ -200,12 +205,23 @@ impl Volumes {
         }
     }
 
+    /// The same for many, on one connection. Those that the service does not tell of are missing.
+    fn statuses(&self, ids: impl Iterator<Item = VolumeId>) -> BTreeMap<VolumeId, VolumeStatus> {
+        let link = LazyCell::new(|| self.roots.link());
+        let ask = |id| match link.as_ref().ok()?.ask(&Order::Volume(id, VolumeOrder::Status), None) {
+            Ok((Fulfilled::Volume(status), _)) => Some((id, status)),
+            _ => None,
+        };
+        ids.filter_map(ask).collect()
+    }
+
     /// Gives the nest the volumes of the register, and no others.
     pub fn mount_all(&self) {
         let (mut unmounted, table) = (lock(&self.unmounted), self.tasks.peers.members.table());
         let all = &table.register.volumes;
+        let ids = BTreeSet::from_iter(all.values().map(|volume| volume.id));
         for (id, _) in self.roots.mounted_volumes() {
-            if !all.values().any(|it| it.id == id) {
+            if !ids.contains(&id) {
                 log("releasing a volume", self.roots.unmount_volume(id));
             }
         }

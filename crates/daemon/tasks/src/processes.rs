@@ -307,6 +307,8 @@ impl NestProc {
 pub fn programs(proc: &NestProc, hidden: &HiddenTasks) -> io::Result<Vec<Pid>> {
     let mut pids = proc.pids()?;
     pids.retain(|pid| pid.0 > LAST_OWN_PID && hidden.kind(*pid).is_none());
+    // A hidden task that has ended since the listing has lost its entry.
+    pids.retain(|pid| proc.may_have(*pid));
     Ok(pids)
 }
 

@@ -57,15 +57,16 @@ impl Outsiders<'_> {
     fn check_except(&self, is_spared: impl Fn(i32) -> bool) -> io::Result<()> {
         let nest = rustix::fs::readlinkat(&self.root.table.any_node(ROOT)?.file, "proc/1/ns/pid", Vec::new())?;
         let members = HashSet::<&i32>::from_iter(self.members);
-        for process in procfs::pids()?.filter(|process| !members.contains(process)) {
+        // A daemon has a descriptor for each socket that moves, and this runs in the freeze.
+        let is_ours = |process| self.daemon.is_ours(process) || holders::shares_descriptors(self.daemon.pid(), process);
+        for process in procfs::pids()?.filter(|process| !members.contains(process) && !is_ours(*process)) {
             let namespace = ProcDir::process(process).link("ns/pid");
             let is_program = namespace.is_ok_and(|link| link.as_os_str().as_bytes() == nest.as_bytes());
             let Some(link) = self.find_use(process, is_program)? else {
                 continue;
             };
-            let is_ours = self.daemon.is_ours(process) || holders::shares_descriptors(self.daemon.pid(), process);
             // A surrogate keeps the directories of its process, and never uses them.
-            if !is_ours && !dunlin_sys::surrogate::is_one(process) && !is_spared(process) {
+            if !dunlin_sys::surrogate::is_one(process) && !is_spared(process) {
                 blame(process, &link)?;
             }
         }

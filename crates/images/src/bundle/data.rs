@@ -51,7 +51,11 @@ pub fn make_named_volume(
 /// Fails if a container that keeps nothing would lose the data of a `VOLUME`. `points` are those of `--volume`.
 pub fn check_root(settings: &Settings, options: &RunOptions, points: &[String]) -> Result<(), Problem> {
     let in_memory = options.tmpfs.iter().map(|tmpfs| &tmpfs.point);
-    let mounts = || points.iter().chain(options.binds.keys()).chain(in_memory.clone());
+    let copied = options.kept.copies.iter().flat_map(|copies| &copies.points);
+    let mounts = || {
+        let of_files = options.binds.keys().chain(copied.clone());
+        points.iter().chain(of_files).chain(in_memory.clone())
+    };
     let is_bare = |path: &&String| !mounts().any(|point| Path::new(path).starts_with(point));
     match settings.volumes.iter().find(is_bare) {
         Some(path) if options.root != RootUse::Kept => Err(Problem::new(
@@ -73,7 +77,8 @@ impl Bundle {
     pub(super) fn covers(&self, path: &str) -> bool {
         let volumes = self.volumes.iter().map(|(point, _)| point);
         let in_memory = self.tmpfs.iter().map(|tmpfs| &tmpfs.point);
-        let mut points = volumes.chain(in_memory).chain(self.binds.keys());
+        let copied = self.options.copies.iter().flat_map(|copies| &copies.points);
+        let mut points = volumes.chain(in_memory).chain(self.binds.keys()).chain(copied);
         points.any(|point| Path::new(path).starts_with(point))
     }
 

@@ -75,7 +75,11 @@ impl Bundle {
         }
         let etc = inside::open(&self.root(nest)?, "etc", OFlags::DIRECTORY)?;
         let old = read_plain(&etc, "hosts")?;
-        let new = with_private_hosts(&old, lines);
+        // The name of a service must not lead to a host of the same name that the machine knows.
+        let new = match self.options.links.is_empty() && self.options.hosts.is_empty() {
+            true => with_private_hosts(&old, lines),
+            false => format!("{lines}{}", with_private_hosts(&old, "")),
+        };
         if new != old {
             write(&etc, NEXT, &new)?.sync_data()?;
             fs::renameat(&etc, NEXT, &etc, "hosts")?;

@@ -1,7 +1,7 @@
 //! Compares the pages that a client has from earlier with those of an image.
 
 use super::ServeError;
-use super::image::Image;
+use super::source::Source;
 use crate::bits;
 use crate::digests::Digester;
 use dunlin_proto::pages::{DigestKey, PAGE_BYTES, PageDigest};
@@ -11,7 +11,7 @@ const PIECE: usize = 16;
 
 /// The pages of `have` that have content with these digests. Only shared memory is compared: reading it touches no hole.
 pub(super) fn same(
-    image: &Image,
+    image: &Source,
     start: u64,
     have: u64,
     key: &DigestKey,

@@ -70,6 +70,14 @@ impl Image {
         *self.shared.write().ignore_poison() = shared;
     }
 
+    /// All ranges that may be read, as start and end.
+    pub(super) fn ranges(&self) -> Vec<(u64, u64)> {
+        let mut all = self.regions.read().ignore_poison().clone();
+        let shared = self.shared.read().ignore_poison();
+        all.extend(shared.iter().map(|memory| (memory.at, memory.at + memory.pages * PAGE)));
+        all
+    }
+
     /// The shared memory that has this range.
     fn shared(&self, start: u64, end: u64) -> Result<Arc<SharedMemory>, ServeError> {
         let shared = self.shared.read().ignore_poison();

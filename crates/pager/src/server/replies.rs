@@ -1,8 +1,8 @@
 //! Sends the pages that a client has asked for: lent or copied on a fast link, compressed and paced on a slow one.
 
 use super::ServeError;
-use super::image::Image;
 use super::outlet::{Outlet, Outlets};
+use super::source::Source;
 use crate::compression::Compressor;
 use dunlin_proto::pages::{Hello, Lane, PAGE_BYTES, REPLY_BYTES, ReplyHeader};
 use dunlin_sys::mutex::lock;
@@ -54,7 +54,7 @@ impl Gathered {
 /// The sending side of one connection.
 pub(super) struct Replies<'a> {
     stream: &'a Channel,
-    image: &'a Image,
+    image: &'a Source,
     hello: Hello,
     /// How many bytes this node has sent for faults.
     urgent: &'a AtomicU64,
@@ -65,7 +65,7 @@ pub(super) struct Replies<'a> {
 }
 
 impl<'a> Replies<'a> {
-    pub(super) fn new(stream: &'a Channel, image: &'a Image, hello: Hello, outlets: &'a Outlets) -> io::Result<Self> {
+    pub(super) fn new(stream: &'a Channel, image: &'a Source, hello: Hello, outlets: &'a Outlets) -> io::Result<Self> {
         Ok(Replies {
             stream,
             image,
@@ -131,11 +131,12 @@ impl<'a> Replies<'a> {
         // What is encrypted in this process must be copied.
         if present.count_ones() >= WORTH_LENDING
             && stream.is_transparent()
-            && let Some(loan) = self.image.borrow(start, present)
+            && let Some(memory) = self.image.memory()
+            && let Some(loan) = memory.borrow(start, present)
         {
             self.precede(header)?;
             self.gathered.flush(stream, true)?;
-            self.image.put_back(Some(loan.send(stream.socket(), has_more)?));
+            memory.put_back(Some(loan.send(stream.socket(), has_more)?));
             return Ok(());
         }
         self.out[..REPLY_BYTES].copy_from_slice(&header.encode());

@@ -6,7 +6,7 @@
 //! need this CPU.
 
 use super::replies::Replies;
-use super::{Image, ImageStore, ServeError, comparison};
+use super::{ImageStore, ServeError, Source, comparison};
 use dunlin_proto::pages::{HELLO_BYTES, Hello, Lane, MAX_SCAN_RANGES, REQUEST_BYTES, ReplyHeader, Request, Welcome};
 use dunlin_transport::Channel;
 use rustix::net::sockopt;
@@ -95,7 +95,7 @@ fn without_pacing(stream: &std::net::TcpStream) {
     }
 }
 
-fn scan(image: &Image, mut stream: &Channel, tag: u32, start: u64, pages: u64) -> Result<(), ServeError> {
+fn scan(image: &Source, mut stream: &Channel, tag: u32, start: u64, pages: u64) -> Result<(), ServeError> {
     let send = |ranges: &[(u64, u64)], scanned_to: u64, last: bool| {
         let header = ReplyHeader::Scan {
             tag,

@@ -60,9 +60,8 @@ impl Kind for Fifo {
 
     fn capture(look: &Look<'_>) -> Found<Captured<Self>> {
         let (link, stat, files) = (proc_fd(&look.handle()?), fstat(look.handle()?)?, &look.around.files);
-        // The destination may open the file as root. So the listed access mode must be that of this very description.
-        let differing = fs::fcntl_getfl(look.handle()?)? ^ OFlags::from_bits_retain(look.glimpse.info.flags);
-        if differing.intersects(OFlags::ACCMODE | OFlags::PATH) {
+        // The destination may open the file as root.
+        if !look.has_listed_access()? {
             return look.not_now("the descriptor was just replaced");
         }
         let has_name = stat.st_nlink > 0 && !is_silly(look.target(), stat.st_ino);
@@ -118,7 +117,7 @@ impl Kind for Fifo {
         if let Some(Err(why)) = self.is_rooted().then(|| rooted::settle(look, identity)).transpose()? {
             return look.not_now(why);
         }
-        let content_stays = self.is_rooted() && look.around.files.view().is_none();
+        let content_stays = self.is_rooted() && rooted::content_stays(look, identity);
         if ready.contains(PollFlags::ERR) && ioctl_fionread(fd)? > 0 {
             return look.not_now("bytes wait in the named pipe for its next reader");
         }
@@ -137,12 +136,6 @@ impl Kind for Fifo {
     }
 
     fn make(&self, making: &mut Making<'_, '_>) -> Result<Result<OwnedFd, Refusal>, RestoreError> {
-        if self.brings_bytes_home(making) {
-            return Ok(Err(self.refuse(
-                making,
-                "bytes wait in the named pipe, which cannot return to the node of its file".into(),
-            )));
-        }
         let mut found = None;
         if let Some(file) = self
             .file
@@ -160,7 +153,7 @@ impl Kind for Fifo {
     }
 
     fn change(&self, before: &Fifo, making: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
-        if (self.id, self.path()) != (before.id, before.path()) || self.brings_bytes_home(making) {
+        if (self.id, self.path()) != (before.id, before.path()) {
             return Ok(false);
         }
         let filled = making
@@ -312,7 +305,7 @@ impl Fifo {
         // At home, the pipe may hold the bytes of others.
         if !making.common().filled.contains(&self.id) && (!self.goes_home(making) || ioctl_fionread(fd)? == 0) {
             make_room(fd, *capacity, contents)?;
-            if !contents.bytes.is_empty() {
+            if !contents.bytes.is_empty() && !self.is_rooted() {
                 making.common().filled.insert(self.id);
                 put(&self.open_end(OFlags::WRONLY, making)?, contents)?;
             }

@@ -38,6 +38,8 @@ pub struct Named {
     pub file: FileRef,
     /// The type of the file, and how it was opened.
     pub kind: NamedKind,
+    /// The lease that the copy takes when the original has ended, and whether that is for writing.
+    pub lease: Option<bool>,
 }
 
 /// The type of a named file, and how it was opened.
@@ -94,7 +96,7 @@ impl Kind for Named {
 
     fn change(&self, before: &Named, _: &mut Making<'_, '_>) -> Result<bool, RestoreError> {
         let (now, then) = (&self.file, &before.file);
-        Ok(self.kind == before.kind
+        Ok((self.kind, self.lease) == (before.kind, before.lease)
             && match self.kind {
                 // The size and time of a file that is being written keep changing.
                 NamedKind::Regular | NamedKind::Directory => now.path == then.path && now.inode == then.inode,
@@ -232,7 +234,10 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
                 .refuse(why, "close it before the move")?
                 .map_err(|it| Box::new(passing(*it))))
         }
-        S_IFREG if flags & O_ACCMODE == 0 && look.around.files.is_replaced(&file) => Ok(Ok(Captured::Nameless)),
+        S_IFREG if flags & O_ACCMODE == 0 && look.around.files.is_replaced(&file) => match look.has_listed_access()? {
+            true => Ok(Ok(Captured::Nameless)),
+            false => look.not_now("the descriptor was just replaced"),
+        },
         // The nest has a copy of /proc/cpuinfo.
         S_IFREG if is_of_kernel(&link)? || file.path == b"/proc/cpuinfo" => Ok(Ok(named(file, NamedKind::Kernel))),
         S_IFREG => {
@@ -244,7 +249,14 @@ fn capture(look: &Look<'_>) -> Found<Captured<Named>> {
                 let (why, hint) = unwritten(&error.into());
                 return look.refuse(&why, hint);
             }
-            Ok(Ok(named(file, NamedKind::Regular)))
+            let (kind, lease) = (
+                NamedKind::Regular,
+                offset::lease_of(look).filter(|_| look.around.end_first()),
+            );
+            if lease.is_some() && dunlin_sys::leases::held(look.handle()?).is_none() {
+                return look.not_now("its lease is being broken");
+            }
+            Ok(Ok(Captured::State(Named { file, kind, lease })))
         }
         _ => look.refuse("a descriptor of this kind cannot be moved", "close it before the move"),
     }
@@ -276,7 +288,11 @@ pub(super) fn go_on_listing(directory: &OwnedFd, offset: u64) -> io::Result<()> 
 }
 
 fn named(file: FileRef, kind: NamedKind) -> Captured<Named> {
-    Captured::State(Named { file, kind })
+    Captured::State(Named {
+        file,
+        kind,
+        lease: None,
+    })
 }
 
 /// The process that a path in /proc is about.

@@ -3,6 +3,7 @@
 //! The plan has only searched the descriptor tables of the nest. A holder that it has missed would keep the old object, and
 //! with it a second copy of its content. Stopped threads are in no system call, so each of their references is a descriptor.
 
+use crate::descriptors::queued::has_descriptors_queued;
 use crate::descriptors::{DescriptionKind, Files};
 use crate::obstacle;
 use crate::surroundings::Surroundings;
@@ -10,9 +11,8 @@ use dunlin_proto::control::Obstacle;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::holders::{self, Access, Descriptor, Others};
-use dunlin_sys::procfs::ProcDir;
 use rustix::event::PollFlags;
-use rustix::fs::{FileType, OFlags};
+use rustix::fs::OFlags;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::io;
@@ -142,10 +142,4 @@ fn list<'a>(stopped: impl Iterator<Item = (Pid, i32, &'a Files)>) -> (BTreeMap<u
         }
     }
     (copied, ends)
-}
-
-pub(super) fn has_descriptors_queued(socket: &Descriptor) -> bool {
-    let info = || ProcDir::process(socket.thread).text(&format!("fdinfo/{}", socket.number));
-    let counts_some = |line: &str| line.strip_prefix("scm_fds:").is_some_and(|count| count.trim() != "0");
-    socket.kind == FileType::Socket && info().is_ok_and(|text| text.lines().any(counts_some))
 }

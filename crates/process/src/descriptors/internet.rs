@@ -298,10 +298,10 @@ pub(super) fn address_refused(
 }
 
 /// The obstacles for loopback connections of which only one end moves.
-/// `needs_no_peer` is asked about each such connection of TCP.
+/// `needs_no_peer` is asked about each such connection of TCP. It also hears whether the listener of the other end moves.
 pub fn parted<'a>(
     sockets: impl Iterator<Item = (Pid, i32, &'a Socket)>,
-    mut needs_no_peer: impl FnMut(Pid, i32, &Socket) -> bool,
+    mut needs_no_peer: impl FnMut(Pid, i32, &Socket, bool) -> bool,
 ) -> Vec<Obstacle> {
     let ends = |socket: &Socket| Some((canonical(socket.local?), canonical(socket.remote?)));
     let over_loopback = |socket: &Socket| socket.local.is_some_and(|local| is_loopback(local.ip()));
@@ -319,7 +319,7 @@ pub fn parted<'a>(
         let there = connections.contains(&(socket.kind, (remote, local)));
         let mut is_whole = || {
             if is_tcp(socket) {
-                needs_no_peer(*pid, *number, socket)
+                needs_no_peer(*pid, *number, socket, served.contains(&remote.port()))
             } else {
                 ports.contains(&remote)
             }
@@ -374,14 +374,14 @@ mod tests {
             connection("127.0.0.1:4000", "127.0.0.1:80"),
         );
         assert_eq!(
-            parted([(Pid(7), 3, &one), (Pid(8), 3, &other)].into_iter(), |_, _, _| false),
+            parted([(Pid(7), 3, &one), (Pid(8), 3, &other)].into_iter(), |_, _, _, _| false),
             []
         );
-        let alone = parted([(Pid(7), 3, &one)].into_iter(), |_, _, _| false);
+        let alone = parted([(Pid(7), 3, &one)].into_iter(), |_, _, _, _| false);
         assert_eq!(alone.len(), 1);
         assert!(alone[0].object.contains("127.0.0.1:80 to 127.0.0.1:4000"));
         let outside = connection("10.0.0.1:80", "192.0.2.1:5");
-        assert_eq!(parted([(Pid(7), 3, &outside)].into_iter(), |_, _, _| false), []);
+        assert_eq!(parted([(Pid(7), 3, &outside)].into_iter(), |_, _, _, _| false), []);
     }
 
     #[test]
@@ -393,9 +393,10 @@ mod tests {
                 listening: true,
                 ..connection(address, address)
             };
-            let found = parted([(Pid(7), 3, &caller), (Pid(7), 4, &listener)].into_iter(), |_, _, _| {
-                false
-            });
+            let found = parted(
+                [(Pid(7), 3, &caller), (Pid(7), 4, &listener)].into_iter(),
+                |_, _, _, _| false,
+            );
             assert_eq!(Vec::from_iter(found.iter().map(|it| it.is_passing)), [is_passing]);
         }
     }

@@ -126,7 +126,7 @@ pub struct Making<'a, 'kit> {
 impl Making<'_, '_> {
     /// The existing description.
     pub fn made(&self) -> io::Result<&OwnedFd> {
-        let made = self.kit.common.descriptions.get(&self.key);
+        let made = self.kit.common.descriptions.get(&self.key).map(AsRef::as_ref);
         made.ok_or_else(|| io::Error::other("a description that was not made"))
     }
 

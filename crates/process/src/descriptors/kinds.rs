@@ -178,6 +178,7 @@ impl DescriptionKind {
     pub fn lease(&self) -> Option<bool> {
         match self {
             Self::Served(served) => served.lease,
+            Self::Named(named) => named.lease,
             _ => None,
         }
     }

@@ -60,16 +60,16 @@ pub fn has_closed_peer(socket: BorrowedFd<'_>) -> bool {
 }
 
 /// Whether a descriptor of a running process still is this connection, and cannot move without its other end. `diagnosis` is
-/// a socket of sock_diag(7) in its network.
-pub fn needs_peer(diagnosis: BorrowedFd<'_>, (host, number): (i32, i32), planned: &Socket) -> bool {
+/// a socket of sock_diag(7) in its network. With `is_served`, the listener moves, and takes the unaccepted ends along.
+pub fn needs_peer(diagnosis: BorrowedFd<'_>, (host, number): (i32, i32), planned: &Socket, is_served: bool) -> bool {
     let needs_it = || {
         let (local, remote) = planned.local.zip(planned.remote)?;
         let link = ProcDir::process(host).link(&format!("fd/{number}")).ok()?;
         let own = TcpEnd::find(diagnosis, local, remote).ok()??.socket;
         let other = TcpEnd::find(diagnosis, remote, local);
-        let is_closed = other.is_ok_and(|other| other.is_none_or(|end| end.socket.inode == 0));
+        let is_in_no_process = other.is_ok_and(|other| other.is_none_or(|end| end.socket.inode == 0));
         let is_it = socket_inode(link.as_os_str().as_encoded_bytes()) == Some(own.inode);
-        Some(is_it && !(own.state == CLOSE_WAIT && is_closed))
+        Some(is_it && !(is_in_no_process && (is_served || own.state == CLOSE_WAIT)))
     };
     needs_it() == Some(true)
 }

@@ -38,8 +38,8 @@ pub struct Met {
     /// The IPC namespaces whose objects were read in this round.
     namespaces: BTreeSet<u64>,
     round: u32,
-    /// Our own descriptors of descriptions in flight.
-    held: Vec<OwnedFd>,
+    /// Our own descriptors of descriptions in flight, each after its key.
+    held: Vec<(u64, OwnedFd)>,
 }
 
 /// The table of a process, and its descriptors unless they are as planned.
@@ -160,8 +160,13 @@ impl Met {
     }
 
     /// Keeps a description in flight open, so that it is recognized when it is found again.
-    pub(crate) fn hold(&mut self, handle: OwnedFd) {
-        self.held.push(handle);
+    pub(crate) fn hold(&mut self, key: u64, handle: OwnedFd) {
+        self.held.push((key, handle));
+    }
+
+    /// Our own descriptors of the descriptions in flight, each after its key.
+    pub fn in_flight(&self) -> &[(u64, OwnedFd)] {
+        &self.held
     }
 
     /// Returns the key of a description, and gives it one if it is new.

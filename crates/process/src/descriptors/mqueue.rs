@@ -19,7 +19,8 @@ pub const NOTE: &str = "its POSIX message queues stay on the node that made them
 /// A description of a queue or of its stand-in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenQueue {
-    queue: QueueRef,
+    /// Which it is.
+    pub queue: QueueRef,
     /// Makes the state of the freeze differ from the plan, so that [`Kind::change`] is called.
     is_frozen: bool,
 }

@@ -4,6 +4,7 @@
 use crate::descriptors::kind::Captured;
 use crate::descriptors::{Look, Refusal};
 use crate::hint::Hint;
+use crate::obstacle;
 use dunlin_sys::leases;
 use dunlin_sys::procfs::fdinfo::LockKind;
 use rustix::fs::OFlags;
@@ -32,7 +33,9 @@ pub(super) fn capture_if_shared<K>(
         None if !place.is_shared => None,
         None if !place.can_stay => {
             let why = "a process on another node has the same open file description, and shares its offset";
-            Some(look.refuse(why, "move that process back first")?)
+            // A process that has just come back has left its copy there, and that node's release of it is still under way.
+            let refused = look.refuse(why, "move that process back first")?;
+            Some(refused.map_err(|refusal| Box::new(obstacle::passing(*refusal))))
         }
         _ => Some(Ok(Captured::SharedOffset)),
     })

@@ -129,7 +129,7 @@ impl Frozen for Recapture<'_> {
         let dir = ProcDir::own();
         let glimpse = Glimpse::of(&dir, fd.as_raw_fd())?.ok_or(io::ErrorKind::NotFound)?;
         let key = self.met.key(own, &glimpse)?;
-        self.met.hold(fd);
+        self.met.hold(key, fd);
         if !self.listed.insert(key) {
             return Ok(Ok(key));
         }
@@ -153,11 +153,6 @@ impl Frozen for Recapture<'_> {
                     "an epoll set that is on its way through a unix socket (SCM_RIGHTS) cannot be moved",
                     "try again when it has been received",
                 );
-            }
-            // After a daemon's death, the next one finds the sockets in repair by the tables of their processes.
-            Ok(DescriptionKind::Socket(_)) if !self.around.moves(look.inode())? => {
-                return look
-                    .not_now("a TCP or UDP socket that no process has open is on its way through a unix socket");
             }
             Ok(kind) => kind,
             Err(refusal) => return Ok(Err(refusal)),

@@ -3,7 +3,7 @@
 //! The search before the freeze misses what such a process gets later, or just after it has woken up. The references of each
 //! description show that. The staying processes are searched again only if those leave something unexplained.
 
-use super::holders::has_descriptors_queued;
+use super::queued::has_descriptors_in_flight;
 use crate::descriptors::{Description, DescriptionKind, Files};
 use crate::files::FileRef;
 use crate::obstacle;
@@ -47,7 +47,7 @@ impl Surroundings<'_> {
         };
         // A descriptor leaves the queue before it enters the table.
         self.staying_hosts().find_map(|host| {
-            if holders::descriptors(host).any(|it| has_descriptors_queued(&it)) {
+            if has_descriptors_in_flight(host) {
                 let why = format!("it may be in flight to process {}, which stays here", nest_pid(host));
                 return Some(refuse(first, why));
             }

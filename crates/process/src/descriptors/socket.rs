@@ -167,6 +167,9 @@ pub enum SocketState {
         /// The peer that SO_PEERNAME still tells.
         #[serde(default)]
         peer: Option<SocketAddr>,
+        /// Whether its next call is to fail with ECONNRESET.
+        #[serde(default)]
+        is_reset: bool,
     },
     /// A listening TCP socket.
     Listening {

@@ -19,10 +19,11 @@ use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::rights::Rights;
 use dunlin_sys::socket;
 use dunlin_sys::socket::filter::Filter;
+use dunlin_sys::socket::marks::{self, Mark};
+use dunlin_sys::socket::options;
 use dunlin_sys::socket::tcp::{self, Buffers};
 use dunlin_sys::socket::unix::{self, Credentials, Relations, Waiting, hidden};
 use dunlin_sys::socket::unix_name::name_of;
-use dunlin_sys::socket::{options, seen_empty};
 use rustix::event::{PollFd, PollFlags};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -42,6 +43,9 @@ pub struct UnixMessage {
     /// In a socket that is not connected: the sender's address, which is empty if it has none.
     #[serde(default)]
     pub from: Option<Vec<u8>>,
+    /// Whether it is the urgent byte (MSG_OOB).
+    #[serde(default)]
+    pub is_urgent: bool,
 }
 
 /// Whether a unix socket is connected.
@@ -276,20 +280,19 @@ fn read(look: &Look<'_>, planned: Option<&UnixSocket>) -> io::Result<Result<Unix
         Err(refusal) if is_named => return passing(Err(refusal)),
         Err(refusal) => return Ok(Err(refusal)),
     };
-    let mut polled = [PollFd::new(&fd, PollFlags::PRI | PollFlags::IN)];
-    rustix::event::poll(&mut polled, Some(&rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 }))?;
+    let events = events_of(fd)?;
     // The only error of a connection is its reset.
-    let has_error = polled[0].revents().contains(PollFlags::ERR);
-    if has_error && is_datagram || polled[0].revents().contains(PollFlags::PRI) {
+    let has_error = events.contains(PollFlags::ERR);
+    if has_error && is_datagram {
         return look.refuse(
-            "an error or urgent data waits in it, which cannot be made again",
+            "an error waits in it, which cannot be made again",
             "try again when the program has read it",
         );
     }
     if has_error && is_frozen && state != UnixState::Alone {
         return look.not_now("its other end has just been closed");
     }
-    let has_messages = socket.kind != socket::STREAM && polled[0].revents().contains(PollFlags::IN);
+    let has_messages = socket.kind != socket::STREAM && events.contains(PollFlags::IN);
     if has_messages && unix::option(fd, SO_PEEK_OFF)? as i32 >= 0 {
         return look.refuse(
             "messages wait behind a peek offset (SO_PEEK_OFF), which hides the empty ones that the program has seen",
@@ -313,6 +316,12 @@ fn read(look: &Look<'_>, planned: Option<&UnixSocket>) -> io::Result<Result<Unix
         filter,
         ..socket
     }))
+}
+
+fn events_of(socket: BorrowedFd<'_>) -> io::Result<PollFlags> {
+    let mut polled = [PollFd::new(&socket, PollFlags::PRI | PollFlags::IN)];
+    rustix::event::poll(&mut polled, Some(&rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 }))?;
+    Ok(polled[0].revents())
 }
 
 /// The PID on this machine of the process that SO_PEERCRED names, if that moves.
@@ -374,7 +383,7 @@ fn settings(fd: BorrowedFd<'_>) -> io::Result<UnixSocket> {
             .collect(),
         passes: [number(SO_PASSCRED)? != 0, number(SO_PASSSEC).unwrap_or(0) != 0],
         buffers: [send, receive, locked],
-        owner: (meta.uid(), meta.gid(), meta.mode() & 0o7777),
+        owner: (meta.uid(), meta.gid(), meta.mode() & marks::PERMISSIONS),
         peer_credentials: peer_credentials.unwrap_or((0, 0)),
         peer_process: None,
         maker: None,
@@ -452,12 +461,12 @@ fn passing<T>(refused: Result<T, Refusal>) -> io::Result<Result<T, Refusal>> {
 
 /// The waiting messages in the form in which they travel.
 fn messages(look: &Look<'_>, socket: &UnixSocket, frozen: &mut dyn Frozen) -> Found<Vec<UnixMessage>> {
-    // A peek would take the error away.
-    if socket.is_reset {
+    // A peek would take the error away, and not show the place of the urgent byte.
+    if socket.is_reset || events_of(look.handle()?)?.contains(PollFlags::PRI) {
         return match hidden::unread(look.handle()?) {
             Ok(queue) => in_flight::portable(look, queue, frozen),
             Err(error) => passing(look.refuse(
-                &format!("an error waits in it, and its bytes cannot be read: {error}"),
+                &format!("an error or an urgent byte waits in it, and its bytes cannot be read: {error}"),
                 "try again when the program has read it",
             )?),
         };
@@ -480,6 +489,7 @@ fn messages(look: &Look<'_>, socket: &UnixSocket, frozen: &mut dyn Frozen) -> Fo
             descriptors,
             credentials: message.credentials.map(sender),
             from: (socket.state == UnixState::Idle).then_some(message.from),
+            is_urgent: false,
         });
     }
     Ok(Ok(messages))
@@ -493,7 +503,7 @@ fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>
         return unix::queue(fd.as_fd(), true).map(Ok);
     }
     let waits = socket::readiness(fd.as_fd())? & PollFlags::IN.bits() as i16 != 0;
-    let was_seen = seen_empty::is_set(fd)?;
+    let was_seen = Mark::SeenEmpty.is_on(fd)?;
     if was_seen && waits {
         return look.refuse(
             "an empty message may wait in it that was seen by a move which was given up, and is not seen again",
@@ -503,7 +513,7 @@ fn queue(look: &Look<'_>, socket: &UnixSocket) -> io::Result<Result<Vec<Waiting>
     let all = unix::queue(fd.as_fd(), false)?;
     let is_seen = all.iter().skip(1).any(|waiting| waiting.bytes.is_empty());
     (is_seen != was_seen)
-        .then(|| seen_empty::set(fd, is_seen))
+        .then(|| Mark::SeenEmpty.set(fd, is_seen))
         .transpose()?;
     Ok(Ok(all))
 }

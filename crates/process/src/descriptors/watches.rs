@@ -11,7 +11,7 @@ use dunlin_sys::script::Script;
 use rustix::event::epoll;
 use rustix::fs::OFlags;
 use std::collections::BTreeMap;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 
 const ADD: u64 = 1;
 const DELETE: u64 = 2;
@@ -198,13 +198,13 @@ impl Set<'_> {
 
     fn install(&self, key: u64, number: i32, close_on_exec: bool, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
         let pid = self.blank.tracee.pid;
-        let fd = kit.common.descriptions.get(&key).map(OwnedFd::try_clone);
+        let fd = kit.common.descriptions.get(&key).cloned();
         let fd = fd.ok_or(RestoreError::Unsound {
             pid,
             why: "an epoll set that watches what is not there",
         })?;
         let wanted = Wanted {
-            fd: fd.during(pid, "dup")?,
+            fd,
             number,
             close_on_exec,
         };

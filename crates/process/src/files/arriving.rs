@@ -18,6 +18,8 @@ pub struct ArrivingCopies {
     /// The plain directory of each, with its path. A view covers it until the commit.
     tops: Vec<(PathBuf, OwnedFd)>,
     lookups: Mutex<Lookups>,
+    /// Whether the processes wake, and find the files that they have had.
+    are_originals: bool,
 }
 
 #[derive(Debug, Default)]
@@ -33,8 +35,19 @@ impl ArrivingCopies {
     pub fn new(tops: Vec<(PathBuf, OwnedFd)>) -> ArrivingCopies {
         ArrivingCopies {
             tops,
-            lookups: Mutex::default(),
+            ..ArrivingCopies::default()
         }
+    }
+
+    /// For volumes that are here, so that no round follows. If their files `are_originals`, a path counts only if it leads to the
+    /// same inode. Otherwise they were rolled back.
+    pub fn present(are_originals: bool) -> ArrivingCopies {
+        let copies = ArrivingCopies {
+            are_originals,
+            ..ArrivingCopies::default()
+        };
+        copies.finish(None);
+        copies
     }
 
     /// Notes that a blank relies on a path.
@@ -87,6 +100,10 @@ impl<'a> NestFiles<'a> {
             let stat = rustix::fs::fstat(&found).ok()?;
             (stat.st_mode & 0o170_000 == file.kind()).then_some((found, stat.st_ino))
         });
+        if copies.are_originals {
+            let same = found.filter(|(_, inode)| *inode == file.inode);
+            return same.map(|(found, _)| found).ok_or(FileError::Differs("its inode"));
+        }
         copies.note(&file.path, found.as_ref().map(|(_, inode)| *inode));
         found.map(|(found, _)| found).ok_or(FileError::Uncopied)
     }

@@ -1,4 +1,5 @@
-//! The files that a drain has copied to this node for the processes of one move. See docs/design/own-files.md.
+//! The files of this node that stand for those of arriving processes: what a drain has copied (docs/design/own-files.md), and
+//! what a sleeping program finds again.
 
 use crate::files::{FileError, FileId, FileRef, NestFiles, reopen};
 use rustix::fs::{OFlags, fstat};
@@ -9,13 +10,15 @@ use std::sync::Arc;
 /// The copies by their paths.
 pub type Copies = Arc<BTreeMap<Vec<u8>, FileCopy>>;
 
-/// A regular file of this node that gets the content of one of the source in the freeze.
-#[derive(Debug, Clone, Copy)]
+/// A regular file of this node that has the content of one of the source by the end of the freeze.
+#[derive(Debug, Clone)]
 pub struct FileCopy {
     /// The inode number at the source.
     pub original: u64,
     /// The device and the inode here.
     pub id: FileId,
+    /// The file itself, if another one has its path.
+    pub unnamed: Option<Arc<OwnedFd>>,
 }
 
 impl NestFiles<'_> {
@@ -29,9 +32,11 @@ impl NestFiles<'_> {
     pub(super) fn open_copy(&self, file: &FileRef, flags: OFlags) -> Option<Result<OwnedFd, FileError>> {
         let copy = self.copies.get(&file.path).filter(|_| file.served.is_none())?;
         let is_copy = |found: &OwnedFd| fstat(found).is_ok_and(|it| FileId(it.st_dev, it.st_ino) == copy.id);
-        let found = self
-            .locate(&file.path)
-            .filter(|it| copy.original == file.inode && is_copy(it));
+        let found = match &copy.unnamed {
+            Some(unnamed) => unnamed.try_clone().ok(),
+            None => self.locate(&file.path),
+        };
+        let found = found.filter(|it| copy.original == file.inode && is_copy(it));
         let open = |found| reopen(&found, flags).map_err(|error| FileError::Open(error.into()));
         Some(found.ok_or(FileError::Replaced).and_then(open))
     }

@@ -1,5 +1,8 @@
 //! The files of a program that its destination has in another version. They travel as deleted files do, so the program goes on
 //! as after an upgrade on one machine.
+//!
+//! So does a file that a process has opened for reading before it gave up its rights. It had that content anyway, and gains no
+//! access to the destination's file.
 
 use crate::files::{FileRef, NestFiles, is_local};
 use rustix::fs::{fstat, fstatfs};

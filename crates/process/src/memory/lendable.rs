@@ -85,7 +85,8 @@ impl Lendable {
         };
         let (mut all, mut taken, mut runs) = (Vec::<Chunk>::new(), 0, 0);
         for &mapping in self.mappings.iter().filter(|it| it.1 > from) {
-            for found in pagemap::scan(&self.pagemap, from.max(mapping.0), mapping.1, query) {
+            let windows = widening(from.max(mapping.0), mapping.1);
+            for found in windows.flat_map(|(start, end)| pagemap::scan(&self.pagemap, start, end, query)) {
                 let found = found?;
                 for (mut at, end) in self.unspared(found.start, found.end) {
                     while at < end {
@@ -137,6 +138,14 @@ pub fn is_watched(host: i32) -> bool {
 fn has_userfaultfd(all: &[(Mapping, VmFlags)]) -> bool {
     all.iter()
         .any(|(it, flags)| !it.shared && !it.has_file() && flags.contains(b"um"))
+}
+
+/// Cuts a range into parts that double in length. One scan would walk all pages of a large mapping for each batch.
+fn widening(start: u64, end: u64) -> impl Iterator<Item = (u64, u64)> {
+    let first = (start, end.min(start + 4 * CHUNK_BYTES));
+    std::iter::successors(Some(first), move |&(from, to)| {
+        (to < end).then(|| (to, end.min(to + 2 * (to - from))))
+    })
 }
 
 fn is_fit((mapping, flags): &(Mapping, VmFlags)) -> bool {

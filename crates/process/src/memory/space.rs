@@ -343,7 +343,7 @@ fn is_carried_file(nest: &NestFiles<'_>, dir: &ProcDir, mapping: &maps::Mapping)
 }
 
 /// The magic link to the file of a mapping.
-fn link_of(dir: &ProcDir, mapping: &maps::Mapping) -> PathBuf {
+pub fn link_of(dir: &ProcDir, mapping: &maps::Mapping) -> PathBuf {
     dir.path(&format!("map_files/{:x}-{:x}", mapping.start, mapping.end))
 }
 

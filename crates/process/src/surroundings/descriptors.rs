@@ -45,6 +45,11 @@ impl Surroundings<'_> {
         self.nest.may_leave_objects()
     }
 
+    /// Whether they end before their copies are made.
+    pub fn end_first(&self) -> bool {
+        self.nest.end_first()
+    }
+
     /// The size of a terminal, if a moving process has this end of it open.
     pub(crate) fn terminal_size(&self, end: End) -> Option<PixelSize> {
         let all = self.terminals.get_or_init(|| {

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// pidfd_open(2). For a PID that belongs to another node, the filter notifies it.
 const TRIGGER_CALL: i64 = dunlin_sys::nr::PIDFD_OPEN;
@@ -45,8 +45,8 @@ impl From<InstallError> for AnyError {
 /// A descriptor to install.
 #[derive(Debug)]
 pub struct Wanted {
-    /// The daemon's copy.
-    pub fd: OwnedFd,
+    /// The daemon's descriptor. It is shared, because closing a copy may wait for a file service.
+    pub fd: Arc<OwnedFd>,
     /// The number that it gets in the process.
     pub number: i32,
     /// Whether it has the flag FD_CLOEXEC.
@@ -125,8 +125,8 @@ impl Installer {
         }
     }
 
-    /// Installs descriptors in many processes at the same time. Gives the descriptors back, in the same order.
-    pub fn install_all(&self, deliveries: Vec<Delivery<'_>>) -> Result<Vec<Vec<Wanted>>, InstallError> {
+    /// Installs descriptors in many processes at the same time.
+    pub fn install_all(&self, deliveries: Vec<Delivery<'_>>) -> Result<(), InstallError> {
         let (mut calls, mut callers) = (Vec::new(), Vec::new());
         for delivery in deliveries {
             let Delivery {
@@ -141,9 +141,8 @@ impl Installer {
             callers.push((thread, tid, options));
         }
         let finish = |((thread, tid, options), answer): ((&Stopped, _, _), Result<i64, TraceError>)| {
-            let (_, wanted) = self.outcome(tid, answer?)?;
-            thread.set_options(options)?;
-            Ok(wanted)
+            self.outcome(tid, answer?)?;
+            Ok(thread.set_options(options)?)
         };
         // Each outcome is taken, also after a failure.
         let results = Vec::from_iter(callers.into_iter().zip(inject_all(&calls)).map(finish));
@@ -171,7 +170,7 @@ impl Installer {
         fd: OwnedFd,
         options: Options,
     ) -> Result<i32, InstallError> {
-        Ok(self.bring(thread, at, tid, Parcel::Anywhere(fd), options)?.0)
+        self.bring(thread, at, tid, Parcel::Anywhere(fd), options)
     }
 
     fn bring(
@@ -181,7 +180,7 @@ impl Installer {
         tid: Pid,
         parcel: Parcel,
         options: Options,
-    ) -> Result<(i32, Vec<Wanted>), InstallError> {
+    ) -> Result<i32, InstallError> {
         let arguments = self.arm(thread, tid, parcel, options)?;
         let outcome = self.outcome(tid, thread.inject(at, TRIGGER_CALL, arguments)?)?;
         thread.set_options(options)?;
@@ -209,10 +208,13 @@ impl Installer {
     }
 
     /// The result of an installation, after the trigger call has returned `answer`.
-    fn outcome(&self, tid: Pid, answer: i64) -> io::Result<(i32, Vec<Wanted>)> {
+    fn outcome(&self, tid: Pid, answer: i64) -> io::Result<i32> {
         let state = self.pending().remove(&tid);
         match state {
-            Some(State::Done(_, Ok(number), wanted)) => Ok((number, wanted)),
+            Some(State::Done(_, Ok(number), wanted)) => {
+                drop(wanted);
+                Ok(number)
+            }
             Some(State::Done(_, Err(errno), _)) => Err(io::Error::from_raw_os_error(errno)),
             Some(State::Waiting(..)) | None => Err(io::Error::other(format!(
                 "the nest's filter did not report the call, which answered {answer}"

@@ -49,6 +49,8 @@ pub enum FailureKind {
     Invalid,
     /// The move failed after it was accepted. The message says where the process runs.
     MoveFailed,
+    /// A program has started, and does not work. The hint has the last lines of its log.
+    Unhealthy,
     /// Any other failure.
     Other,
 }

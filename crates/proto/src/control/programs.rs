@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// A program is named by its name, or by the PID of its first process. It may have ended.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ProgramRequest {
     /// Ends all processes of a program, and a service for good. The answers are `Warning`…, and then `Done`.
     Stop {
@@ -42,8 +42,35 @@ pub enum ProgramRequest {
         /// Whether the data in the `VOLUME`s of their images goes too.
         with_data: bool,
     },
+    /// Fails if a new container of this run would be refused. It changes nothing. The answer is `Done`.
+    Check(Box<super::RunSpec>),
+    /// Waits until a program is healthy, if it has a health check. The answer is `Done`.
+    AwaitHealth(String),
     /// The answer is `Programs`.
     List,
+    /// Saves a program on the disk of its node, and frees its memory. The answer is `Slept` or `Refused`.
+    Hibernate {
+        /// The program.
+        program: String,
+        /// The programs that may fall asleep with it. With `None`, any may, and they wake by themselves after the next boot.
+        named: Option<Vec<String>>,
+        /// Whether its processes on other nodes are first moved to the node that has started it.
+        #[serde(default)]
+        recalls: bool,
+    },
+    /// Continues such a program. The answer is `Slept` or `Refused`.
+    Wake(String),
+}
+
+/// What has gone to sleep or has woken. Runs that are tied to each other do that together.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sleep {
+    /// The first processes of the runs. There are none if nothing was to do.
+    pub runs: Vec<Pid>,
+    /// The number of their processes.
+    pub processes: u32,
+    /// The size of their checkpoint.
+    pub bytes: u64,
 }
 
 /// A run that has processes, or a service that has none.
@@ -71,6 +98,9 @@ pub struct ProgramRow {
     pub first: Option<Pid>,
     /// Why a service does not run.
     pub waits: Option<crate::problem::Problem>,
+    /// The age of its last checkpoint.
+    #[serde(default)]
+    pub checkpoint_age_seconds: Option<u64>,
 }
 
 /// What `dunlin inspect` shows.
@@ -96,6 +126,9 @@ pub struct Inspection {
     pub volumes: Vec<VolumeUse>,
     /// `None` for a plain program, or if the container's files are removed.
     pub container: Option<ContainerRow>,
+    /// `None` unless it runs and has a health check.
+    #[serde(default)]
+    pub health: Option<Health>,
 }
 
 /// A volume, as one program has it.
@@ -132,11 +165,12 @@ pub struct ContainerRow {
     /// The address of that network.
     #[serde(default)]
     pub address: Option<std::net::Ipv4Addr>,
-    /// `None` unless it runs and has a health check.
-    pub health: Option<Health>,
+    /// Its shared networks.
+    #[serde(default)]
+    pub networks: Vec<String>,
 }
 
-/// The results of a container's health checks on its present node.
+/// The results of a program's health checks on its present node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     /// What follows from them.

@@ -44,6 +44,12 @@ pub struct RunRow {
     pub is_spread: bool,
     /// Whether it is ended by a shutdown of its node, or by `dunlin restart`.
     pub is_interrupted: bool,
+    /// Whether it sleeps on the disk of its origin. Only the answers of that node tell it.
+    #[serde(default)]
+    pub is_asleep: bool,
+    /// Whether it has had a checkpoint, so that a later run on any node may have its PID.
+    #[serde(default)]
+    pub has_checkpoint: bool,
     /// Its limits.
     #[serde(default)]
     pub quota: Option<Quota>,
@@ -75,6 +81,7 @@ impl RunRow {
     /// Adds what another node knows of the same run.
     pub fn merge(&mut self, other: &RunRow) {
         self.is_spread |= other.is_spread;
+        self.has_checkpoint |= other.has_checkpoint;
         self.volumes.extend(&other.volumes);
         self.is_interrupted |= other.is_interrupted;
         self.is_out_of_memory |= other.is_out_of_memory;

@@ -1,12 +1,13 @@
 //! What a caller says about a program that is to start.
 
-use super::Limits;
-use crate::containers::{Container, ContainerId};
+use super::{CheckpointSchedule, Limits};
+use crate::containers::{Container, ContainerId, ContainerOptions};
 use crate::mirrors::MirrorWish;
 use crate::networks::PublishedPort;
 use crate::register::Restart;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// A program to start, and its surroundings.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -75,6 +76,12 @@ pub struct Labels {
     /// The group of programs that should run on different nodes.
     #[serde(default)]
     pub apart: Option<String>,
+    /// A hash of what its compose file says of it.
+    #[serde(default)]
+    pub fingerprint: Option<String>,
+    /// It gets checkpoints, which need all its processes on one node. So the balancer leaves it alone.
+    #[serde(default)]
+    pub is_job: bool,
 }
 
 /// Rows and columns of a terminal.
@@ -130,6 +137,30 @@ pub struct RunOptions {
     /// The mirrors of which it sees one instant.
     #[serde(default)]
     pub snapshots: Vec<String>,
+    /// What its health check has in place of the image's settings and the defaults.
+    #[serde(default)]
+    pub health: HealthOptions,
+    /// What its container keeps for each start.
+    #[serde(default)]
+    pub kept: ContainerOptions,
+    /// Makes it a job, which goes on from its last checkpoint when it is lost.
+    #[serde(default)]
+    pub checkpoints: Option<CheckpointSchedule>,
+}
+
+/// The options of a health check.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthOptions {
+    /// The program and its arguments.
+    pub argv: Option<Vec<String>>,
+    /// The pause between two checks.
+    pub interval: Option<Duration>,
+    /// A check that takes longer has failed.
+    pub timeout: Option<Duration>,
+    /// For so long after the start, failures do not count.
+    pub start_period: Option<Duration>,
+    /// So many failures in a row make the program unhealthy.
+    pub retries: Option<u32>,
 }
 
 /// What a container may do with the files of its image.
@@ -150,12 +181,23 @@ impl RunSpec {
         self.container.is_none() || !self.options.binds.is_empty()
     }
 
-    /// The image of a service that gets a new container at each start, and so can start on any node.
+    /// The ids of the images from which its container is made: its own, and that of its copied files.
+    pub fn images(&self) -> Vec<String> {
+        let Some(Container::New { image, .. }) = &self.container else {
+            return Vec::new();
+        };
+        let of_files = self.options.kept.copies.iter().map(|copies| &copies.image);
+        Vec::from_iter([image].into_iter().chain(of_files).cloned())
+    }
+
+    /// The image of a service that gets a new container at each start, and so can start on any node. The checkpoints of a job
+    /// have its container.
     pub fn disposable(&self) -> Option<(ContainerId, &str)> {
         let Some(Container::New { id, image, .. }) = &self.container else {
             return None;
         };
-        (self.restart.is_some() && self.options.root != RootUse::Kept).then_some((*id, image))
+        let is_service = self.restart.is_some() && !self.labels.is_job;
+        (is_service && self.options.root != RootUse::Kept).then_some((*id, image))
     }
 }
 

@@ -141,6 +141,14 @@ pub(crate) fn offsets_of(members: &[&str]) -> io::Result<Vec<u32>> {
     })
 }
 
+/// The id of a function of the running kernel.
+pub(crate) fn kernel_function(name: &str) -> io::Result<u32> {
+    with_types(|bytes| {
+        let id = Types::parse(bytes).and_then(|types| types.function(name));
+        id.ok_or_else(|| io::Error::other(format!("{TYPES} lacks {name}")))
+    })
+}
+
 /// Calls `read` with the types of the running kernel.
 fn with_types<T>(read: impl FnOnce(&[u8]) -> io::Result<T>) -> io::Result<T> {
     let file = File::open(TYPES).map_err(|error| io::Error::other(format!("{TYPES}: {error}")))?;

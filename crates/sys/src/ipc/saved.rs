@@ -42,7 +42,7 @@ impl IpcLimits {
 }
 
 /// The id of a semaphore set or of a message queue.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ObjectId {
     /// See semget(2).
     Semaphores(i32),
@@ -91,6 +91,19 @@ impl ObjectId {
         Ok(sets.chain(ids(ObjectKind::Queue)?.map(ObjectId::Queue)).collect())
     }
 
+    /// Whether one of these users has made it or owns it.
+    pub fn belongs_to(self, users: &[u32]) -> io::Result<bool> {
+        let rights = self.rights()?;
+        Ok(users.contains(&rights.uid) || users.contains(&rights.cuid))
+    }
+
+    fn rights(self) -> io::Result<libc::ipc_perm> {
+        Ok(match self {
+            ObjectId::Semaphores(id) => control_set(id, libc::IPC_STAT, None)?.sem_perm,
+            ObjectId::Queue(id) => control_queue(id, libc::IPC_STAT, None)?.msg_perm,
+        })
+    }
+
     /// IPC_RMID.
     pub fn remove(self) -> io::Result<()> {
         match self {
@@ -124,7 +137,60 @@ impl ObjectId {
     }
 }
 
+/// What an IPC namespace has in the place of a saved object.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    /// That object.
+    Same,
+    /// Another one, with its key or its index.
+    Taken(ObjectId),
+    /// Nothing.
+    Absent,
+}
+
 impl SavedObject {
+    /// Its id.
+    pub fn id(&self) -> ObjectId {
+        match self.content {
+            Content::Semaphores { .. } => ObjectId::Semaphores(self.id),
+            Content::Queue { .. } => ObjectId::Queue(self.id),
+        }
+    }
+
+    /// Looks in the calling thread's IPC namespace.
+    pub fn presence(&self) -> io::Result<Presence> {
+        for other in ObjectId::all()? {
+            let (ObjectId::Semaphores(id) | ObjectId::Queue(id)) = other;
+            let is_of_kind = std::mem::discriminant(&other) == std::mem::discriminant(&self.id());
+            let Some(rights) = is_of_kind.then(|| other.rights().ok()).flatten() else {
+                continue;
+            };
+            if (id, rights.__key, rights.cuid) == (self.id, self.key, self.creator.0) {
+                return Ok(Presence::Same);
+            }
+            let has_key = self.key != libc::IPC_PRIVATE && rights.__key == self.key;
+            if has_key || id as u32 % super::INDEXES == self.id as u32 % super::INDEXES {
+                return Ok(Presence::Taken(other));
+            }
+        }
+        Ok(Presence::Absent)
+    }
+
+    /// Changes a set as the end of a process with these adjustments does. `None` if that would take a value out of its range.
+    pub fn undo(&mut self, adjustments: &[(u16, i16)]) -> Option<()> {
+        let Content::Semaphores { values, .. } = &mut self.content else {
+            return None;
+        };
+        for (number, by) in adjustments {
+            let value = values.as_chunks_mut::<2>().0.get_mut(usize::from(*number))?;
+            *value = i16::from_le_bytes(*value)
+                .checked_add(*by)
+                .filter(|it| *it >= 0)?
+                .to_le_bytes();
+        }
+        Some(())
+    }
+
     /// Makes the object with its id. The calling thread keeps the creator's user ID, so it must end afterwards.
     /// An error can leave a part of the object.
     pub fn restore(&self) -> io::Result<()> {

@@ -28,7 +28,7 @@ type Semaphore = (usize, i16);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAdjustments(pub i32, pub Vec<(u16, i16)>);
 
-/// The arguments of a semop(2) that changes no value.
+/// The arguments of a semop(2). Only [`Semop::redo`] changes a value.
 pub struct Semop {
     /// The id of the set.
     pub id: i32,
@@ -41,6 +41,12 @@ impl Semop {
         let up_and_down = |one: &Semaphore| [32767, -65535].map(|by| shift(*one, by)).concat();
         let entries = some.iter().flat_map(up_and_down).chain(REVERT);
         Semop::new(id, entries)
+    }
+
+    /// The call that makes again the changes which have given a task these adjustments. It does not wait.
+    pub fn redo(SetAdjustments(id, all): &SetAdjustments) -> Semop {
+        let entry = |(number, by): &(u16, i16)| [*number as i16, by.wrapping_neg(), NOWAIT | libc::SEM_UNDO as i16];
+        Semop::new(*id, all.iter().map(entry))
     }
 
     fn new(id: i32, entries: impl IntoIterator<Item = Entry>) -> Semop {

@@ -27,8 +27,10 @@ use std::time::{Duration, Instant};
 
 /// The name of an escort's thread.
 const NAME: &str = "dunlin-escort";
-/// How often an escort tries to attach while another tracer has its thread.
+/// How soon an escort tries again to attach while another tracer has its thread.
 const RETRY_EVERY: Duration = Duration::from_millis(2);
+/// The pause doubles up to this, because a move traces all its blanks for long. The thread's next order ends a pause.
+const MAX_RETRY_PAUSE: Duration = Duration::from_millis(16);
 /// How long after its dismissal an escort is waited for. It can be held up by the memory of its tracee.
 pub(super) const END_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest pause between two looks at a dismissed escort.
@@ -115,6 +117,9 @@ pub fn order(tid: i32, inner_tid: i32, user: u32, lasts: Duration, on_stop: OnSt
         settled: None,
     });
     (order.user, order.until) = (user, now + lasts);
+    if let Some(escort) = &order.escort {
+        escort.thread.unpark();
+    }
     TABLE_CHANGED.notify_one();
     let is_there = |escort: &Escort| escort.has_tried && escort.leaving.is_none();
     if order.not_before > now || order.escort.as_ref().is_some_and(is_there) {
@@ -350,6 +355,7 @@ fn note_attempt(tid: i32, is_dismissed: &AtomicBool) {
 
 /// Returns when the escort is dismissed, or when the thread has ended, is stopped, or has no signal handler any more.
 fn accompany(tid: i32, inner_tid: i32, on_stop: OnStop, is_dismissed: &AtomicBool) {
+    let mut pause = RETRY_EVERY;
     while !is_dismissed.load(SeqCst) {
         let signal = match next_report() {
             Report::Signal(signal) => Some(signal),
@@ -365,8 +371,11 @@ fn accompany(tid: i32, inner_tid: i32, on_stop: OnStop, is_dismissed: &AtomicBoo
                 }
                 let is_attached = status.tracer == 0 && request(tid, "PTRACE_SEIZE", libc::PTRACE_SEIZE, 0, 0).is_ok();
                 note_attempt(tid, is_dismissed);
-                if !is_attached {
-                    thread::park_timeout(RETRY_EVERY);
+                if is_attached {
+                    pause = RETRY_EVERY;
+                } else {
+                    thread::park_timeout(pause);
+                    pause = MAX_RETRY_PAUSE.min(pause * 2);
                 }
                 continue;
             }

@@ -6,11 +6,13 @@
 //! connection that is in the queue already is not let in twice. [`tcp::capture`] reads the connections on their old
 //! node.
 
+use super::filter::Filter;
 use super::tcp::{self, Connection, State};
 use super::wire::{self, Segment};
 use super::{get_word, set_word};
 use crate::bpf::{self, Instruction, Side};
-use aya_obj::btf::{Btf, BtfKind};
+use crate::namespace;
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::io;
 use std::net::SocketAddr;
@@ -67,15 +69,12 @@ impl Porter {
     /// Loads the program. Errors: Unsupported before Linux 6.9, or if the kernel lacks its type information
     /// (CONFIG_DEBUG_INFO_BTF).
     pub fn load() -> io::Result<Porter> {
-        let absent = |why: &dyn std::fmt::Display| {
+        let absent = |why: io::Error| {
             let what =
                 format!("{ASSIGN} is not in this kernel (it is since Linux 6.9, with CONFIG_DEBUG_INFO_BTF): {why}");
             io::Error::new(io::ErrorKind::Unsupported, what)
         };
-        let kernel = Btf::from_sys_fs().map_err(|e| absent(&e))?;
-        let assign = kernel
-            .id_by_type_name_kind(ASSIGN, BtfKind::Func)
-            .map_err(|e| absent(&e))?;
+        let assign = bpf::fields::kernel_function(ASSIGN).map_err(absent)?;
         let mut bytes = [0; 8];
         rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
         let secret = u64::from_ne_bytes(bytes);
@@ -121,6 +120,7 @@ impl Porter {
         // Packets that different CPUs send could overtake each other.
         let pinned = PinnedToCpu::pin();
         let done = callers.iter().try_for_each(|caller| {
+            let _sink = caller.sink(listening)?;
             let there = tcp::info(listening)?.waiting;
             deliver(&caller.opening(&self.knock(&caller.connection))?)?;
             if !shared {
@@ -146,6 +146,7 @@ impl Porter {
         let there = callers.len().min(tcp::info(listening)?.waiting as usize);
         let (there, rest) = callers.split_at(there);
         if let Some(last) = there.last() {
+            let _sink = last.sink(listening)?;
             last.replay(deliver)?;
         }
         self.let_in(listening, rest, deliver)
@@ -181,6 +182,35 @@ impl Caller {
             state, sending, deaf, ..
         } = &self.connection;
         matches!(state, State::Established | State::CloseWait) && sending.is_empty() && !deaf
+    }
+
+    /// Takes the place of a peer on the loopback device that may be gone. The kernel would answer the first acknowledgement
+    /// for it with a reset, and the later bytes would be lost.
+    fn sink(&self, listening: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
+        let address = SocketAddr::new(self.from.ip().to_canonical(), self.from.port());
+        if !address.ip().is_loopback() || !self.reset && !self.connection.state.fin_received() {
+            return Ok(None);
+        }
+        let family = if address.is_ipv4() {
+            AddressFamily::INET
+        } else {
+            AddressFamily::INET6
+        };
+        let make = || {
+            Ok(net::socket_with(
+                family,
+                SocketType::STREAM,
+                SocketFlags::CLOEXEC,
+                None,
+            )?)
+        };
+        let socket = namespace::in_network(namespace::open_of_socket(listening)?.as_fd(), make)?;
+        Filter::dropping_all().attach(socket.as_fd())?;
+        // In repair, it may share its port with any socket.
+        tcp::enter_repair(socket.as_fd())?;
+        net::bind(&socket, &address)?;
+        net::listen(&socket, 0)?;
+        Ok(Some(socket))
     }
 
     /// The last segment of the handshake.

@@ -18,6 +18,16 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// One that lets no packet pass.
+    pub fn dropping_all() -> Filter {
+        /// The classic instruction `ret #0`.
+        const DROP: u64 = 0x06;
+        Filter {
+            instructions: vec![DROP],
+            is_locked: false,
+        }
+    }
+
     /// `None` if the socket has no filter. Errors: PermissionDenied for one in eBPF, which the kernel does not give out.
     pub fn of(socket: BorrowedFd<'_>) -> io::Result<Option<Filter>> {
         if read(socket, &mut [])? == 0 {

@@ -3,6 +3,7 @@
 //! Reading removes nothing from a queue. Descriptors in flight are copied. Queue, peek offset and SO_PASSCRED stay as
 //! they were. One exception: an empty datagram behind the first can be seen only once, because the kernel marks it.
 
+pub mod borrowed;
 mod control;
 mod diag;
 pub mod hidden;
@@ -57,12 +58,14 @@ pub struct Waiting {
 ///
 /// In a stream, a part with descriptors has just the bytes that were sent with them.
 pub fn queue(socket: BorrowedFd<'_>, is_stream: bool) -> io::Result<Vec<Waiting>> {
-    let before = get_word(socket, SOL, SO_PEEK_OFF)?;
-    let passes = get_word(socket, SOL, libc::SO_PASSCRED)?;
+    borrowed::give_back(socket)?;
+    if super::readiness(socket)? & libc::POLLIN == 0 {
+        return Ok(Vec::new());
+    }
+    borrowed::note(socket)?;
     set_word(socket, SOL, libc::SO_PASSCRED, 1)?;
     let read = read_all(socket, is_stream);
-    set_word(socket, SOL, libc::SO_PASSCRED, passes)?;
-    set_word(socket, SOL, SO_PEEK_OFF, before)?;
+    borrowed::give_back(socket)?;
     read
 }
 
@@ -223,6 +226,27 @@ pub fn send_to(
     descriptors: &[BorrowedFd<'_>],
     credentials: Option<Credentials>,
 ) -> io::Result<usize> {
+    send_with(socket, to, bytes, descriptors, credentials, 0)
+}
+
+/// Like [`send`]. The last byte is urgent (MSG_OOB).
+pub fn send_urgent(
+    socket: BorrowedFd<'_>,
+    bytes: &[u8],
+    descriptors: &[BorrowedFd<'_>],
+    credentials: Option<Credentials>,
+) -> io::Result<usize> {
+    send_with(socket, None, bytes, descriptors, credentials, libc::MSG_OOB)
+}
+
+fn send_with(
+    socket: BorrowedFd<'_>,
+    to: Option<&[u8]>,
+    bytes: &[u8],
+    descriptors: &[BorrowedFd<'_>],
+    credentials: Option<Credentials>,
+    flags: i32,
+) -> io::Result<usize> {
     let address = to.map(|name| [&(FAMILY as u16).to_ne_bytes(), name].concat());
     let mut control = control::encode(descriptors, credentials);
     let mut part = libc::iovec {
@@ -238,7 +262,7 @@ pub fn send_to(
         header.msg_namelen = address.len() as libc::socklen_t;
     }
     (header.msg_control, header.msg_controllen) = (control.as_mut_ptr().cast(), control.len());
-    let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
+    let flags = flags | libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
     // SAFETY: the header points to buffers that outlive the call, with their true lengths.
     let sent = check(unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const header, flags) as i64 })?;
     Ok(sent as usize)

@@ -1,10 +1,9 @@
 //! Makes the tables, and loads programs for them.
 
 use super::tables::{NAMES, Tables};
-use crate::bpf::fields::{FIRST_MEMBER, offsets_of};
+use crate::bpf::fields::{FIRST_MEMBER, kernel_function, offsets_of};
 use crate::bpf::{self, Instruction, Map};
 use aya_obj::Object;
-use aya_obj::btf::BtfKind;
 use std::collections::HashSet;
 use std::io;
 use std::marker::PhantomData;
@@ -216,12 +215,4 @@ impl<'a> Programs<'a> {
         let loaded = bpf::load(name, kind, hook, &all);
         loaded.map_err(|e| io::Error::new(e.kind(), format!("the BPF program {name}: {e}")))
     }
-}
-
-/// The number of a function of this kernel.
-fn kernel_function(name: &str) -> io::Result<u32> {
-    let types = aya_obj::btf::Btf::from_sys_fs().map_err(io::Error::other)?;
-    types
-        .id_by_type_name_kind(name, BtfKind::Func)
-        .map_err(io::Error::other)
 }

@@ -2,7 +2,7 @@
 
 use super::entries::{Name, flow_key, parse_flow, u64_at};
 use crate::bpf::Map;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -17,6 +17,17 @@ pub const STAND_IN: u8 = 1;
 pub fn address(inside: Ipv4Addr, number: u8) -> Ipv4Addr {
     let [a, b, c, _] = inside.octets();
     Ipv4Addr::new(a, b, c ^ 1, number)
+}
+
+/// What the cluster allows a private network.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Assignment {
+    /// The numbers of the networks that it may talk to.
+    pub peers: BTreeSet<u8>,
+    /// Whether it may call others than those.
+    pub may_leave: bool,
+    /// A power of two above the slot of each member. It divides the slices that no node has, for further masks.
+    pub stride: u16,
 }
 
 /// A private network on this node.
@@ -134,16 +145,21 @@ impl NetworkTables {
     }
 
     /// The reverse of [`NetworkTables::network`].
-    pub fn set_network(&self, number: u8, is_assigned: bool, presence: Option<Presence>) -> io::Result<()> {
+    pub fn set_network(&self, number: u8, assigned: Option<&Assignment>, presence: Option<Presence>) -> io::Result<()> {
         let (device, namespace, first) = presence.map_or((0, 0, 0), |it| (it.device, it.namespace, it.first));
         let words = [
-            u64::from(is_assigned) | u64::from(device) << 32,
+            u64::from(assigned.is_some()) | u64::from(device) << 32,
             namespace,
             first as u64,
+            assigned.map_or(0, |assignment| assignment.stride.into()),
         ];
-        let value = words.map(u64::to_ne_bytes);
-        self.networks
-            .set(&u32::from(number).to_ne_bytes(), value.as_flattened())
+        let mut reach = [0u8; 32];
+        reach[0] = assigned.is_some_and(|assignment| assignment.may_leave).into();
+        for peer in assigned.iter().flat_map(|assignment| &assignment.peers) {
+            reach[usize::from(peer / 8)] |= 1 << (peer % 8);
+        }
+        let value = [words.map(u64::to_ne_bytes).as_flattened(), &reach].concat();
+        self.networks.set(&u32::from(number).to_ne_bytes(), &value)
     }
 
     /// Publishes exactly these ports.

@@ -146,11 +146,14 @@ impl Trials {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => return Ok(Outcome::NoRoute),
             socket => socket?,
         };
+        // Otherwise the kernel looks for a source on the device, which has none in the seconds after it has come up.
+        sockopt::set_ipv6_freebind(&socket, true)?;
+        net::bind(&socket, &SocketAddrV6::new(from, 0, 0, 0))?;
         let neighbour = SocketAddrV6::new(NEIGHBOUR, 0, 0, device);
         let sent = net::sendto(&socket, &packet6(attempt, from, to), SendFlags::empty(), &neighbour);
         match (self.caught(&socket, attempt, device)?, sent) {
             (Some(outcome), _) => Ok(outcome),
-            (None, Err(Errno::NETUNREACH | Errno::ADDRNOTAVAIL)) => Ok(Outcome::NoRoute),
+            (None, Err(Errno::NETUNREACH)) => Ok(Outcome::NoRoute),
             // The answer of a rule reaches no socket. A process of the machine would get this error.
             (None, Ok(_) | Err(Errno::PERM)) => Ok(Outcome::Rejected(Refusal::Network)),
             (None, Err(error)) => Err(error.into()),

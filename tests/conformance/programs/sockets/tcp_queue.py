@@ -1,6 +1,6 @@
 # A listening TCP socket with a caller of the same machine that was not accepted yet.
 #
-# expect: refused: its other end is on this machine
+# expect: moves
 import select, socket
 from state import same, turn
 

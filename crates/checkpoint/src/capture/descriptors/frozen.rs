@@ -72,14 +72,16 @@ impl Source {
                 .iter()
                 .any(|(it, _)| inode.is_none_or(|inode| inode == it.inode) || it.name.starts_with(name))
         };
-        if space.is_some_and(|now| now.files != self.plan.image.space.files)
+        if !self.mapped_locks.is_empty()
+            || space.is_some_and(|now| now.files != self.plan.image.space.files)
             || changed.is_some()
                 && self
                     .glimpses
                     .iter()
                     .any(|it| it.link.is_absolute() && is_gone(it) && is_mapped(it))
         {
-            obstacles.extend(mapped_locks::look((self.pid, self.host), &self.listing, around)?);
+            let now = (space.unwrap_or(&self.plan.image.space), &self.listing[..]);
+            self.mapped_locks = mapped_locks::look((self.pid, self.host), now, around, obstacles)?;
         }
         let owner = descriptors::Owner {
             pid: self.pid,

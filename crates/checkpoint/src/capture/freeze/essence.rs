@@ -220,6 +220,7 @@ impl Frozen {
             adjustments,
             used_by_others,
             mapped_descriptions: Vec::new(),
+            mapped_locks: self.source.mapped_locks.clone(),
             keyed,
             ldt: match dunlin_process::settings::PROCESS.has_segments(&traits.settings) {
                 true => ldt::read(self.leader()?, &self.source.foothold.arena)?,

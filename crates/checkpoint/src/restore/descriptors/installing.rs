@@ -8,7 +8,6 @@ use dunlin_process::error::{During, RestoreError};
 use dunlin_process::tracee::install::{Delivery, Wanted};
 use dunlin_sys::nr;
 use dunlin_sys::script::Script;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// What a blank lacks.
 struct Lack<'a> {
@@ -22,27 +21,17 @@ struct Lack<'a> {
     paths: Vec<usize>,
 }
 
-/// Blanks that need no description in common are served at the same time.
+/// All blanks are served at the same time.
 pub(super) fn install_changed(
     tables: Vec<(&mut Blank, &Files)>,
     stage: Stage,
     kit: &mut Kit<'_>,
 ) -> Result<(), RestoreError> {
-    let (mut batch, mut lent) = (Vec::new(), BTreeSet::new());
-    for (blank, files) in tables {
-        let lack = Lack::of(blank, files, stage, kit)?;
-        if lack.keys().any(|key| lent.contains(&key)) {
-            install(std::mem::take(&mut batch), kit)?;
-            lent.clear();
-        }
-        lent.extend(lack.keys());
-        batch.push(lack);
-    }
-    install(batch, kit)
-}
-
-fn install(batch: Vec<Lack<'_>>, kit: &mut Kit<'_>) -> Result<(), RestoreError> {
-    let (mut deliveries, mut tables) = (Vec::new(), Vec::new());
+    let lacks = tables
+        .into_iter()
+        .map(|(blank, files)| Lack::of(blank, files, stage, kit));
+    let batch = lacks.collect::<Result<Vec<_>, _>>()?;
+    let mut deliveries = Vec::new();
     for lack in &batch {
         lack.close_excess()?;
         let tracee = &lack.blank.tracee;
@@ -52,22 +41,13 @@ fn install(batch: Vec<Lack<'_>>, kit: &mut Kit<'_>) -> Result<(), RestoreError> 
                 at: tracee.foothold.syscall_at,
                 tid: tracee.pid,
                 options: tracee.options,
-                wanted: lack.borrow_descriptors(kit)?,
+                wanted: lack.wanted(kit)?,
             });
-            tables.push(&lack.installed);
         }
     }
     if let Some(first) = deliveries.first().map(|delivery| delivery.tid) {
-        let returned = kit.installer.install_all(deliveries);
-        for (wanted, installed) in returned
-            .during(first, "installing descriptors")?
-            .into_iter()
-            .zip(tables)
-        {
-            for Wanted { fd, number, .. } in wanted {
-                kit.common.descriptions.entry(installed[&number].0).or_insert(fd);
-            }
-        }
+        let installed = kit.installer.install_all(deliveries);
+        installed.during(first, "installing descriptors")?;
     }
     for lack in batch {
         kit.options = lack.blank.tracee.options;
@@ -119,10 +99,6 @@ impl<'a> Lack<'a> {
         })
     }
 
-    fn keys(&self) -> impl Iterator<Item = u64> {
-        self.numbers.iter().map(|number| self.installed[number].0)
-    }
-
     fn close_excess(&self) -> Result<(), RestoreError> {
         let tracee = &self.blank.tracee;
         let mut script = Script::new(&tracee.foothold.arena);
@@ -133,23 +109,14 @@ impl<'a> Lack<'a> {
         tracee.run(tracee.host, script, "closing descriptors").map(drop)
     }
 
-    /// The descriptors are borrowed, because closing a copy may wait for a view.
-    fn borrow_descriptors(&self, kit: &mut Kit<'_>) -> Result<Vec<Wanted>, RestoreError> {
-        let pid = self.blank.tracee.pid;
-        let (mut wanted, mut places) = (Vec::<Wanted>::new(), BTreeMap::new());
+    fn wanted(&self, kit: &mut Kit<'_>) -> Result<Vec<Wanted>, RestoreError> {
+        let mut wanted = Vec::new();
         for &number in &self.numbers {
             let (key, _, close_on_exec) = self.installed[&number];
-            kit.common.unstow(key).during(pid, "dup")?;
-            let fd = match wanted.get(*places.entry(key).or_insert(wanted.len())) {
-                Some(first) => first.fd.try_clone().during(pid, "dup")?,
-                None => kit
-                    .common
-                    .descriptions
-                    .remove(&key)
-                    .ok_or_else(|| of_nothing(self.blank))?,
-            };
+            kit.common.unstow(key).during(self.blank.tracee.pid, "dup")?;
+            let fd = kit.common.descriptions.get(&key);
             wanted.push(Wanted {
-                fd,
+                fd: fd.ok_or_else(|| of_nothing(self.blank))?.clone(),
                 number,
                 close_on_exec,
             });

@@ -12,6 +12,7 @@ use dunlin_sys::ptrace::Stopped;
 use dunlin_sys::script::Script;
 use dunlin_sys::uffd::{Features, Uffd, Watch};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 const USERFAULTFD_IOC_NEW: u64 = 0xaa00;
 
@@ -80,7 +81,7 @@ fn userfaultfd(pid: Pid, thread: &Stopped, foothold: &Foothold, kit: &Kit<'_>) -
     let made = match device {
         Ok(device) => {
             let wanted = Wanted {
-                fd: device.into(),
+                fd: Arc::new(device.into()),
                 number: FIRST_FD,
                 close_on_exec: true,
             };

@@ -17,7 +17,9 @@ use dunlin_sys::script::Script;
 use rustix::fs::SealFlags;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 const STEP: &str = "mapping files through their descriptors";
 
@@ -27,11 +29,8 @@ pub fn rejoin(blank: &Blank, wanted: &[MappedDescription], all: &[Blank], kit: &
     let (mut due, mut borrowed) = (Vec::new(), BTreeMap::new());
     for it in wanted {
         let (pid, mut number) = it.descriptor;
-        let found = space.mappings.binary_search_by_key(&it.start, |it| it.start).ok();
-        let Some((mapping, holder)) = found
-            .map(|at| &space.mappings[at])
-            .zip(all.iter().find(|it| it.tracee.pid == pid))
-        else {
+        let holder = all.iter().find(|it| it.tracee.pid == pid);
+        let Some((mapping, holder)) = space.mapping_at(it.start).zip(holder) else {
             continue;
         };
         // Its written pages would be copied in the freeze, and forked processes would share them no more.
@@ -54,8 +53,19 @@ pub fn rejoin(blank: &Blank, wanted: &[MappedDescription], all: &[Blank], kit: &
         }
         due.push((mapping, number));
     }
+    remake(blank, &due, borrowed.values().min().copied())?;
+    match borrowed.is_empty() {
+        true => Ok(()),
+        // The close has released its record locks of those files.
+        false => locks::take_unshared(tracee, blank.files()),
+    }
+}
+
+/// Makes each mapping again through the descriptor with that number. Then closes all descriptors from `first_lent` on.
+pub(super) fn remake(blank: &Blank, due: &[(&Mapping, i32)], first_lent: Option<i32>) -> Result<(), RestoreError> {
+    let tracee = &blank.tracee;
     let mut script = Script::new(&tracee.foothold.arena);
-    for &(mapping, number) in &due {
+    for &(mapping, number) in due {
         if !script.has_room() {
             tracee.run(tracee.host, script, STEP)?;
             script = Script::new(&tracee.foothold.arena);
@@ -63,8 +73,8 @@ pub fn rejoin(blank: &Blank, wanted: &[MappedDescription], all: &[Blank], kit: &
         script.call("munmap", nr::MUNMAP, &[mapping.start, mapping.end - mapping.start]);
         add_mapping(&mut script, mapping, |_| number);
     }
-    if let Some(first) = borrowed.values().min() {
-        script.call("close_range", nr::CLOSE_RANGE, &[*first as u64, u64::from(u32::MAX), 0]);
+    if let Some(first) = first_lent {
+        script.call("close_range", nr::CLOSE_RANGE, &[first as u64, u64::from(u32::MAX), 0]);
     }
     if !due.is_empty() {
         tracee.run(tracee.host, script, STEP)?;
@@ -74,18 +84,20 @@ pub fn rejoin(blank: &Blank, wanted: &[MappedDescription], all: &[Blank], kit: &
         let written = blank.memory.write_all_at(bytes, *address);
         written.during(tracee.pid, "writing pages of file mappings")?;
     }
-    match borrowed.is_empty() {
-        true => Ok(()),
-        // The close has released its record locks of those files.
-        false => locks::take_unshared(tracee, blank.files()),
-    }
+    Ok(())
 }
 
-/// Gives a blank the descriptor of another, above its own. Returns the number.
+/// Gives a blank the descriptor of another.
 fn borrow(blank: &Blank, holder: &Blank, number: i32, kit: &Kit<'_>) -> Result<i32, RestoreError> {
+    let copy = take_descriptor(holder.tracee.host, number).during(blank.tracee.pid, STEP)?;
+    lend(blank, Arc::new(copy), kit)
+}
+
+/// Gives a blank a descriptor above its own. Returns the number.
+pub(super) fn lend(blank: &Blank, fd: Arc<OwnedFd>, kit: &Kit<'_>) -> Result<i32, RestoreError> {
     let pid = blank.tracee.pid;
     let wanted = Wanted {
-        fd: take_descriptor(holder.tracee.host, number).during(pid, STEP)?,
+        fd,
         number: free_numbers(blank.tracee.host).during(pid, STEP)?,
         close_on_exec: true,
     };

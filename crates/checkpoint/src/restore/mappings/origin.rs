@@ -69,7 +69,7 @@ pub fn map_origin(
             &[start, end - start, protection, how, number as u64, 0],
         );
         wanted.push(Wanted {
-            fd,
+            fd: fd.into(),
             number,
             close_on_exec: true,
         });

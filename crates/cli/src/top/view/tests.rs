@@ -283,6 +283,7 @@ fn a_program_has_one_row_that_opens_to_its_processes() {
         restarts: Some(2),
         first: None,
         waits: None,
+        checkpoint_age_seconds: None,
     };
     let waiting = ProgramRow {
         name: Some("queue".into()),

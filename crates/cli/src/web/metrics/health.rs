@@ -52,6 +52,7 @@ pub(super) fn register(registry: &mut Registry, cluster: &Cluster, checks: &Chec
     register_quorum(registry, cluster, &checks.voters);
     register_drains(registry, cluster);
     register_services(registry, cluster);
+    register_checkpoints(registry, cluster);
     let volumes = cluster
         .volumes
         .iter()
@@ -134,6 +135,26 @@ fn register_drains(registry: &mut Registry, cluster: &Cluster) {
     );
 }
 
+fn register_checkpoints(registry: &mut Registry, cluster: &Cluster) {
+    let ages = cluster.programs.iter().filter_map(|program| {
+        let word = program
+            .about
+            .name
+            .clone()
+            .or(program.pid().map(|pid| pid.to_string()))?;
+        Some((
+            label("program", &word),
+            program.about.checkpoint_age_seconds?.cast_signed(),
+        ))
+    });
+    add(
+        registry,
+        "checkpoint_age_seconds",
+        "The age of the program's last checkpoint",
+        ages,
+    );
+}
+
 fn register_services(registry: &mut Registry, cluster: &Cluster) {
     let services = cluster.programs.iter().filter_map(|program| {
         program.about.restarts?;
@@ -144,11 +165,18 @@ fn register_services(registry: &mut Registry, cluster: &Cluster) {
             .clone()
             .filter_map(move |(name, program)| Some((name, value(program)?)))
     };
-    let is_up = |program: &Program| Some(program.processes.iter().any(|process| process.state != 'F'));
+    let is_up = |program: &Program| {
+        Some(
+            program
+                .processes
+                .iter()
+                .any(|process| !matches!(process.state, 'F' | 'H')),
+        )
+    };
     add(
         registry,
         "service_up",
-        "1 if the service runs, and is not frozen",
+        "1 if the service runs, and is neither frozen nor asleep",
         of_each(is_up),
     );
     let is_healthy = |program: &Program| Some(program.about.health? != HealthState::Unhealthy);

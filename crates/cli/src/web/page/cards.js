@@ -42,7 +42,9 @@ export function sum(program, processes) {
 
 export function about(program) {
   const restarts = program.restarts === null ? null : count(program.restarts, 'restart');
-  return [program.health, restarts, ...program.ports, program.image, ...program.volumes].filter(Boolean).join(' · ');
+  const age = program.state === 'asleep' ? null : program.checkpoint_age_seconds;
+  const saved = Number.isInteger(age) && (age < 60 ? 'just saved' : `saved ${count(Math.floor(age / 60), 'minute')} ago`);
+  return [program.health, saved, restarts, ...program.ports, program.image, ...program.volumes].filter(Boolean).join(' · ');
 }
 
 /** What some processes need of other nodes, or have lost with them. */
@@ -67,6 +69,11 @@ function problemsOf(program, processes) {
   if (program.health === 'unhealthy') problems.unshift({ text: 'fails its health check' });
   const frozen = processes.find((process) => process.state === 'F');
   if (frozen) problems.unshift({ text: `frozen: ${frozen.node} does not hear from the other nodes` });
+  if (processes.some((process) => process.state === 'H')) {
+    const minutes = Math.floor(program.checkpoint_age_seconds / 60);
+    const since = minutes ? `has slept on the disk for ${count(minutes, 'minute')}` : 'has just fallen asleep on the disk';
+    problems.unshift({ text: `${since}; \`dunlin wake\` continues it`, isMild: true });
+  }
   for (const [port, why] of processes.flatMap((process) => Object.entries(process.lost_ports))) {
     problems.push({ text: `has lost port ${port}: ${why}` });
   }

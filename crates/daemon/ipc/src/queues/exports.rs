@@ -175,6 +175,11 @@ impl ExportedQueues {
         self.insert(&mut self.exports.lock(), queue, fd)
     }
 
+    /// Keeps an export for a process that is about to open it. `false` if there is none.
+    pub(crate) fn claim(&self, id: u64) -> bool {
+        self.exports.lock().renew::<QueueExport>(id, CLAIM_WITHIN).is_some()
+    }
+
     pub(crate) fn of_maker(&self, maker: Slot) -> Vec<Arc<QueueExport>> {
         let table = self.exports.lock();
         let of_maker = table.all::<QueueExport>().filter(|it| it.queue.origin == maker);

@@ -91,6 +91,13 @@ impl Destination {
             Ok(proposal) => proposal,
             Err(why) => return DestinationEvent::Failed(why.to_string().into()),
         };
+        match self.obstacles_of(id, &proposal) {
+            none if none.is_empty() => DestinationEvent::Accepted(Vec::new()),
+            obstacles => DestinationEvent::Refused(obstacles),
+        }
+    }
+
+    pub(super) fn obstacles_of(&self, id: MoveId, proposal: &Proposal) -> Vec<Obstacle> {
         let root = proposal.pids.first().copied().unwrap_or(Pid(0));
         let mut obstacles = Vec::new();
         let deciders = [Some(id.source), self.tasks.home.table(|table| table.keeper(root))];
@@ -173,10 +180,6 @@ impl Destination {
                 "free memory there, or choose another node",
             ));
         }
-        if obstacles.is_empty() {
-            DestinationEvent::Accepted(Vec::new())
-        } else {
-            DestinationEvent::Refused(obstacles)
-        }
+        obstacles
     }
 }

@@ -9,7 +9,6 @@ use crate::error::ArrivalError;
 use crate::payload::{self, Proposal};
 use crate::records::IncomingRecord;
 use crate::threads::{MoveEvent, span_of};
-use dunlin_checkpoint::capture::abandoned::Abandoned;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::Limits;
 use dunlin_cluster::relocation::destination::{DestinationAction, DestinationEvent, DestinationMove, Found};
@@ -21,7 +20,6 @@ use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_proto::relocation::{Ending, Member, Reason};
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::home::Effects;
-use dunlin_tasks::surrogates::registry::HiddenKind;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -64,16 +62,8 @@ impl Destination {
             self.tasks.hidden.kind(pid).is_none()
                 && host.is_some_and(|host| hosts.get(&pid).is_none_or(|then| *then == host))
         };
-        let mut waiting = Vec::new();
-        for process in kept {
-            let found = Abandoned::find(process.pid, process.host).ok().flatten();
-            if found.is_some_and(|found| found.is_blank() && found.waits()) {
-                self.tasks.hidden.insert(process.pid, HiddenKind::Blank);
-                let space = withdrawn.remove(&process.pid);
-                waiting.push((process, space));
-            }
-        }
-        let found = if !waiting.is_empty() {
+        let waiting = WaitingArrival::find(self, kept, withdrawn);
+        let found = if !waiting.0.is_empty() {
             Found::Waiting
         } else if record.members.iter().any(|m| here(m.pid)) {
             Found::Running
@@ -93,15 +83,8 @@ impl Destination {
         self.spawn(id, record.home, move |mut site| {
             let Destination { router, here, .. } = &*site.destination;
             let machine = DestinationMove::recover(router.now(), *here, Limits::default(), record, found);
-            let (roots, hosts) = (
-                &site.destination.roots,
-                Vec::from_iter(waiting.iter().map(|it| it.0.host)),
-            );
-            // The paths of renamings are those inside.
-            let sandbox = renamings.first().and_then(|_| roots.sandbox_of(&hosts, |_| true));
-            site.file_root = sandbox.or_else(|| Some(roots.of_process(*hosts.first()?, |_| true)));
-            site.common.renamings = (0..).zip(renamings).collect();
-            (site, Stage::Waiting(WaitingArrival(waiting)), machine)
+            site.recover_files(&waiting.hosts(), renamings);
+            (site, Stage::Waiting(waiting), machine)
         })
     }
 

@@ -67,14 +67,22 @@ impl PreparedArrival {
     /// Reads the plans of the processes, and prepares a blank for each.
     pub(super) fn prepare(site: &mut Site, payload: &[u8]) -> Result<PreparedArrival, ArrivalError> {
         let _patience = dunlin_peers::patience::Patience::lasting();
+        let state = site.destination.transfers.take(site.id, most_state_bytes())?;
+        site.clocks_ahead = clocks_ahead(&site.destination.tasks.peers, site.id.source)?;
+        PreparedArrival::read(site, payload, state)
+    }
+
+    /// The same from any `state`. The site must have its clocks.
+    pub(super) fn read(
+        site: &mut Site,
+        payload: &[u8],
+        mut state: StateReader,
+    ) -> Result<PreparedArrival, ArrivalError> {
         let Prepare { processes, fork_groups } = payload::decode(payload)?;
         let count = processes as usize;
         if count == 0 || count > MAX_MEMBERS || fork_groups > processes {
             return Err(ArrivalError::Count(count));
         }
-        // Limit what is read to half of the available memory.
-        let most = memory_available().unwrap_or(u64::MAX) / 2;
-        let mut state = site.destination.transfers.take(site.id, most)?;
         state.set_patience(Limits::of(count).prepare);
         site.common.placeholders = Some(Vec::new());
         // It keeps the terminals open until everything is prepared.
@@ -98,10 +106,10 @@ impl Site {
         fork_groups: usize,
         relatives: &mut KnownRelatives,
     ) -> Result<Vec<PreparedProcess>, ArrivalError> {
-        self.clocks_ahead = clocks_ahead(&self.destination.tasks.peers, self.id.source)?;
         // First find or make all tasks, parents before children, while each is still a plain surrogate. Then prepare
         // what is in them.
         let mut lineages: Vec<Lineage> = (0..count).map(|_| state.read()).collect::<Result<_, _>>()?;
+        lineages.iter_mut().for_each(|lineage| self.give_to_next_run(lineage));
         let moving: BTreeSet<Pid> = lineages.iter().map(|lineage| lineage.pid).collect();
         relatives.has_pid_namespace = lineages.iter().any(|it| !it.inner.is_empty());
         let (mut forks, mut places) = (Forks::read(self, state, fork_groups, &mut lineages)?, Vec::new());
@@ -123,6 +131,7 @@ impl Site {
         let mut processes = Vec::new();
         for (target, pidfd, relatives) in places {
             let mut process: Prepared = state.read()?;
+            self.fit_to_next_run(&mut process);
             steps::mark("reading plans");
             if process.plan.image.lineage.pid != target.pid {
                 return Err(ArrivalError::Protocol(
@@ -254,7 +263,11 @@ impl Site {
             .iter_mut()
             .try_for_each(|part| part.expect(plan, &mut self.common))?;
         let opened = self.open_files(host, plan);
-        Ok(opened.map_err(|error| Box::new(self.destination.without_files(plan, &error)))?)
+        opened.map_err(|error| Box::new(self.destination.without_files(plan, &error)))?;
+        if let Some(find) = self.find_files.take() {
+            self.common.copies = find(self.destination.files.in_root(self.file_root.as_ref()).root())?;
+        }
+        Ok(())
     }
 
     /// The first process brings the file root, and the first member of a sandbox brings that.
@@ -264,7 +277,10 @@ impl Site {
             Some(root) => root,
             none => {
                 let mut root = destination.roots.open(plan.file_root)?;
-                root.expect(&plan.copied)?;
+                match self.find_files {
+                    Some(_) => root.expect_present(&plan.copied, self.next_run.is_none()),
+                    None => root.expect(&plan.copied)?,
+                }
                 none.insert(root)
             }
         };
@@ -348,6 +364,11 @@ impl Site {
             false => Ok(()),
         }
     }
+}
+
+/// How much is read of the state of one move: half of the available memory.
+pub(super) fn most_state_bytes() -> u64 {
+    memory_available().unwrap_or(u64::MAX) / 2
 }
 
 /// Measures how far the monotonic clocks of a node are ahead of ours, as lower and upper bounds in nanoseconds. The

@@ -268,8 +268,11 @@ impl Site {
         for blank in &self.blanks {
             destination.tasks.job_control.hold(blank.tracee.pid);
         }
+        let arriving = BTreeSet::from_iter(self.blanks.iter().map(|blank| blank.tracee.pid));
         for (blank, (_, frozen)) in self.blanks.iter().zip(&*all) {
-            if let Some(found) = signalled_arrival(&destination.tasks, blank.tracee.host, &frozen.essence) {
+            if !arriving.contains(&frozen.essence.lineage.ppid)
+                && let Some(found) = signalled_arrival(&destination.tasks, blank.tracee.host, &frozen.essence)
+            {
                 return Err(Box::new(found).into());
             }
         }

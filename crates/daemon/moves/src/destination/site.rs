@@ -10,14 +10,18 @@ use dunlin_checkpoint::restore::{Blank, Findable};
 use dunlin_nest::tasks::children_of;
 use dunlin_peers::failure::log;
 use dunlin_process::descriptors::{Common, Kit, SteeringEnd};
+use dunlin_process::files::{Copies, Renaming};
+use dunlin_proto::control::{Obstacle, RunRow};
 use dunlin_proto::ids::{MoveId, Pid, RunId};
 use dunlin_storage::roots::Root;
 use dunlin_sys::ptrace::Options;
 use dunlin_tasks::surrogates::registry::{Arriving, HiddenKind};
 use dunlin_tasks::surrogates::tasks::ArrivalTask;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+
+pub(super) type FileFinder = Box<dyn FnOnce(BorrowedFd<'_>) -> Result<Copies, Box<Obstacle>>>;
 
 /// What a move has made on this node. A stage that fails leaves here whatever it has made so far.
 pub(super) struct Site {
@@ -32,6 +36,10 @@ pub(super) struct Site {
     pub(super) clocks_ahead: [(i64, i64); 2],
     /// The file root of the processes, once the first plan has come.
     pub(super) file_root: Option<Root>,
+    /// In a wake: finds the files of the processes below their root directory, once that exists.
+    pub(super) find_files: Option<FileFinder>,
+    /// In a restore: the run that the processes become.
+    pub(super) next_run: Option<RunRow>,
     /// The tasks of all processes, parents first.
     pub(super) targets: Vec<Target>,
     /// Those of them that are PID 1 of a namespace, by their PIDs on the machine.
@@ -56,7 +64,7 @@ pub(super) struct Target {
 impl Site {
     pub(super) fn new(destination: Arc<Destination>, id: MoveId) -> Site {
         Site {
-            parts: destination.parts.at_destination(id),
+            parts: destination.parts.at_destination(id, id.source == destination.here),
             destination,
             id,
             spent: None,
@@ -64,6 +72,8 @@ impl Site {
             findable: Findable::default(),
             clocks_ahead: Default::default(),
             file_root: None,
+            find_files: None,
+            next_run: None,
             targets: Vec::new(),
             inner_inits: Vec::new(),
             arriving: Arriving::default(),
@@ -71,6 +81,15 @@ impl Site {
             resumed: Vec::new(),
             paging: Paging::default(),
         }
+    }
+
+    /// Takes over the hidden files that an earlier daemon has made for processes with these PIDs on the machine.
+    pub(super) fn recover_files(&mut self, hosts: &[i32], renamings: Vec<Renaming>) {
+        let roots = &self.destination.roots;
+        // The paths of renamings are those inside.
+        let sandbox = renamings.first().and_then(|_| roots.sandbox_of(hosts, |_| true));
+        self.file_root = sandbox.or_else(|| Some(roots.of_process(*hosts.first()?, |_| true)));
+        self.common.renamings = (0..).zip(renamings).collect();
     }
 
     /// Gives the hidden files their names, after the commit.
@@ -170,7 +189,13 @@ pub(super) fn with_kit<T>(
             }
         }))
     };
-    let open_stream = |run: RunId, stream: u8| -> io::Result<OwnedFd> { destination.streams.open(run, stream) };
+    let next_run = common.next_run;
+    let open_stream = |run: RunId, stream: u8| -> io::Result<OwnedFd> {
+        let run = next_run
+            .filter(|(saved, _)| *saved == run)
+            .map_or(run, |(_, next)| next);
+        destination.streams.open(run, stream)
+    };
     let mut kit = Kit {
         installer: &destination.tasks.installer,
         files: destination.files.in_root(file_root).with_copies(common.copies.clone()),

@@ -5,8 +5,11 @@ use crate::destination::arrival::QUIET;
 use crate::destination::site::Site;
 use crate::leftovers::let_run_on;
 use crate::records::WaitingProcess;
+use dunlin_checkpoint::capture::abandoned::Abandoned;
 use dunlin_pager::spaces::Withdrawn;
 use dunlin_peers::failure::log;
+use dunlin_proto::ids::Pid;
+use dunlin_tasks::surrogates::registry::HiddenKind;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,6 +17,29 @@ use std::time::Duration;
 pub(super) struct WaitingArrival(pub(super) Vec<(WaitingProcess, Option<Withdrawn>)>);
 
 impl WaitingArrival {
+    /// Those of the recorded processes that still wait. They are hidden, and take their address spaces from `withdrawn`.
+    pub(super) fn find(
+        destination: &Destination,
+        mut recorded: Vec<WaitingProcess>,
+        withdrawn: &mut BTreeMap<Pid, Withdrawn>,
+    ) -> WaitingArrival {
+        recorded.retain(|process| {
+            let found = Abandoned::find(process.pid, process.host).ok().flatten();
+            found.is_some_and(|found| found.is_blank() && found.waits())
+        });
+        let with_space = |process: WaitingProcess| {
+            destination.tasks.hidden.insert(process.pid, HiddenKind::Blank);
+            let space = withdrawn.remove(&process.pid);
+            (process, space)
+        };
+        WaitingArrival(recorded.into_iter().map(with_space).collect())
+    }
+
+    /// Their PIDs on the machine.
+    pub(super) fn hosts(&self) -> Vec<i32> {
+        self.0.iter().map(|(process, _)| process.host).collect()
+    }
+
     /// Lets the processes run.
     pub(super) fn resume(&mut self, site: &mut Site) {
         /// The daemon of the node that has the pages may have to be restarted, too.

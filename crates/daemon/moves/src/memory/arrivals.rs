@@ -154,6 +154,13 @@ impl Arrivals {
         (!is_served).then(lending).flatten().or(arrived)
     }
 
+    /// Whether a process has woken, and its checkpoint is still served.
+    pub(crate) fn reads_checkpoint(&self, pid: Pid) -> bool {
+        let all = lock(&self.all);
+        let mut images = all.get(&pid).into_iter().flat_map(|arrival| arrival.images.keys());
+        images.any(|image| self.tasks.images.is_stored(*image))
+    }
+
     /// All entries.
     pub(crate) fn all(&self) -> Vec<(Pid, Arrival)> {
         let all = lock(&self.all);

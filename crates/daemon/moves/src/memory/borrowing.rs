@@ -34,8 +34,8 @@ const LONGEST_EVICTION: Duration = Duration::from_secs(30);
 const SHORT_PAUSE: Duration = Duration::from_millis(2);
 /// How many pages of a loan are recalled in one step.
 const RECALLED_PAGES: u64 = 512;
-/// Recalled pages stay only if so much is spare. An eviction itself leaves up to two batches beyond the reserve.
-const KEEPING_MARGIN: i64 = 16 << 20;
+/// An eviction may pass its goal by two batches.
+const OVERSHOOT_BYTES: i64 = 8 << 20;
 /// How often the same run may be told that it cannot borrow.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
@@ -58,9 +58,14 @@ impl Room {
         self.bytes as i64 - self.reserve as i64
     }
 
-    /// Whether so many more bytes cause no eviction.
+    /// An eviction ends at the latest when so much is spare.
+    fn plenty(self) -> i64 {
+        self.reserve as i64 / 2
+    }
+
+    /// Whether so many more bytes cause no eviction, and take back nothing that one has freed.
     fn can_keep(self, bytes: u64) -> bool {
-        self.spare() - KEEPING_MARGIN >= bytes as i64
+        self.spare() - self.plenty() - OVERSHOOT_BYTES >= bytes as i64
     }
 
     /// Whether the kernel is about to kill one of its processes.

@@ -62,6 +62,7 @@ impl Receiver {
             Some((
                 placed.entry.path.clone(),
                 FileCopy {
+                    unnamed: None,
                     original,
                     id: placed.id?,
                 },

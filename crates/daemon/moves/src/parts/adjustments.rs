@@ -26,13 +26,13 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub(super) struct AdjustmentsPart {
     nest: Nest,
-    watch_deputy: Arc<dyn Fn() -> io::Result<()> + Send + Sync>,
+    ipc: Arc<dunlin_ipc::IpcSubsystem>,
 }
 
 impl AdjustmentsPart {
     pub(super) fn new(tasks: &Tasks, needs: &Needs) -> AdjustmentsPart {
-        let (nest, watch_deputy) = (tasks.nest.clone(), needs.watch_deputy.clone());
-        AdjustmentsPart { nest, watch_deputy }
+        let (nest, ipc) = (tasks.nest.clone(), needs.ipc.clone());
+        AdjustmentsPart { nest, ipc }
     }
 }
 
@@ -92,7 +92,7 @@ impl Leaving {
         self.part
             .nest
             .use_deputy(&ToDeputy::AddList(self.by, SavedList { pid, user, sets }), None)?;
-        Ok(list.write(&none).and((self.part.watch_deputy)())?)
+        Ok(list.write(&none).and(self.part.ipc.watch_deputy())?)
     }
 }
 

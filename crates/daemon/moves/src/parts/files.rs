@@ -38,6 +38,10 @@ struct AtDestination {
 }
 
 impl Part for FilesPart {
+    fn sleeps(&self) -> bool {
+        true
+    }
+
     fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
         Box::new(AtSource {
             tasks: self.0.clone(),

@@ -88,6 +88,10 @@ impl LocksPart {
 }
 
 impl Part for LocksPart {
+    fn sleeps(&self) -> bool {
+        true
+    }
+
     fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
         Box::new(AtSource {
             peers: self.peers.clone(),
@@ -101,7 +105,12 @@ impl Part for LocksPart {
             takers: self.takers.clone(),
             id,
             wanted: Vec::new(),
-            release_patience: RELEASE_PATIENCE,
+            // The originals of a program that wakes have ended long ago.
+            release_patience: if id.source == self.peers.own() {
+                Duration::ZERO
+            } else {
+                RELEASE_PATIENCE
+            },
         })
     }
 
@@ -127,6 +136,10 @@ impl SourcePart for AtSource {
     }
 
     fn commit(&mut self, stopped: &[Frozen]) {
+        // The locks of a sleeping program end with its processes.
+        if self.plan.destination == self.peers.own() {
+            return;
+        }
         let stop = |left: &Left| {
             locker(left.pid, left.host, |found| match Some(found.arena()?) == left.arena {
                 true => left.locks.clone().map_or_else(|| found.locks(), Ok),

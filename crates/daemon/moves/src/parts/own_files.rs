@@ -108,7 +108,11 @@ impl DestinationPart for AtDestination {
     }
 
     fn freeze(&mut self, _: &mut Sent<'_>, common: &mut Common) -> Result<(), ArrivalError> {
-        common.copies = lock(&self.receiver).copies();
+        // A wake receives none, and has found its own.
+        let received = lock(&self.receiver).copies();
+        if !received.is_empty() {
+            common.copies = received;
+        }
         Ok(())
     }
 

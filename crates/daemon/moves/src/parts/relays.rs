@@ -1,41 +1,61 @@
 //! Relayed descriptors in a move: on both nodes, their bytes keep their order with the writes to segments. The callers
-//! of unix listeners wait at their origins during the freeze.
+//! of unix listeners wait at their origins during the freeze, and the bytes of named pipes beside them.
 
 use crate::Needs;
 use crate::error::{ArrivalError, during};
-use crate::parts::{Capture, DestinationPart, Part, Rebuilt, SourcePart};
+use crate::parts::{Capture, Captured, DestinationPart, Part, Rebuilt, SourcePart};
 use crate::payload::FrozenProcess;
-use crate::records::WaitingProcess;
+use crate::records::{Left, WaitingProcess};
 use dunlin_checkpoint::capture::Source;
 use dunlin_checkpoint::capture::freeze::Frozen;
 use dunlin_checkpoint::restore::Blank;
 use dunlin_cluster::relocation::source::Plan;
+use dunlin_peers::failure::log;
 use dunlin_process::error::CaptureError;
 use dunlin_proto::ids::MoveId;
-use dunlin_relays::{HeldAcceptors, HeldDatagrams, Relays};
+use dunlin_relays::{HeldAcceptors, HeldDatagrams, Relays, WithheldBytes};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-#[derive(Clone)]
-pub(super) struct RelaysPart(Arc<Relays>);
+pub(super) struct RelaysPart {
+    relays: Arc<Relays>,
+    /// Whether a move to this node may have left withheld bytes.
+    needs_tidying: AtomicBool,
+}
 
 impl RelaysPart {
     pub(super) fn new(needs: &Needs) -> RelaysPart {
-        RelaysPart(needs.relays.clone())
+        RelaysPart {
+            relays: needs.relays.clone(),
+            needs_tidying: AtomicBool::new(true),
+        }
     }
 }
 
 impl Part for RelaysPart {
-    fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
+    fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
         Box::new(Leaving {
-            relays: self.0.clone(),
+            relays: self.relays.clone(),
             acceptors: HeldAcceptors::default(),
             datagrams: HeldDatagrams::default(),
+            withheld: WithheldBytes::leaving(&self.relays, plan.move_id),
             hosts: Vec::new(),
         })
     }
 
-    fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
-        Box::new(self.clone())
+    fn at_destination(&self, id: MoveId) -> Box<dyn DestinationPart> {
+        self.needs_tidying.store(true, Ordering::SeqCst);
+        Box::new(Arriving {
+            relays: self.relays.clone(),
+            withheld: WithheldBytes::arriving(&self.relays, id),
+        })
+    }
+
+    fn tidy(&self) {
+        if self.needs_tidying.swap(false, Ordering::SeqCst) {
+            let discarded = WithheldBytes::discard_arrived(&self.relays);
+            log("discarding the bytes of aborted moves", discarded);
+        }
     }
 }
 
@@ -43,6 +63,7 @@ struct Leaving {
     relays: Arc<Relays>,
     acceptors: HeldAcceptors,
     datagrams: HeldDatagrams,
+    withheld: WithheldBytes,
     /// The PIDs of the stopped processes on this machine.
     hosts: Vec<i32>,
 }
@@ -73,7 +94,21 @@ impl SourcePart for Leaving {
         Ok(processes)
     }
 
+    fn parked(&mut self, stopped: &[Frozen], _: &mut Captured) -> Result<(), CaptureError> {
+        for Source { host, plan, .. } in stopped.iter().map(|it| &it.source) {
+            if !self.withheld.take_out(*host, &plan.image.files)? {
+                return Err(CaptureError::Changed("another process has just read its named pipe"));
+            }
+        }
+        Ok(())
+    }
+
+    fn recover(&mut self, _: &[Left]) {
+        self.withheld.recover();
+    }
+
     fn abort(&mut self) {
+        log("putting back the bytes of named pipes", self.withheld.deliver());
         (self.acceptors, self.datagrams) = Default::default();
         self.relays.note_stay(&std::mem::take(&mut self.hosts));
     }
@@ -81,23 +116,35 @@ impl SourcePart for Leaving {
     fn commit(&mut self, _: &[Frozen]) {
         self.acceptors.leave();
         self.datagrams.leave(&self.relays);
+        log("discarding the bytes of named pipes", self.withheld.discard());
     }
 }
 
-impl DestinationPart for RelaysPart {
+struct Arriving {
+    relays: Arc<Relays>,
+    withheld: WithheldBytes,
+}
+
+impl DestinationPart for Arriving {
     fn complete(&mut self, process: &Rebuilt<'_>, _: &mut WaitingProcess) -> Result<(), ArrivalError> {
-        let tracee = &process.blank.tracee;
-        self.0.note_writer(tracee.pid, process.blank.files());
-        self.0
-            .join_fifos((tracee.pid, tracee.host), process.blank.files())
-            .map_err(during("its named pipes"))?;
-        let ordered = self.0.order_by_segments(process.blank.files(), process.blank.space());
+        let (tracee, files) = (&process.blank.tracee, process.blank.files());
+        self.relays.note_writer(tracee.pid, files);
+        let withheld = self.withheld.take_in(tracee.host, process.files);
+        withheld.map_err(during("the bytes of its named pipes"))?;
+        let joined = self.relays.join_fifos((tracee.pid, tracee.host), files);
+        joined.map_err(during("its named pipes"))?;
+        let ordered = self.relays.order_by_segments(files, process.blank.space());
         ordered.map_err(during("its relayed descriptors"))
     }
 
+    fn recover(&mut self, _: &WaitingProcess) {
+        self.withheld.recover();
+    }
+
     fn commit(&mut self, blanks: &[Blank]) {
+        log("delivering the bytes of named pipes", self.withheld.deliver());
         for blank in blanks {
-            self.0.open_acceptors(blank.tracee.host, blank.files());
+            self.relays.open_acceptors(blank.tracee.host, blank.files());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Internet sockets in a move. Their packets are held at the source from just before the freeze until the processes run again.
 
 use crate::error::{ArrivalError, other};
-use crate::parts::{Capture, Captured, DestinationPart, Outlook, Part, Rebuilt, Sent, SourcePart};
+use crate::parts::{Capture, Captured, DestinationPart, Outlook, Part, Rebuilt, Sent, SourcePart, Stopped};
 use crate::payload::FrozenProcess;
 use crate::records::{Left, WaitingProcess};
 use crate::{Needs, namespace};
@@ -15,6 +15,7 @@ use dunlin_network::sockets::arriving::Arriving;
 use dunlin_network::sockets::error::LeaveError;
 use dunlin_network::sockets::leaving::{EarlyLook, EarlyLooks, Leaving, Owner, PlannedSocket, Sealed, planned};
 use dunlin_network::sockets::recovery::{self, SocketRecord};
+use dunlin_network::sockets::windows::Windows;
 use dunlin_peers::failure::log;
 use dunlin_process::descriptors::Common;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket};
@@ -23,7 +24,7 @@ use dunlin_process::image::Plan as ProcessPlan;
 use dunlin_process::obstacle::obstacle;
 use dunlin_process::sockets_network::{SocketsNetwork, is_in_nest};
 use dunlin_process::steps;
-use dunlin_proto::ids::MoveId;
+use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_sys::links;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::FAMILY_V6;
@@ -34,6 +35,7 @@ use std::mem::take;
 use std::os::fd::{AsFd, OwnedFd};
 
 pub(super) struct SocketsPart {
+    here: Slot,
     nest: Nest,
     datapath: Datapath,
 }
@@ -41,13 +43,18 @@ pub(super) struct SocketsPart {
 impl SocketsPart {
     pub(super) fn new(tasks: &Tasks, needs: &Needs) -> SocketsPart {
         SocketsPart {
+            here: tasks.peers.own(),
             nest: tasks.nest.clone(),
-            datapath: needs.datapath.clone(),
+            datapath: needs.network.datapath.clone(),
         }
     }
 }
 
 impl Part for SocketsPart {
+    fn sleeps(&self) -> bool {
+        true
+    }
+
     fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
         Box::new(AtSource {
             nest: self.nest.clone(),
@@ -58,11 +65,14 @@ impl Part for SocketsPart {
             sealed: Sealed::default(),
             early: EarlyLooks::default(),
             leaving: Leaving::default(),
+            windows: None,
         })
     }
 
-    fn at_destination(&self, _: MoveId) -> Box<dyn DestinationPart> {
+    fn at_destination(&self, id: MoveId) -> Box<dyn DestinationPart> {
         Box::new(AtDestination {
+            is_from_checkpoint: id.source == self.here,
+            windows: None,
             nest: self.nest.clone(),
             datapath: self.datapath.clone(),
             arriving: Arriving::default(),
@@ -85,6 +95,8 @@ struct AtSource {
     sealed: Sealed,
     early: EarlyLooks,
     leaving: Leaving,
+    /// The receive windows to close if the program falls asleep. A move has none.
+    windows: Option<Windows>,
 }
 
 impl AtSource {
@@ -162,6 +174,11 @@ impl SourcePart for AtSource {
         captured
     }
 
+    fn captured(&mut self, stopped: &Stopped<'_, '_>, _: &mut [FrozenProcess]) -> Result<(), CaptureError> {
+        let owners = Vec::from_iter(stopped.processes.iter().map(|frozen| owner(&frozen.source)));
+        Ok(self.leaving.note_in_flight(&owners, stopped.in_flight)?)
+    }
+
     fn parked(&mut self, stopped: &[Frozen], captured: &mut Captured) -> Result<(), CaptureError> {
         let early = take(&mut self.early);
         if have_sockets(stopped) {
@@ -170,6 +187,9 @@ impl SourcePart for AtSource {
             captured.sockets = self
                 .leaving
                 .capture(&self.datapath, self.plan.move_id, &owners, early)?;
+            if self.plan.destination == self.plan.move_id.source {
+                self.windows = self.leaving.windows(&captured.sockets)?;
+            }
         }
         let belongings = self.leaving.belongings(&self.datapath, self.plan.move_id);
         captured.network = belongings.map_err(LeaveError::from)?;
@@ -196,6 +216,7 @@ impl SourcePart for AtSource {
     }
 
     fn commit(&mut self, _: &[Frozen]) {
+        self.windows.take().iter().for_each(Windows::close);
         self.leaving.leave(&self.datapath);
     }
 
@@ -205,6 +226,9 @@ impl SourcePart for AtSource {
 }
 
 struct AtDestination {
+    is_from_checkpoint: bool,
+    /// The receive windows to open when a sleeping program runs again.
+    windows: Option<Windows>,
     nest: Nest,
     datapath: Datapath,
     arriving: Arriving,
@@ -291,6 +315,11 @@ impl DestinationPart for AtDestination {
                 .arriving
                 .rebuild(&self.datapath, network.as_fd(), &self.frozen, common);
             rebuilt.map_err(other)?;
+            if self.is_from_checkpoint {
+                let all = self.frozen.iter();
+                let described = all.filter_map(|frozen| Some((self.arriving.socket(frozen.key)?.0, frozen)));
+                self.windows = Windows::of(network.as_fd(), described)?;
+            }
         }
         steps::mark("sockets");
         Ok(())
@@ -309,7 +338,7 @@ impl DestinationPart for AtDestination {
             return Ok(());
         }
         let first = |key| self.frozen.get(self.unrecorded.remove(&key)?);
-        record.sockets = recovery::kept(&self.arriving, first, process.blank.files());
+        record.sockets = recovery::kept(&self.arriving, first, process.blank.files())?;
         if self.own_network.is_some() && !self.datapath.is_scoped() {
             record.sockets.iter_mut().for_each(|it| it.endpoints.clear());
         }
@@ -336,6 +365,7 @@ impl DestinationPart for AtDestination {
             );
         }
         self.arriving.speak(&self.datapath);
+        self.windows.take().into_iter().for_each(Windows::open);
         for (host, sockets) in &self.kept {
             let spoken = recovery::speak(&self.datapath, *host, sockets);
             log("letting sockets of an earlier daemon go on", spoken);
@@ -353,7 +383,9 @@ impl DestinationPart for AtDestination {
 }
 
 fn have_sockets(stopped: &[Frozen]) -> bool {
-    stopped.iter().any(|it| owner(&it.source).sockets().next().is_some())
+    stopped
+        .iter()
+        .any(|it| it.source.plan.image.files.sockets().next().is_some())
 }
 
 /// A process as the owner of sockets.

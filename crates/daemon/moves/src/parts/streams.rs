@@ -63,6 +63,10 @@ impl StreamsPart {
         }
     }
 
+    pub(crate) fn terminals(&self) -> &Terminals {
+        &self.terminals
+    }
+
     fn take_keys(&self) {
         self.with_terminals
             .iter()
@@ -120,6 +124,10 @@ fn is_terminal(stream: &StreamRef) -> bool {
 }
 
 impl Part for StreamsPart {
+    fn sleeps(&self) -> bool {
+        true
+    }
+
     fn at_source(&self, plan: &Plan) -> Box<dyn SourcePart> {
         let source = Some(plan.move_id.source);
         Box::new(StreamsPart { source, ..self.clone() })

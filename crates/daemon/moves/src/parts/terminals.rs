@@ -120,6 +120,10 @@ fn ends(files: &Files) -> impl Iterator<Item = &PtyEnd> {
 }
 
 impl Part for TerminalsPart {
+    fn sleeps(&self) -> bool {
+        true
+    }
+
     fn at_source(&self, _: &Plan) -> Box<dyn SourcePart> {
         Box::new(Leaving {
             masters: self.0.clone(),

@@ -295,6 +295,7 @@ fn settled_files<'a>(plan: &'a ProcessPlan, now: &'a Essence) -> impl Iterator<I
             DescriptionKind::Named(Named {
                 file,
                 kind: NamedKind::Path,
+                ..
             }) => Some(file),
             _ => None,
         });

@@ -14,7 +14,7 @@ use dunlin_peers::failure::{failure, nest_failure};
 use dunlin_peers::timers;
 use dunlin_process::confinement::tasks::limited_threads;
 use dunlin_process::descriptors::met::Met;
-use dunlin_process::descriptors::{internet, loopback};
+use dunlin_process::descriptors::{has_descriptors_in_flight, internet, loopback};
 use dunlin_process::error::CaptureError;
 use dunlin_process::image::{Lineage, Relative};
 use dunlin_process::memory::listing::Lister;
@@ -65,6 +65,8 @@ pub(crate) struct Scope<'a> {
 
 /// How long the health check of a container may take to give way. It is an obstacle after that.
 const CHECK_ENDS_WITHIN: Duration = Duration::from_secs(10);
+/// How long a move waits for the pause of a checkpoint.
+const CHECKPOINT_ENDS_WITHIN: Duration = Duration::from_secs(60);
 /// Running processes are not examined at one moment, so a short connection between two can show only one end.
 const CONNECTION_ENDS_WITHIN: Duration = Duration::from_millis(200);
 
@@ -227,18 +229,22 @@ impl Preflight {
             let each = sources.iter().map(|source| (source.pid, owner(source).sockets()));
             let each = each.flat_map(|(pid, sockets)| sockets.map(move |(_, number, _, socket)| (pid, number, socket)));
             let deadline = Instant::now() + CONNECTION_ENDS_WITHIN;
-            obstacles.extend(internet::parted(each, |pid, number, socket| {
+            let parted = internet::parted(each, |pid, number, socket, is_served| {
                 let member = process_set.iter().find(|(member, _)| *member == pid);
                 let (Some((_, host)), Ok(diagnosis)) = (member, around.diagnosis_of(socket.network)) else {
                     return false;
                 };
-                let is_free = || !loopback::needs_peer(diagnosis.as_fd(), (*host, number), socket);
+                let is_free = || !loopback::needs_peer(diagnosis.as_fd(), (*host, number), socket, is_served);
                 timers::wait_until(
                     deadline.saturating_duration_since(Instant::now()),
                     Duration::from_millis(1),
                     is_free,
                 )
-            }));
+            });
+            // Only the freeze sees the sockets that are in flight, and the other ends may be among them.
+            if !parted.is_empty() && !process_set.iter().any(|(_, host)| has_descriptors_in_flight(*host)) {
+                obstacles.extend(parted);
+            }
         }
         if obstacles.is_empty() {
             if !matches!(purpose, Purpose::Examine { .. }) {
@@ -414,6 +420,14 @@ impl Preflight {
         Ok(())
     }
 
+    /// Has others wait for the processes of this id during `work`, which is a part of a checkpoint.
+    pub(crate) fn as_checkpoint<T>(&self, id: MoveId, work: impl FnOnce() -> T) -> T {
+        lock(&self.checkpoints).insert(id);
+        let result = work();
+        lock(&self.checkpoints).remove(&id);
+        result
+    }
+
     /// Reserves processes for a move. Waits up to 5 s for an examination or an arrival to end. Fails if another move
     /// has one of them.
     pub(crate) fn reserve_party(&self, process_set: &[(Pid, i32)], id: MoveId) -> Result<(), MoveOutcome> {
@@ -423,7 +437,12 @@ impl Preflight {
         let is_short = |by: &MoveId| by.source != self.here || by.nonce == EXAMINATION || id.nonce == EXAMINATION;
         let in_use =
             |busy: &BTreeMap<Pid, MoveId>| process_set.iter().any(|(pid, _)| busy.get(pid).is_some_and(is_short));
-        while in_use(&busy) && Instant::now() < deadline {
+        // Nobody has asked for the checkpoints of a job, so they fail no command.
+        let is_saved = |busy: &BTreeMap<Pid, MoveId>| {
+            let mut holders = process_set.iter().filter_map(|(pid, _)| busy.get(pid));
+            holders.any(|by| lock(&self.checkpoints).contains(by)) && deadline.elapsed() < CHECKPOINT_ENDS_WITHIN
+        };
+        while in_use(&busy) && Instant::now() < deadline || is_saved(&busy) {
             drop(busy);
             std::thread::sleep(Duration::from_millis(1));
             busy = lock(&self.tasks.busy);

@@ -230,6 +230,13 @@ impl Preflight {
                 "",
             )?;
         }
+        // Only this node would notice that a page cannot be read.
+        for source in sources
+            .iter()
+            .filter(|source| self.arrivals.reads_checkpoint(source.pid))
+        {
+            self.await_images(source.pid, "a woken program needs all its pages before it moves", "")?;
+        }
         for source in sources.iter().filter(|source| source.is_aimed_at_unlike()) {
             self.await_pages(
                 (source.pid, source.host),

@@ -62,6 +62,10 @@ impl Namespace for View {
         self.asker.may_leave_objects()
     }
 
+    fn end_first(&self) -> bool {
+        matches!(self.asker, Asker::Sleep { .. } | Asker::Checkpoint)
+    }
+
     fn outsider(&self, uid: u32, gid: u32) -> io::Result<Pid> {
         let mut outsiders = self.outsiders.borrow_mut();
         let outsider = match outsiders.entry((uid, gid)) {

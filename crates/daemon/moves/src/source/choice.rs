@@ -33,6 +33,8 @@ pub(super) struct Choice {
     pub(super) reason: String,
     /// Whether that reason is forked memory.
     pub(super) is_for_forks: bool,
+    /// How long the program would wait for pages on demand, if the choice has measured that.
+    pub(super) stall: Option<Duration>,
 }
 
 fn demand(reason: impl Into<String>) -> Choice {
@@ -40,6 +42,14 @@ fn demand(reason: impl Into<String>) -> Choice {
         mode: MoveMode::Demand,
         reason: reason.into(),
         is_for_forks: false,
+        stall: None,
+    }
+}
+
+fn idle() -> Choice {
+    Choice {
+        stall: Some(Duration::ZERO),
+        ..demand("it is idle")
     }
 }
 
@@ -92,6 +102,7 @@ impl Mover {
                     saved >> 20
                 ),
                 is_for_forks: true,
+                stall: None,
             });
         }
         if reads_directly(members) {
@@ -106,7 +117,7 @@ impl Mover {
         // The longer the pages would take, the likelier is a request meanwhile.
         let post_copy = speed.time_for(bytes);
         if !working_set::runs_within(&processes, (post_copy / 16).clamp(WATCHED_FOR, LONGEST_WATCH)) {
-            return Some(demand("it is idle"));
+            return Some(idle());
         }
         Some(Choice {
             mode: MoveMode::Hybrid,
@@ -115,6 +126,7 @@ impl Mover {
                 post_copy.as_millis()
             ),
             is_for_forks: false,
+            stall: None,
         })
     }
 }
@@ -143,11 +155,12 @@ fn choose(bytes: u64, speed: Speed, pages_used: impl FnOnce() -> u64) -> Choice 
     }
     let pages = pages_used();
     if pages == 0 {
-        return demand("it is idle");
+        return idle();
     }
     let wait = wait_for(pages, bytes, speed);
     Choice {
         is_for_forks: false,
+        stall: Some(wait),
         mode: match wait > TOLERATED {
             true => MoveMode::Hybrid,
             false => MoveMode::Demand,

@@ -3,6 +3,7 @@
 //! Meanwhile the packets of their sockets are held, and address spaces with pages on other nodes are withdrawn from the
 //! pager. If the move is aborted, [`FrozenMove::thaw`] undoes all of this and lets the processes continue.
 
+use crate::asker::Asker;
 use crate::parts::{self, Captured, Outlook, Stopped};
 use crate::payload::{self, Frozen as FrozenPayload, FrozenProcess, MemberChanges, PreCopied, Prepared};
 use crate::preflight::{Outsiders, Purpose, Scope};
@@ -35,7 +36,7 @@ pub(crate) struct FrozenMove {
     /// Has the outsiders of the capture. Ending them takes long, so that is done after the freeze.
     spent: Option<Box<dyn Namespace>>,
     /// The captured state, until it is sent.
-    captured: Captured,
+    pub(super) captured: Captured,
     /// The plans of the latecomers. The capture changes those of their sources.
     latecomers: Vec<(Prepared<()>, Plan)>,
 }
@@ -149,6 +150,7 @@ impl FrozenMove {
         let stopped = Stopped {
             processes: &self.prepared.process_set.stopped,
             around: &around,
+            in_flight: self.prepared.process_set.met.in_flight(),
         };
         for part in &mut self.held.parts {
             part.captured(&stopped, &mut processes)?;
@@ -243,7 +245,8 @@ impl FrozenMove {
         if no_keeper(&essence.traits, &essence.seccomp, process_set.members.len()).is_some() {
             process_set.unkept.insert(pid);
         }
-        let all_first = context.request.mode == MoveMode::Precopy || process_set.lacks_keeper(pid);
+        let is_stored = matches!(process_set.asker, Asker::Sleep { .. } | Asker::Checkpoint);
+        let all_first = !is_stored && (context.request.mode == MoveMode::Precopy || process_set.lacks_keeper(pid));
         essence
             .lineage
             .children

@@ -8,6 +8,7 @@ use super::choice::{is_large, reads_directly, wait_for};
 use crate::asker::Asker;
 use crate::outcome::MoveOutcome;
 use crate::source::Mover;
+use dunlin_peers::speed::Speed;
 use dunlin_process::memory::working_set::{pages_used, private_bytes, shared_bytes};
 use dunlin_process::obstacle::obstacle;
 use dunlin_proto::control::{MoveMode, MoveRequest, Obstacle, PauseForecast};
@@ -46,6 +47,11 @@ fn memory_bytes(processes: &[ProcDir]) -> u64 {
     private_bytes(processes).saturating_add(shared_bytes(processes))
 }
 
+/// How long the processes would wait for their pages. The count stalls them for a moment.
+fn on_demand(processes: &[ProcDir], speed: Speed) -> Duration {
+    wait_for(pages_used(processes), memory_bytes(processes), speed)
+}
+
 impl Mover {
     /// The pause of a move with default options. `None` if the process is gone.
     pub fn forecast(&self, pid: Pid, to: Option<Slot>, tree: bool, asker: Asker) -> Option<PauseForecast> {
@@ -55,16 +61,21 @@ impl Mover {
         let link = other.and_then(|to| Some((to, self.speeds.to(&self.tasks.peers, to)?)));
         // The plan of a drain cannot watch each of its programs.
         let watched = link.filter(|_| !matches!(asker, Asker::Drain { .. }));
-        let is_ahead = match watched.and_then(|(to, _)| self.choose_mode_to(to, &members)) {
+        let choice = watched.and_then(|(to, _)| self.choose_mode_to(to, &members));
+        let is_ahead = match &choice {
             Some(choice) => choice.mode != MoveMode::Demand,
             None => is_large(memory_bytes(&processes), link.map(|(_, speed)| speed)) && !reads_directly(&members),
         };
         let extent = Extent::of(&processes, is_ahead);
         let mut forecast = self.forecaster.freeze(&extent, link);
-        let on_demand = |(_, speed)| wait_for(pages_used(&processes), memory_bytes(&processes), speed);
+        let estimate = || match (watched, is_ahead) {
+            (Some((_, speed)), false) => choice
+                .and_then(|choice| choice.stall)
+                .unwrap_or_else(|| on_demand(&processes, speed)),
+            (None, _) | (_, true) => Duration::ZERO,
+        };
         let measured = self.forecaster.stall(pid, &extent, other);
-        let stall = measured.or_else(|| watched.filter(|_| !is_ahead).map(on_demand));
-        forecast.add("waits for pages", stall.unwrap_or_default());
+        forecast.add("waits for pages", measured.unwrap_or_else(estimate));
         Some(forecast)
     }
 
@@ -142,15 +153,16 @@ impl Mover {
                 SHARED_MIB.mul_f64((shared_bytes(processes) >> 20) as f64),
             );
         }
+        let measured = self.forecaster.stall(request.pid, extent, Some(to));
         let (what, takes) = match left {
             Some(pages) => (
                 "the pages that it keeps writing",
-                speed.time_for(pages * PAGE) - speed.round_trip,
+                (speed.time_for(pages * PAGE) - speed.round_trip).max(measured.unwrap_or_default()),
             ),
             None if request.mode == MoveMode::Precopy => ("all its memory", speed.time_for(memory_bytes(processes))),
             None => (
                 "pages on demand",
-                wait_for(pages_used(processes), memory_bytes(processes), speed),
+                measured.unwrap_or_else(|| on_demand(processes, speed)),
             ),
         };
         forecast.add(format!("{what} at {speed}"), takes);

@@ -101,10 +101,14 @@ impl PreparedMove {
         let (set, sources) = (&self.process_set, Vec::from_iter(self.process_set.examined()));
         let accepted = |part: &mut Box<dyn SourcePart>| part.accepted(&sources, set.asker, set.is_tree);
         self.parts.iter_mut().try_for_each(accepted)?;
-        let writer = StateWriter::open(&mover.tasks.peers, plan.destination, plan.move_id);
+        let is_stored = plan.destination == mover.here;
+        let writer = match is_stored {
+            true => Ok(StateWriter::in_memory()),
+            false => StateWriter::open(&mover.tasks.peers, plan.destination, plan.move_id),
+        };
         let writer = self.state.insert(writer.map_err(unsent)?);
         // The state of a few threads is on its way sooner than it is packed.
-        if self.process_set.plans().map(|it| it.image.threads.len()).sum::<usize>() > 4 {
+        if !is_stored && self.process_set.plans().map(|it| it.image.threads.len()).sum::<usize>() > 4 {
             writer.pack();
         }
         self.images = self

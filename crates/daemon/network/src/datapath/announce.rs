@@ -42,7 +42,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Tells a node where sockets are, and which MAC address the caller has on the link between the nodes.
 #[derive(Debug, Serialize, Deserialize)]
-struct SocketUpdate {
+pub(super) struct SocketUpdate {
     /// The caller's MAC address.
     mac: [u8; 6],
     /// The news, the oldest first.
@@ -50,6 +50,33 @@ struct SocketUpdate {
 }
 
 request!(SocketUpdate, "sockets", ());
+
+impl SocketUpdate {
+    /// Where the open ports and the private addresses of this node are.
+    pub(super) fn whole(inner: &super::Inner) -> SocketUpdate {
+        let node = inner.own;
+        let ports = inner.news.board().ports.clone().into_iter().take(MAX_TOLD);
+        let ports = ports.map(|(endpoint, Open { epoch, .. })| SocketNews::At { endpoint, node, epoch });
+        SocketUpdate {
+            mac: inner.mac(),
+            news: ports.chain(inner.news_of_private()).collect(),
+        }
+    }
+
+    /// Enters the news of the node `from` in the steering table.
+    pub(super) fn enter(self, datapath: &Datapath, peers: &Peers, from: Slot) -> Result<(), EdgeError> {
+        let inner = datapath.inner()?;
+        let news = self.news.into_iter().filter(|it| !inner.knows_private(it));
+        let (ports, connections): (Vec<_>, Vec<_>) = news.partition(|news| {
+            let (SocketNews::At { endpoint, .. } | SocketNews::Closed { endpoint }) = news;
+            endpoint.peer().is_none()
+        });
+        datapath.neighbour(from, self.mac)?;
+        // News of ports must not wait for the check of connections.
+        take(datapath, from, ports)?;
+        take(datapath, from, survey::without_outdated(peers, connections))
+    }
+}
 
 /// Starts the timers. They run until `peers` is dropped.
 pub fn start(datapath: &Datapath, peers: &Arc<Peers>) -> io::Result<()> {
@@ -166,15 +193,14 @@ impl Teller {
         let Some(queued) = inner.news.next(peer) else {
             return false;
         };
-        let (mut news, node) = (queued.clone(), inner.own);
-        if news.is_empty() {
-            let ports = inner.news.board().ports.clone().into_iter().take(MAX_TOLD);
-            news.extend(ports.map(|(endpoint, Open { epoch, .. })| SocketNews::At { endpoint, node, epoch }));
-            news.extend(inner.news_of_private());
+        let update = if queued.is_empty() {
             self.listed_at = Some(Instant::now());
-        }
-        let mac = inner.mac();
-        match peers.ask(peer, &SocketUpdate { mac, news }) {
+            SocketUpdate::whole(inner)
+        } else {
+            let (mac, news) = (inner.mac(), queued.clone());
+            SocketUpdate { mac, news }
+        };
+        match peers.ask(peer, &update) {
             Ok(()) => {}
             Err(PeerError::Failed(refusal)) => {
                 tracing::debug!(
@@ -201,21 +227,10 @@ pub fn serve_peers(datapath: &Datapath, peers: &Arc<Peers>, handlers: &mut Reque
     crate::datapath::away::serve_peers(datapath, handlers);
     survey::serve_peers(inner, handlers);
     let peers = Arc::downgrade(peers);
-    handlers.add(inner, move |inner, from, SocketUpdate { mac, news }| {
-        let datapath = Datapath(Some(inner.clone()), None);
-        // News of ports must not wait for the check of connections.
-        let news = news.into_iter().filter(|it| !inner.knows_private(it));
-        let (ports, connections): (Vec<_>, Vec<_>) = news.partition(|news| {
-            let (SocketNews::At { endpoint, .. } | SocketNews::Closed { endpoint }) = news;
-            endpoint.peer().is_none()
-        });
-        let taken = datapath
-            .neighbour(from, mac)
-            .and_then(|()| take(&datapath, from, ports))
-            .and_then(|()| match peers.upgrade() {
-                Some(peers) => take(&datapath, from, survey::without_outdated(&peers, connections)),
-                None => Ok(()),
-            });
+    handlers.add(inner, move |inner, from, update: SocketUpdate| {
+        // Without its peers, the daemon is ending.
+        let Some(peers) = peers.upgrade() else { return Ok(()) };
+        let taken = update.enter(&Datapath(Some(inner.clone()), None), &peers, from);
         taken.map_err(|e| failure(FailureKind::Other, e.to_string(), None))
     });
 }

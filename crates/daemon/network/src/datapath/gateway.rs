@@ -1,14 +1,16 @@
 //! Gives the outside address to the present gateway.
 //!
-//! The new gateway first asks all nodes for their connections with the world, because what the old one had learned is gone.
-//! Only then it takes the address, and tells the neighbours on the link. Until then the world's packets reach nobody, and TCP
-//! sends them again.
+//! A new gateway first asks all nodes for their open ports and their connections with the world, because it would reset a packet
+//! for a socket that it does not know. It then takes the address, and tells the neighbours on the link. Until then the world's
+//! packets reach nobody, and TCP sends them again.
 //!
 //! A gateway that is cut off from the other nodes gives the address up when it loses its lease, which is before another one
 //! takes it. One that is relieved while it lives keeps the address until the next has it. Both steer packets meanwhile.
 //! With a [`hook`], the next one has it only when that has succeeded.
 
-use crate::datapath::{Datapath, Inner, devices, hook, name, output, outside, paths};
+use crate::datapath::announce::SocketUpdate;
+use crate::datapath::{Datapath, Inner, OLDEST, devices, hook, name, output, outside, paths};
+use dunlin_cluster::sleep;
 use dunlin_nest::Nest;
 use dunlin_peers::config::NodeConfig;
 use dunlin_peers::events::{Events, What};
@@ -22,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
@@ -34,14 +37,12 @@ const ANNOUNCEMENTS: u32 = 3;
 const ANNOUNCE_EVERY: Duration = Duration::from_millis(100);
 /// How long a living gateway waits for the next one. It is less than the time between the end of a lease and a death.
 const RELIEVED_WITHIN: Duration = Duration::from_millis(1500);
-/// The epoch of what a new gateway is told of connections. All other news is later.
-const OLDEST: u64 = 1;
 
-/// Asks a node for its connections with the world.
+/// Asks a node for its ports, and for its connections with the world.
 #[derive(Debug, Serialize, Deserialize)]
 struct ListFlows;
 
-request!(ListFlows, "flows", Vec<Endpoint>);
+request!(ListFlows, "flows", (SocketUpdate, Vec<Endpoint>));
 
 /// Asks a node whether it has the outside address.
 #[derive(Debug, Serialize, Deserialize)]
@@ -61,7 +62,8 @@ pub fn serve_peers(datapath: &Datapath, handlers: &mut RequestHandlers) {
             Ok(inner.hook.is_done(&setting) && Datapath(Some(inner.clone()), None).has_outside_address())
         });
         handlers.add(inner, |inner, _, ListFlows| {
-            flows(&Datapath(Some(inner.clone()), None)).map_err(nest_failure)
+            let flows = flows(&Datapath(Some(inner.clone()), None)).map_err(nest_failure)?;
+            Ok((SocketUpdate::whole(inner), flows))
         });
     }
 }
@@ -142,10 +144,10 @@ impl Inner {
                 events.record(&What::NoGateway);
             }
         } else if !lacks.is_empty() {
-            self.learn_flows(peers);
+            self.learn_sockets(peers);
             let present = lock(&self.outside);
             // Whoever has changed the setting meanwhile has taken its addresses back already.
-            if *present != outside {
+            if *present != outside || self.has_resigned.load(Ordering::SeqCst) {
                 return Ok(Next::Within(LOOK_EVERY));
             }
             lacks
@@ -161,17 +163,20 @@ impl Inner {
         Ok(Next::Within(LOOK_EVERY))
     }
 
-    /// Learns where the connections are that the number of their port does not tell.
-    fn learn_flows(self: &Arc<Self>, peers: &Peers) {
+    /// Asks each node for its open ports and its connections with the world. After a reboot, this node may have heard of neither.
+    fn learn_sockets(self: &Arc<Self>, peers: &Peers) {
         let datapath = Datapath(Some(self.clone()), None);
         for (node, answer) in peers.ask_others(&ListFlows, LOOK_WITHIN) {
-            let flows = match answer {
-                Ok(flows) => flows,
+            let (ports, flows) = match answer {
+                Ok(both) => both,
                 Err(error) => {
                     tracing::warn!(%error, "connections of this node may break");
                     continue;
                 }
             };
+            if let Err(error) = ports.enter(&datapath, peers, node) {
+                tracing::warn!(%error, "clients of this node's ports may be refused");
+            }
             for flow in flows.into_iter().filter_map(Endpoint::checked) {
                 if let Err(error) = datapath.assign(flow, node, OLDEST) {
                     return tracing::warn!(%error, "connections may break");
@@ -200,6 +205,17 @@ impl Datapath {
         self.0.iter().for_each(|inner| inner.role_changed.fire());
     }
 
+    /// Gives the outside address up for good, because the nest is about to end. The machine itself would reset the clients.
+    pub fn resign(&self) -> io::Result<()> {
+        let Some(inner) = &self.0 else { return Ok(()) };
+        let outside = lock(&inner.outside);
+        inner.has_resigned.store(true, Ordering::SeqCst);
+        match outside.is_managed(&inner.network) {
+            true => devices::take_back(&outside.wanted.addresses),
+            false => Ok(()),
+        }
+    }
+
     /// Whether a device of this machine has an outside address that dunlin can take away.
     pub fn has_outside_address(&self) -> bool {
         let Some(inner) = &self.0 else { return false };
@@ -211,15 +227,30 @@ impl Datapath {
         outside.is_managed(&inner.network) && own.into_iter().any(|it| outside.wanted.addresses.contains(&it))
     }
 
-    /// Removes what is known of the sockets of dead nodes. A node that returns tells of its sockets again.
+    /// Removes what is known of the sockets of dead nodes, unless they sleep. A node that returns tells of its sockets again.
     pub(crate) fn forget_dead(&self) -> Result<(), super::EdgeError> {
         let Some(inner) = &self.0 else { return Ok(()) };
         let members = inner.members.table();
+        let are_all_alive = members.nodes.iter().all(|node| !node.is_away);
+        let all_alive = are_all_alive.then(|| Vec::from_iter(members.nodes.iter().map(|node| node.slot)));
+        // Each vote comes here, also that of a volume in a freeze.
+        if are_all_alive && *lock(&inner.all_alive) == all_alive {
+            return Ok(());
+        }
+        *lock(&inner.all_alive) = None;
         let is_dead = |entry: &super::Entry| !members.is_living(entry.node) && entry.node != inner.own && !entry.held;
-        for entry in self.entries()?.into_iter().filter(is_dead) {
+        let sleeps =
+            |entry: &super::Entry| sleep::node_of_endpoint(&members.register, &entry.endpoint) == Some(entry.node);
+        for entry in self
+            .entries()?
+            .into_iter()
+            .filter(|entry| is_dead(entry) && !sleeps(entry))
+        {
             tracing::debug!(name = ?name(&entry.endpoint), node = %entry.node, "a socket has gone with its node");
             self.forget(entry.endpoint, entry.node)?;
         }
-        inner.forget_dead_portals(&members)
+        inner.forget_dead_portals(&members)?;
+        *lock(&inner.all_alive) = all_alive;
+        Ok(())
     }
 }

@@ -9,7 +9,7 @@
 
 use crate::datapath::{Datapath, EdgeError, Inner, entry, epoch_now, kernel, name};
 use dunlin_nest::{Record, Shelf};
-use dunlin_peers::timers::Timer;
+use dunlin_peers::timers::{Next, Timer};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::{MoveId, Slot};
 use dunlin_sys::mutex::lock;
@@ -21,6 +21,8 @@ use std::time::{Duration, Instant};
 
 /// How long after the end of a hold a packet may still be on its way into the park.
 const STRAYS_FOR: Duration = Duration::from_millis(50);
+/// How often the park is emptied while a hold lasts.
+const EMPTY_EVERY: Duration = Duration::from_millis(500);
 
 /// The record of a hold.
 #[derive(Debug, Serialize, Deserialize)]
@@ -121,6 +123,38 @@ impl Datapath {
         Ok(())
     }
 
+    /// The endpoints that a move holds.
+    pub fn held_by(&self, by: MoveId) -> Result<Vec<Endpoint>, EdgeError> {
+        Ok(self.holds_of(by)?.iter().flat_map(Hold::endpoints).collect())
+    }
+
+    /// Has the packets of a sleeping program's endpoints wait for any time, so that no client is reset. It can be repeated, and
+    /// holds them anew after a reboot.
+    pub fn hold_lastingly(&self, by: MoveId, endpoints: &[Endpoint]) -> Result<(), EdgeError> {
+        let Some(inner) = self.0.as_ref().filter(|_| !endpoints.is_empty()) else {
+            return Ok(());
+        };
+        let mut holds = self.holds_of(by)?;
+        if holds.is_empty() {
+            holds.push(self.hold(by, endpoints)?);
+        }
+        holds.iter().for_each(|hold| inner.turn().make_lasting(hold.0.id));
+        *lock(&inner.strays) = Some(Instant::now());
+        inner.hold_ended.fire();
+        Ok(())
+    }
+
+    /// Ends those holds.
+    pub fn release_all(&self, by: MoveId) -> Result<(), EdgeError> {
+        self.holds_of(by)?.iter().try_for_each(|hold| self.release(hold))
+    }
+
+    fn holds_of(&self, by: MoveId) -> Result<Vec<Hold>, EdgeError> {
+        let mut holds = self.held()?;
+        holds.retain(|hold| hold.by() == by);
+        Ok(holds)
+    }
+
     /// The holds of an earlier daemon of this node that were not ended.
     pub fn held(&self) -> Result<Vec<Hold>, EdgeError> {
         let Some(inner) = &self.0 else { return Ok(Vec::new()) };
@@ -172,12 +206,17 @@ fn key(hold: &Held) -> String {
 }
 
 /// Lets packets go that were still on their way into the park when a hold ended. It looks for them for a while after
-/// each end.
+/// each end. It also empties the park while a hold lasts, so that moves find room there.
 pub(super) fn watch_strays(inner: &Arc<Inner>) -> std::io::Result<()> {
-    Timer::new("strays").woken_by(&inner.hold_ended).run(inner, |inner| {
+    Timer::new("strays").woken_by(&inner.hold_ended).start(inner, |inner| {
         for e in std::iter::from_fn(|| wanted(inner)).filter_map(|until| let_go(inner, until).err()) {
             tracing::warn!("packets may wait in vain: reading the park: {e}");
         }
+        if !inner.turn().has_lasting() {
+            return Next::Idle;
+        }
+        lock(&inner.strays).get_or_insert_with(Instant::now);
+        Next::Within(EMPTY_EVERY)
     })
 }
 

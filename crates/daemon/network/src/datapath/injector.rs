@@ -4,10 +4,11 @@
 //! when they came in.
 
 use crate::datapath::{Datapath, Inner, devices};
+use dunlin_process::descriptors::internet::is_loopback;
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
 use dunlin_sys::socket::callers::{Caller, OnDuty};
-use dunlin_sys::socket::wire::{self, Frames};
+use dunlin_sys::socket::wire::{self, Frames, Loop};
 use dunlin_sys::steer::networks::MAC;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -28,7 +29,8 @@ pub struct Injector {
 pub struct Entrance {
     datapath: Arc<Inner>,
     injector: Injector,
-    /// The porter on the device of a private network. The nest has one for all its entrances.
+    around: Loop,
+    /// The porter on the devices of a private network. The nest has one for all its entrances.
     own_porter: Option<OnDuty>,
 }
 
@@ -55,7 +57,9 @@ impl Datapath {
         let (Some(porter), Some(injector)) = (inner.porter(), self.injector(nest)?) else {
             return Ok(None);
         };
-        let watch = || namespace::in_network(nest, || porter.watch(&[devices::named(devices::INNER)?.index]));
+        let around = namespace::in_network(nest, Loop::open)?;
+        let watch_both = || porter.watch(&[devices::named(devices::INNER)?.index, devices::named("lo")?.index]);
+        let watch = || namespace::in_network(nest, watch_both);
         let own_porter = (injector.mac == MAC).then(watch).transpose()?;
         if own_porter.is_none() {
             let mut duty = lock(&inner.on_duty);
@@ -67,6 +71,7 @@ impl Datapath {
         Ok(Some(Entrance {
             datapath: inner.clone(),
             injector,
+            around,
             own_porter,
         }))
     }
@@ -89,17 +94,24 @@ impl Datapath {
 }
 
 impl Entrance {
+    fn deliver(&self, packet: &[u8]) -> io::Result<()> {
+        match wire::destination(packet).is_some_and(is_loopback) {
+            true => self.around.send(packet),
+            false => self.injector.deliver(packet),
+        }
+    }
+
     /// Puts callers into the queue of a listening socket. See
     /// [`Porter::let_in`](dunlin_sys::socket::callers::Porter::let_in).
     pub fn let_in(&self, listening: BorrowedFd<'_>, callers: &[Caller]) -> io::Result<()> {
         let porter = self.datapath.porter().ok_or(io::ErrorKind::Unsupported)?;
-        porter.let_in(listening, callers, &|packet| self.injector.deliver(packet))
+        porter.let_in(listening, callers, &|packet| self.deliver(packet))
     }
 
     /// Like [`Entrance::let_in`], but an earlier daemon may have put in some of the callers already.
     pub fn go_on(&self, listening: BorrowedFd<'_>, callers: &[Caller]) -> io::Result<()> {
         let porter = self.datapath.porter().ok_or(io::ErrorKind::Unsupported)?;
-        porter.go_on(listening, callers, &|packet| self.injector.deliver(packet))
+        porter.go_on(listening, callers, &|packet| self.deliver(packet))
     }
 }
 

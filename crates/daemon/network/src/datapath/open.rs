@@ -104,6 +104,7 @@ impl Datapath {
             tables,
             park: Mutex::new(Park::new(Tap::from_fd(park))),
             lobby,
+            all_alive: Default::default(),
             strays: Mutex::default(),
             hold_ended: Trigger::default(),
             path_changed: Trigger::default(),
@@ -112,6 +113,7 @@ impl Datapath {
             news: News::default(),
             diag: Mutex::new(diag),
             undecided: Mutex::default(),
+            has_resigned: false.into(),
             away,
             porter: OnceLock::new(),
             on_duty: Mutex::default(),
@@ -124,7 +126,12 @@ impl Datapath {
         renewed.map_err(failed("steering"))?;
         machine::watch(&inner, changes).map_err(failed("serving"))?;
         holds::watch_strays(&inner).map_err(failed("serving"))?;
-        Ok(Datapath(Some(inner), None))
+        let datapath = Datapath(Some(inner), None);
+        datapath
+            .follow_sleepers()
+            .map_err(io::Error::other)
+            .map_err(failed("steering"))?;
+        Ok(datapath)
     }
 
     /// Steers packets to the present gateway, and forgets the sockets of dead nodes.
@@ -136,7 +143,8 @@ impl Datapath {
         inner
             .follow_register()
             .map_err(kernel("configuring", &"the private networks"))?;
-        self.forget_dead()
+        self.forget_dead()?;
+        self.follow_sleepers()
     }
 }
 

@@ -5,13 +5,15 @@
 
 use dunlin_sys::steer::Name;
 use dunlin_sys::tap::{HEADER_BYTES, MAX_PACKET_BYTES, Tap};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 /// How long a flush goes on if packets keep coming.
 const FLUSH_WITHIN: Duration = Duration::from_millis(20);
+/// How many packets a lasting hold keeps: the latest. Their senders may pause for minutes before they repeat them.
+const LASTING_PACKETS: usize = 256;
 
 /// The packets that wait, and the holds that they belong to.
 #[derive(Debug)]
@@ -21,6 +23,8 @@ pub struct Park {
     /// The names of the endpoints that are held, with the number of their hold.
     held: HashMap<Name, u64>,
     last_hold: u64,
+    /// The holds of programs that sleep.
+    lasting: HashSet<u64>,
     /// Packets that were read while those of another hold were let go, in order, by hold.
     kept: HashMap<u64, VecDeque<Vec<u8>>>,
     /// The endpoints of fragmented packets. Only the first fragment has ports.
@@ -38,6 +42,7 @@ impl Park {
             buffer: vec![0; MAX_PACKET_BYTES],
             held: HashMap::new(),
             last_hold: 0,
+            lasting: HashSet::new(),
             kept: HashMap::new(),
             fragments: HashMap::new(),
         }
@@ -54,9 +59,20 @@ impl Park {
         self.held.extend(names.into_iter().map(|name| (name, hold)));
     }
 
+    /// Limits what a hold keeps, because it may last for any time.
+    pub fn make_lasting(&mut self, hold: u64) {
+        self.lasting.insert(hold);
+    }
+
+    /// Whether there is such a hold.
+    pub fn has_lasting(&self) -> bool {
+        !self.lasting.is_empty()
+    }
+
     /// Removes a hold. The steering table must not hold its endpoints any more.
     pub fn end(&mut self, hold: u64) {
         self.held.retain(|_, held| *held != hold);
+        self.lasting.remove(&hold);
         if self.held.is_empty() {
             self.fragments.clear();
         }
@@ -74,7 +90,8 @@ impl Park {
 
     /// Lets the packets go on that belong to no hold.
     pub fn flush_strays(&mut self) -> io::Result<()> {
-        while self.sort_next(None)? {}
+        let deadline = Instant::now() + FLUSH_WITHIN;
+        while self.sort_next(None)? && Instant::now() <= deadline {}
         Ok(())
     }
 
@@ -84,11 +101,13 @@ impl Park {
             return Ok(false);
         };
         match self.hold_of_packet().filter(|hold| Some(*hold) != ending) {
-            Some(hold) => self
-                .kept
-                .entry(hold)
-                .or_default()
-                .push_back(self.buffer[..length].to_vec()),
+            Some(hold) => {
+                let kept = self.kept.entry(hold).or_default();
+                kept.push_back(self.buffer[..length].to_vec());
+                if self.lasting.contains(&hold) && kept.len() > LASTING_PACKETS {
+                    kept.pop_front();
+                }
+            }
             None => self.pass(&self.buffer[..length]),
         }
         Ok(true)

@@ -10,6 +10,7 @@ pub use belongings::Belongings;
 
 use crate::datapath::{Datapath, EdgeError, Inner, devices, entry, kernel, name};
 use dunlin_proto::endpoint::{Endpoint, Inside, Proto};
+use dunlin_proto::members::Members;
 use dunlin_proto::networks::{PrivateNetwork, PublishedPort};
 use dunlin_proto::peer::SocketNews;
 use dunlin_sys::bpf::{self, Side};
@@ -17,7 +18,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace::in_network;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sockdiag::{CLOSE_WAIT, ESTABLISHED, SockDiag};
-use dunlin_sys::steer::networks::{self, Presence, Publication, STAND_IN};
+use dunlin_sys::steer::networks::{self, Assignment, Presence, Publication, STAND_IN};
 use dunlin_sys::steer::{Program, Programs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -36,6 +37,8 @@ const TOLD_WITHIN: Duration = Duration::from_millis(300);
 pub(super) struct Known {
     /// The published ports of each network in the register, by its number. `None` until the tables have them.
     ports: Option<BTreeMap<u8, Vec<PublishedPort>>>,
+    /// What the tables allow each of them.
+    assignments: BTreeMap<u8, Assignment>,
     /// The copy of the kernel's table.
     present: BTreeMap<u8, Presence>,
     /// The programs for the two ends of a device, from the time when the register has a network.
@@ -57,6 +60,24 @@ pub(super) fn alone(v4: Ipv4Addr) -> Inside {
         v4,
         v6: Ipv6Addr::LOCALHOST,
     }
+}
+
+/// What each network of the register may do, by its number.
+fn assignments(table: &Members) -> BTreeMap<u8, Assignment> {
+    let networks = || table.register.networks.values();
+    let slots = table.nodes.iter().map(|node| node.slot.0 + 1).max();
+    let stride = slots.unwrap_or(1).next_power_of_two();
+    let assign = |network: &PrivateNetwork| {
+        let peers = networks().filter(|other| network.reaches(other));
+        let assignment = Assignment {
+            peers: peers.map(|other| other.number).collect(),
+            may_leave: network.may_leave(),
+            stride,
+        };
+        (network.number, assignment)
+    };
+    let stand_in = networks().next().map(|_| (STAND_IN, Assignment::default()));
+    networks().map(assign).chain(stand_in).collect()
 }
 
 fn namespace_of(host: i32) -> Option<u64> {
@@ -265,8 +286,8 @@ impl Inner {
 
     fn set_presence(&self, number: u8, presence: Option<Presence>) -> Result<(), EdgeError> {
         let mut known = lock(&self.private);
-        let is_assigned = known.ports.iter().any(|it| it.contains_key(&number));
-        let set = self.tables.private.set_network(number, is_assigned, presence);
+        let assignment = known.assignments.get(&number);
+        let set = self.tables.private.set_network(number, assignment, presence);
         set.map_err(kernel("steering", &self.address(number)))?;
         known.present.remove(&number);
         known.present.extend(presence.map(|it| (number, it)));
@@ -277,8 +298,10 @@ impl Inner {
     pub(super) fn follow_register(&self) -> io::Result<()> {
         let (mut known, tables) = (lock(&self.private), &self.tables.private);
         let of = |it: &PrivateNetwork| (it.number, it.ports.clone());
-        let all = BTreeMap::from_iter(self.members.table().register.networks.values().map(of));
-        if known.ports.as_ref() == Some(&all) {
+        let table = self.members.table();
+        let all = BTreeMap::from_iter(table.register.networks.values().map(of));
+        let assignments = assignments(&table);
+        if known.ports.as_ref() == Some(&all) && known.assignments == assignments {
             return Ok(());
         }
         if !all.is_empty() && known.programs.is_none() {
@@ -313,14 +336,15 @@ impl Inner {
         tables.publish(&published)?;
         for number in STAND_IN..u8::MAX {
             let (was_assigned, presence) = tables.network(number)?;
-            let is_assigned = all.contains_key(&number) || number == STAND_IN && !all.is_empty();
-            if is_assigned != was_assigned {
-                tables.set_network(number, is_assigned, presence)?;
+            let assignment = assignments.get(&number);
+            if assignment.is_some() != was_assigned || assignment != known.assignments.get(&number) {
+                tables.set_network(number, assignment, presence)?;
             }
             known.present.extend(presence.map(|it| (number, it)));
         }
         let is_first = !all.is_empty() && known.ports.as_ref().is_none_or(BTreeMap::is_empty);
         known.ports = Some(all);
+        known.assignments = assignments;
         drop(known);
         if is_first { self.protect(&reserved) } else { Ok(()) }
     }

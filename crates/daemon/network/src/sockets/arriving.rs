@@ -48,16 +48,17 @@ impl Arriving {
         if sockets.is_empty() {
             return Ok(());
         }
-        if sockets.iter().any(|(_, socket)| socket.listening) {
-            datapath.load_porter();
+        let ways = self.open_ways(datapath, network).map_err(about(sockets[0].1))?;
+        // The kernel takes milliseconds to attach the porter, so that does not wait for the freeze.
+        if ways.entrance.is_none() && sockets.iter().any(|(_, socket)| socket.listening) {
+            ways.entrance = datapath.entrance(network).map_err(about(sockets[0].1))?;
         }
-        self.open_ways(datapath, network).map_err(about(sockets[0].1))?;
         let make_one = |(key, socket): &(u64, &Socket)| make(socket).map(|made| (*key, made));
         let made = in_network(network, || {
             Ok(sockets.iter().map(make_one).collect::<Result<Vec<_>, _>>())
         });
         for (key, made) in made.map_err(about(sockets[0].1))?? {
-            common.keep(key, made.fd.try_clone().map_err(about(&made.socket))?);
+            common.keep(key, made.fd.clone());
             self.made.insert(key, made);
         }
         Ok(())
@@ -68,16 +69,17 @@ impl Arriving {
         self.made.is_empty()
     }
 
-    fn open_ways(&mut self, datapath: &Datapath, network: BorrowedFd<'_>) -> io::Result<()> {
-        if self.ways.is_none() {
-            self.ways = Some(Ways {
+    fn open_ways(&mut self, datapath: &Datapath, network: BorrowedFd<'_>) -> io::Result<&mut Ways> {
+        let ways = match self.ways.take() {
+            Some(ways) => ways,
+            None => Ways {
                 around: in_network(network, Loop::open)?,
                 injector: datapath.injector(network)?,
                 diag: Mutex::new(in_network(network, SockDiag::open)?),
                 entrance: None,
-            });
-        }
-        Ok(())
+            },
+        };
+        Ok(self.ways.insert(ways))
     }
 
     /// Gives each socket the state of the old one, in the freeze. Sockets that were opened since the plan are made now.
@@ -118,7 +120,9 @@ impl Arriving {
         let Some(ways) = &mut self.ways else { return Ok(()) };
         let called =
             |new: &&FrozenSocket| matches!(&new.state, SocketState::Listening { callers, .. } if !callers.is_empty());
-        if let Some(made) = frozen.iter().find(called).and_then(|new| self.made.get(&new.key)) {
+        if ways.entrance.is_none()
+            && let Some(made) = frozen.iter().find(called).and_then(|new| self.made.get(&new.key))
+        {
             ways.entrance = datapath.entrance(network).map_err(about(&made.socket))?;
         }
         let ways = &*ways;
@@ -168,6 +172,9 @@ impl Arriving {
             part.iter()
                 .try_for_each(|(made, new)| made.connect(new, ways).map_err(about(&made.socket)))
         })?;
+        for (made, new) in &listening {
+            made.let_own_callers_in(new, ways).map_err(about(&made.socket))?;
+        }
         let are_ends = |one: &Made, other: &Made| {
             one.loopback_ports()
                 .is_some_and(|it| other.loopback_ports() == Some(it))
@@ -177,9 +184,9 @@ impl Arriving {
         reuse_ports(&self.made, false)
     }
 
-    /// The description of a socket, by its key.
-    pub fn socket(&self, key: u64) -> Option<&Socket> {
-        self.made.get(&key).map(|made| &made.socket)
+    /// The description of a socket and the daemon's descriptor, by its key.
+    pub fn socket(&self, key: u64) -> Option<(&Socket, BorrowedFd<'_>)> {
+        self.made.get(&key).map(|made| (&made.socket, made.fd.as_fd()))
     }
 
     /// Compares the rebuilt sockets with the captured ones in full. The error says what differs.

@@ -10,12 +10,12 @@
 use crate::datapath::{Datapath, Entrance};
 use crate::sockets::connection::{from_image, to_image, to_reset};
 use crate::sockets::endpoints;
+use crate::sockets::place::Place;
 use dunlin_nest::{Entry, Record};
-use dunlin_process::descriptors::internet::is_loopback;
+use dunlin_process::descriptors::internet::{canonical, is_loopback};
 use dunlin_process::descriptors::socket as image;
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_proto::ids::MoveId;
-use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::namespace::in_network;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::sockdiag::{self, SockDiag};
@@ -30,19 +30,26 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// A peer counts as silent when it was sent so many SYN-ACKs. Linux sends the fourth after 7 s, or sooner if the SYN is repeated.
 const SILENT_AFTER: u32 = 4;
+/// The states of an end that has shut down its sending.
+const FIN_WAIT_1: u8 = State::FinWait1 as u8;
+const FIN_WAIT_2: u8 = State::FinWait2 as u8;
 
 /// The record of a batch of callers. Init keeps it with their descriptors. It says whose socket they are from, and has
 /// the state of those without a descriptor.
 #[derive(Debug, Serialize, Deserialize)]
 struct Kept {
     host: i32,
+    /// The listener's descriptor. It is negative if the listener is in flight.
     number: i32,
+    /// The listener's inode.
+    #[serde(default)]
+    inode: u64,
     callers: Vec<image::Caller>,
 }
 
 impl Record for Kept {
     const KIND: &'static str = "callers";
-    const VERSION: u16 = 1;
+    const VERSION: u16 = 2;
 }
 
 /// What is needed to inspect the listening sockets of a network, and to put callers into them. The kernel takes tens of
@@ -68,6 +75,7 @@ struct Queue {
     /// The process's PID on the machine, and the number of the descriptor.
     at: (i32, i32),
     listening: OwnedFd,
+    inode: u64,
     keys: Vec<String>,
     accepted: Vec<Accepted>,
     /// Callers that an earlier daemon has recorded, and that have no descriptor any more.
@@ -106,8 +114,12 @@ impl Callers {
     fn restore(&mut self, entry: Entry<Kept>) -> io::Result<()> {
         let kept = &entry.record;
         let at = (kept.host, kept.number);
-        let listening = || take_descriptor(kept.host, kept.number);
-        let queue = self.queue(|queue| queue.at == at, (0, at), listening)?;
+        let place = match kept.number {
+            0.. => Place::Descriptor(kept.number),
+            _ => Place::InFlight(kept.inode),
+        };
+        let is_it = |queue: &Queue| queue.at == at && (kept.number >= 0 || queue.inode == kept.inode);
+        let queue = self.queue(is_it, (0, at), || place.open(kept.host))?;
         queue.keys.push(entry.key.clone());
         queue.add(entry)
     }
@@ -145,13 +157,24 @@ impl Callers {
         Ok(found.map(|socket| (socket.local.port(), socket.remote)))
     }
 
-    /// Whether a connection over loopback waits at the port.
-    pub fn over_loopback(&mut self, port: u16) -> io::Result<bool> {
-        let waits = |socket: &sockdiag::InetSocket| {
-            socket.inode == 0 && socket.local.port() == port && is_loopback(socket.local.ip())
-        };
-        let connections = self.list(&[sockdiag::ESTABLISHED, sockdiag::CLOSE_WAIT])?;
-        Ok(connections.iter().any(waits))
+    /// Whether a connection over loopback waits at the port whose calling end would stay. `moves` gets the addresses of that end.
+    pub fn has_staying(&mut self, port: u16, moves: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<bool> {
+        let connections = self.list(&[sockdiag::ESTABLISHED, sockdiag::CLOSE_WAIT, FIN_WAIT_1, FIN_WAIT_2])?;
+        let ends = |socket: &sockdiag::InetSocket| (canonical(socket.local), canonical(socket.remote));
+        let open: BTreeSet<_> = connections
+            .iter()
+            .filter(|socket| socket.inode != 0)
+            .map(ends)
+            .collect();
+        let mut waiting = connections.iter().filter(|socket| {
+            let is_unaccepted = socket.inode == 0 && ![FIN_WAIT_1, FIN_WAIT_2].contains(&socket.state);
+            is_unaccepted && socket.local.port() == port && is_loopback(socket.local.ip())
+        });
+        Ok(waiting.any(|socket| {
+            let (to, from) = ends(socket);
+            // A closed end has nothing left to send once its FIN has arrived.
+            !moves(from, to) && (socket.state != sockdiag::CLOSE_WAIT || open.contains(&(from, to)))
+        }))
     }
 
     fn list(&mut self, states: &[u8]) -> io::Result<Vec<sockdiag::InetSocket>> {
@@ -181,10 +204,12 @@ impl Callers {
     ) -> io::Result<&mut Queue> {
         let index = self.queues.iter().position(is_it).unwrap_or(self.queues.len());
         if index == self.queues.len() {
+            let listening = listening()?;
             self.queues.push(Queue {
                 key,
                 at,
-                listening: listening()?,
+                inode: rustix::fs::fstat(&listening)?.st_ino,
+                listening,
                 keys: Vec::new(),
                 accepted: Vec::new(),
                 known: Vec::new(),
@@ -277,7 +302,12 @@ impl Queue {
 
     fn kept(&self, callers: Vec<image::Caller>) -> Kept {
         let (host, number) = self.at;
-        Kept { host, number, callers }
+        Kept {
+            host,
+            number,
+            inode: self.inode,
+            callers,
+        }
     }
 
     fn put_back(&mut self, datapath: &Datapath, entrance: &Entrance) -> io::Result<()> {

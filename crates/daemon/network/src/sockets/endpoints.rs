@@ -32,8 +32,8 @@ pub fn of(socket: &Socket) -> Vec<Endpoint> {
 
 /// The endpoints of connections that no program has accepted yet, given by their remote and local addresses.
 pub fn of_callers(all: impl Iterator<Item = (SocketAddr, SocketAddr)>) -> Vec<Endpoint> {
-    all.map(|(from, to)| Endpoint::flow(Proto::Tcp, to.port(), from))
-        .collect()
+    let steered = all.filter(|(_, to)| !is_loopback(to.ip()));
+    Vec::from_iter(steered.map(|(from, to)| Endpoint::flow(Proto::Tcp, to.port(), from)))
 }
 
 /// Whether it has IPV6_V6ONLY.

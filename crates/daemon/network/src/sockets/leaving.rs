@@ -14,6 +14,7 @@ use crate::sockets::callers::{Callers, may_have_overflowed};
 use crate::sockets::endpoints;
 use crate::sockets::error::{LeaveError, kernel};
 use crate::sockets::taken::{Taken, look_at};
+use crate::sockets::windows::Windows;
 use closer::Closer;
 use dunlin_peers::timers;
 use dunlin_process::descriptors::socket::{FrozenSocket, Socket, SocketState};
@@ -24,10 +25,12 @@ use dunlin_process::parallel::map_parts;
 use dunlin_proto::endpoint::{Endpoint, Proto};
 use dunlin_proto::ids::{MoveId, Pid, Slot};
 use dunlin_sys::foothold::Table;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::socket::tcp::{self};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 pub use early::{EarlyLook, EarlyLooks};
@@ -94,6 +97,8 @@ pub struct Leaving {
     held: BTreeSet<Endpoint>,
     /// The connections that the datapath mutes.
     muted: Vec<Endpoint>,
+    /// Copies of the sockets that wait in unix sockets of the processes (SCM_RIGHTS), by key.
+    in_flight: BTreeMap<u64, OwnedFd>,
     taken: Vec<Taken>,
     callers: Callers,
     closer: Option<Closer>,
@@ -156,10 +161,12 @@ impl Leaving {
             .filter_map(|(.., socket)| Some(socket.local?.port()))
             .collect();
         let queues = self.queues.take();
+        let ends = lone::loopback_ends(planned.iter().map(|(.., socket)| socket));
         timers::wait_until(ACCEPT_WITHIN, ACCEPT_EVERY, || {
             let filled = queues.iter().flat_map(Queues::filled);
             let must_accept = filled.filter_map(|index| listening.get(index)?.4.local).any(|address| {
-                !self.callers.can_be_taken() || self.callers.over_loopback(address.port()).unwrap_or(false)
+                let moves = |from, to| ends.contains(&(from, to));
+                !self.callers.can_be_taken() || self.callers.has_staying(address.port(), moves).unwrap_or(false)
             });
             !must_accept && !matches!(self.callers.half_way(&ports, |_| false), Ok(Some(_)))
         });
@@ -207,6 +214,17 @@ impl Leaving {
         Ok(())
     }
 
+    /// Gives [`Leaving::capture`] the sockets among the descriptions in flight, because no process may have them open.
+    pub fn note_in_flight(&mut self, owners: &[Owner<'_>], descriptions: &[(u64, OwnedFd)]) -> io::Result<()> {
+        let sockets = || owners.iter().flat_map(|owner| owner.files.sockets());
+        for (key, fd) in descriptions {
+            if sockets().any(|(socket, _)| socket == *key) {
+                self.in_flight.insert(*key, fd.try_clone()?);
+            }
+        }
+        Ok(())
+    }
+
     /// Captures all sockets of stopped processes. After an error, call [`Leaving::put_back`] and [`Leaving::release`].
     pub fn capture(
         &mut self,
@@ -237,6 +255,11 @@ impl Leaving {
                 }
             }
             if !changed {
+                for frozen in &mut frozen {
+                    if let SocketState::Listening { callers, .. } = &mut frozen.state {
+                        *callers = self.callers.of(frozen.key);
+                    }
+                }
                 let closed_ends = lone::closed_ends(&self.taken, &frozen, &self.planned)?;
                 let (mut portals, mut hints) = match datapath.is_scoped() {
                     true => Default::default(),
@@ -244,14 +267,11 @@ impl Leaving {
                 };
                 for (taken, frozen) in self.taken.iter().zip(&mut frozen) {
                     if !taken.mute()? {
-                        let socket = taken.look.changed.as_ref().or(self.planned.get(&taken.key));
+                        let socket = taken.socket(&self.planned);
                         self.muted.extend(socket.into_iter().flat_map(endpoints::of));
                     }
                     frozen.hints = hints.remove(&taken.look.port).unwrap_or_default();
                     frozen.portals = portals.remove(&taken.look.port).unwrap_or_default();
-                    if let SocketState::Listening { callers, .. } = &mut frozen.state {
-                        *callers = self.callers.of(frozen.key);
-                    }
                     taken.check_waiting(&frozen.state)?;
                 }
                 datapath.mute(&self.muted, true)?;
@@ -291,6 +311,29 @@ impl Leaving {
                     None => (table.take(number).map_err(kernel(owner.pid, number))?, None),
                 };
                 wanted.push((*owner, key, number, flags, self.planned.get(&key), fd, looked));
+            }
+        }
+        // They get negative numbers, which no descriptor has.
+        for ((key, fd), number) in std::mem::take(&mut self.in_flight).into_iter().zip(1..) {
+            let mut listed = owners.iter().flat_map(|owner| {
+                owner
+                    .files
+                    .descriptions
+                    .iter()
+                    .map(move |description| (owner, description))
+            });
+            if let Some((owner, description)) = listed.find(|(_, description)| description.key == key)
+                && is_first(key as usize)
+            {
+                wanted.push((
+                    *owner,
+                    key,
+                    -number,
+                    description.flags,
+                    self.planned.get(&key),
+                    fd,
+                    None,
+                ));
             }
         }
         let looked = map_parts(&mut wanted, |part| -> Result<Vec<_>, LeaveError> {
@@ -343,13 +386,13 @@ impl Leaving {
         };
         // Check handshakes first, and complete connections after that. In this order, none is missed between the two.
         if let Some((port, from)) = self.callers.half_way(&ports, hears_all).map_err(first.kernel())? {
-            return Err(LeaveError::Obstacles(vec![obstacle::obstacle(
+            return Err(LeaveError::Obstacles(vec![obstacle::passing(obstacle::obstacle(
                 first.owner.0,
                 "network",
                 format_args!("port {port}"),
                 format!("a connection from {from} is being opened"),
                 "try again in a moment",
-            )]));
+            ))]));
         }
         let mut flows = BTreeSet::new();
         for taken in &listening {
@@ -357,9 +400,16 @@ impl Leaving {
                 continue;
             }
             let can_be_taken = self.callers.can_be_taken();
-            if !can_be_taken || self.callers.over_loopback(taken.look.port).map_err(taken.kernel())? {
+            let ends = lone::loopback_ends(self.taken.iter().filter_map(|taken| taken.socket(&self.planned)));
+            let moves = |from, to| ends.contains(&(from, to));
+            if !can_be_taken
+                || self
+                    .callers
+                    .has_staying(taken.look.port, moves)
+                    .map_err(taken.kernel())?
+            {
                 let why = match can_be_taken {
-                    true => "connections of this machine with itself wait in it that the program has not accepted yet",
+                    true => lone::STAYING_CALLER,
                     false => {
                         "connections wait in it that the program has not accepted yet, and this kernel cannot have them wait elsewhere"
                     }
@@ -388,8 +438,19 @@ impl Leaving {
         })
     }
 
+    /// The windows of the sockets that [`Leaving::capture`] has returned.
+    pub fn windows(&self, captured: &[FrozenSocket]) -> io::Result<Option<Windows>> {
+        let network = File::open(ProcDir::process(self.member).path("ns/net"))?;
+        let described = captured.iter().filter_map(|frozen| {
+            let socket = frozen.changed.as_ref().or_else(|| self.planned.get(&frozen.key))?;
+            Some((socket, frozen))
+        });
+        Windows::of(network.as_fd(), described)
+    }
+
     /// Restores the sockets on this node. After this, the processes may run.
     pub fn put_back(&mut self, datapath: &Datapath) {
+        self.in_flight.clear();
         self.callers.put_back(datapath);
         if let Err(error) = datapath.mute(&std::mem::take(&mut self.muted), false) {
             tracing::error!(%error, "connections stay muted until their hold ends");

@@ -5,14 +5,16 @@
 
 use crate::datapath::Datapath;
 use crate::sockets::arriving::Arriving;
+use crate::sockets::place::{Place, socket_numbers, sockets_in_flight};
 use crate::sockets::{callers, endpoints, finish, late};
 use dunlin_process::descriptors::Files;
+use dunlin_process::descriptors::internet::is_loopback;
 use dunlin_process::descriptors::socket::{Caller, FrozenSocket, SocketOption, SocketState};
 use dunlin_proto::endpoint::Endpoint;
 use dunlin_sys::foothold::take_descriptor;
 use dunlin_sys::namespace::open_of_socket;
-use dunlin_sys::procfs::{ProcDir, socket_inode};
-use dunlin_sys::socket::{self, FAMILY_V4, FAMILY_V6, STREAM, tcp};
+use dunlin_sys::socket::{self, FAMILY_V4, FAMILY_V6, STREAM, tcp, unix};
+use rustix::fs::fstat;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -20,7 +22,7 @@ use std::os::fd::{AsFd, OwnedFd};
 /// What is needed to finish a rebuilt socket whose process does not run yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketRecord {
-    number: i32,
+    place: Place,
     buffers: [u32; 3],
     options: Vec<SocketOption>,
     /// Where its packets are addressed.
@@ -35,21 +37,26 @@ pub fn kept<'a>(
     arriving: &Arriving,
     mut first: impl FnMut(u64) -> Option<&'a FrozenSocket>,
     files: &Files,
-) -> Vec<SocketRecord> {
+) -> io::Result<Vec<SocketRecord>> {
     let mut all = Vec::new();
     for (description, number) in files.descriptions.iter().zip(files.numbers()) {
-        if let Some(number) = number
-            && let Some(new) = first(description.key)
-            && let Some(socket) = arriving.socket(description.key)
+        if let Some(new) = first(description.key)
+            && let Some((socket, fd)) = arriving.socket(description.key)
         {
-            let callers = match &new.state {
+            let mut callers = match &new.state {
                 SocketState::Listening { callers, .. } => callers.clone(),
                 _ => Vec::new(),
+            };
+            // Those over loopback are in the queue already.
+            callers.retain(|caller| !is_loopback(caller.to.ip()));
+            let place = match number {
+                Some(number) => Place::Descriptor(number),
+                None => Place::InFlight(fstat(fd)?.st_ino),
             };
             let mut endpoints = endpoints::of(socket);
             endpoints.extend(endpoints::of_callers(callers.iter().map(|c| (c.from, c.to))));
             all.push(SocketRecord {
-                number,
+                place,
                 buffers: new.buffers,
                 options: late(&socket.options).cloned().collect(),
                 endpoints,
@@ -57,7 +64,7 @@ pub fn kept<'a>(
             });
         }
     }
-    all
+    Ok(all)
 }
 
 /// Finishes the sockets of a rebuilt process that may run now, as
@@ -71,7 +78,7 @@ pub fn speak(datapath: &Datapath, host: i32, kept: &[SocketRecord]) -> io::Resul
         datapath.arrive(&endpoints).map_err(io::Error::other)?;
     }
     for socket in kept {
-        let fd = take_descriptor(host, socket.number)?;
+        let fd = socket.place.open(host)?;
         if is_in_repair(&fd) {
             tcp::finish(fd.as_fd(), &finish(socket.buffers, &socket.options))?;
         }
@@ -85,21 +92,21 @@ pub fn speak(datapath: &Datapath, host: i32, kept: &[SocketRecord]) -> io::Resul
     Ok(())
 }
 
-/// Takes the sockets of a process out of repair, because it continues on its old node. Returns how many were in repair.
+/// Takes the sockets of a process out of repair, and gives them their options back, because it continues on its old node. Returns how many were in repair.
 pub fn put_back(host: i32) -> io::Result<u32> {
-    let dir = ProcDir::process(host);
     let mut count = 0;
-    for number in dir.numbers("fd")? {
-        let link = dir.link(&format!("fd/{number}"));
-        if !link.is_ok_and(|link| socket_inode(link.as_os_str().as_encoded_bytes()).is_some()) {
-            continue;
-        }
-        let fd = take_descriptor(host, number)?;
+    let in_table = socket_numbers(host)?
+        .into_iter()
+        .map(|number| take_descriptor(host, number));
+    for fd in in_table.chain(sockets_in_flight(host)?.into_iter().map(Ok)) {
+        let fd = fd?;
         if is_in_repair(&fd) {
             // Repair changes SO_REUSEADDR, and the old value was lost with the daemon. It matters only for the next
             // socket that binds the port.
             tcp::leave_repair(fd.as_fd(), true, None)?;
             count += 1;
+        } else if let Err(error) = unix::borrowed::give_back(fd.as_fd()) {
+            tracing::warn!(host, %error, "a unix socket keeps the options with which its queue was read");
         }
     }
     Ok(count)

@@ -12,6 +12,7 @@ use dunlin_proto::endpoint::Inside;
 use dunlin_proto::ids::Pid;
 use dunlin_sys::socket::tcp::{self, State};
 use dunlin_sys::socket::{self, FAMILY_V6, options, udp};
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -52,6 +53,11 @@ pub(crate) struct Look {
 impl Taken {
     pub(crate) fn kernel(&self) -> impl Fn(io::Error) -> LeaveError + use<> {
         kernel(self.owner.0, self.owner.1)
+    }
+
+    /// Its present description.
+    pub(crate) fn socket<'a>(&'a self, planned: &'a BTreeMap<u64, Socket>) -> Option<&'a Socket> {
+        self.look.changed.as_ref().or(planned.get(&self.key))
     }
 
     /// The error for a socket that cannot move now.
@@ -177,6 +183,7 @@ impl Taken {
                 }
                 match ready & socket::ENDED != 0 {
                     true => SocketState::Over {
+                        is_reset: false,
                         received: tcp::unread(fd)?,
                         peer: tcp::last_peer(fd),
                     },

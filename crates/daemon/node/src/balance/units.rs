@@ -146,17 +146,25 @@ impl Balance {
             .iter()
             .filter_map(|(pid, labels)| Some((*pid, labels.apart.clone()?)));
         lock(&self.units).apart = apart.collect();
-        labels.retain(|_, labels| labels.stays);
+        labels.retain(|_, labels| labels.stays || labels.is_job);
         if labels.is_empty() {
             return Ok(());
         }
         for pid in pids {
-            if self.lineage(*pid).any(|above| labels.contains_key(&above)) {
+            if let Some(labels) = self.lineage(*pid).find_map(|above| labels.get(&above)) {
+                let (kind, object, why) = match labels.stays {
+                    true => (WISH, "--stay", "its user wants it to stay"),
+                    false => (
+                        "checkpoint",
+                        "--checkpoint",
+                        "a job moves only whole, and without the files of its node",
+                    ),
+                };
                 let wish = Obstacle {
                     pid: *pid,
-                    kind: WISH.into(),
-                    object: "--stay".into(),
-                    why: "its user wants it to stay".into(),
+                    kind: kind.into(),
+                    object: object.into(),
+                    why: why.into(),
                     hint: format!("dunlin move {pid} NODE"),
                     tree_hint: None,
                     is_passing: false,

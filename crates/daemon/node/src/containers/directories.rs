@@ -28,10 +28,24 @@ impl Containers {
     /// Takes the read-only mounts that are no volumes out of the volumes of a run, and makes its missing named volumes.
     /// After a refusal, nothing was made.
     pub fn prepare_directories(&self, spec: &mut RunSpec) -> Result<(), Failure> {
-        let Some(Container::New { image, points, .. }) = &mut spec.container else {
+        let new_named = self.sort_directories(spec)?;
+        let Some(Container::New { image, .. }) = &spec.container else {
             return Ok(());
         };
+        for (point, path) in new_named {
+            let (store, image) = self.image(image).map_err(failed)?;
+            let place = self.nests_root().join(path.trim_start_matches('/'));
+            bundle::make_named_volume((&store, &image), &spec.options, &point, &place).map_err(failed)?;
+        }
+        Ok(())
+    }
+
+    /// The part of that which makes nothing. Returns the mount point and the path of each missing named volume.
+    pub fn sort_directories(&self, spec: &mut RunSpec) -> Result<Vec<(String, String)>, Failure> {
         let mut new_named = Vec::new();
+        let Some(Container::New { points, .. }) = &mut spec.container else {
+            return Ok(new_named);
+        };
         let asked = std::mem::take(points)
             .into_iter()
             .zip(std::mem::take(&mut spec.volumes));
@@ -50,12 +64,7 @@ impl Containers {
             points.push(point);
             spec.volumes.push(path);
         }
-        for (point, path) in new_named {
-            let (store, image) = self.image(image).map_err(failed)?;
-            let place = self.nests_root().join(path.trim_start_matches('/'));
-            bundle::make_named_volume((&store, &image), &spec.options, &point, &place).map_err(failed)?;
-        }
-        Ok(())
+        Ok(new_named)
     }
 
     /// Fails if this node lacks what a container binds.

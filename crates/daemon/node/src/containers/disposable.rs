@@ -1,6 +1,7 @@
 //! Gives a service that keeps nothing in its root a new container at each start. See docs/design/containers.md#failover.
 
 use super::{Containers, failed};
+use crate::launch::mirror_nodes;
 use dunlin_cluster::register::Amendment;
 use dunlin_images::bundle;
 use dunlin_peers::failure::log;
@@ -14,21 +15,38 @@ impl Containers {
     /// its command here, and its image is copied to a second node. Returns the failure of that copy, which stops no start.
     pub fn prepare(&self, spec: &mut RunSpec, user: &Starter) -> Result<Option<Failure>, Failure> {
         let Some((_, id)) = spec.disposable() else {
-            return self.make(spec, user).map(|()| None);
+            self.make(spec, user)?;
+            // The container has its copied files for good now.
+            if let Some(Ok((store, image))) = spec
+                .options
+                .kept
+                .copies
+                .as_ref()
+                .map(|copies| self.image(&copies.image))
+            {
+                log("removing the image of copied files", store.remove(&image));
+            }
+            return Ok(None);
         };
         let (store, image) = self.image(id).map_err(failed)?;
         spec.argv = bundle::arguments((&store, &image), spec).map_err(failed)?;
         spec.options.entry_point = Some(Vec::new());
-        Ok(self.add_spare(&image.id, &self.holders()).err())
+        let holders = self.holders();
+        let heirs = mirror_nodes(spec, &self.tasks.peers.members.table());
+        Ok(spec
+            .images()
+            .iter()
+            .try_for_each(|id| self.add_spare(id, &heirs, &holders))
+            .err())
     }
 
     /// Makes the container for one start of such a service, in place of its earlier ones. None of those may run. Does nothing
     /// for another service.
     pub fn renew(&self, spec: &mut RunSpec, user: &Starter) -> Result<Option<ContainerId>, Failure> {
-        let Some((first, image)) = spec.disposable() else {
+        let Some((first, _)) = spec.disposable() else {
             return Ok(None);
         };
-        self.obtain(image)?;
+        spec.images().iter().try_for_each(|id| self.obtain(id))?;
         // Their owner may be dead, so nobody is asked. Each node removes its directories by itself.
         for (path, volume) in &self.tasks.peers.members.table().register.volumes {
             if ContainerId::at(path).is_some_and(|it| it.is_sibling_of(first)) {

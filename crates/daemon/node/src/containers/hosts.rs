@@ -5,7 +5,7 @@ use dunlin_images::bundle::Bundle;
 use dunlin_peers::timers::Timer;
 use dunlin_proto::ids::RunId;
 use dunlin_sys::mutex::lock;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,29 +21,34 @@ impl Containers {
             .peers
             .members
             .when_changed_or(|table| !table.register.networks.is_empty());
-        let (mut written, mut current) = (String::new(), BTreeSet::<RunId>::new());
+        let mut written = BTreeMap::new();
+        let mut current = BTreeSet::<RunId>::new();
         Timer::new("hosts").polls(LOOK_EVERY, any).run(self, move |this| {
-            let (lines, here) = (this.network.private_hosts(), this.here());
-            if lines.is_empty() && written.is_empty() {
+            let table = this.tasks.peers.members.table();
+            let networks = &table.register.networks;
+            if networks.is_empty() && written.is_empty() {
                 return;
             }
-            current.retain(|run| lines == written && here.contains_key(run));
+            let here = this.here();
+            let is_unchanged = *networks == written;
+            current.retain(|run| is_unchanged && here.contains_key(run));
             for (run, (id, row)) in here {
                 if !current.contains(&run)
                     && !lock(&this.tasks.busy).contains_key(&row.pid)
                     && let Ok(bundle) = this.open(id)
                 {
-                    this.name_hosts(&bundle, &lines);
+                    this.name_hosts(&bundle);
                     current.insert(run);
                 }
             }
-            written = lines;
+            written.clone_from(networks);
         })
     }
 
     /// A container that has spoilt its file runs without the names.
-    pub(super) fn name_hosts(&self, bundle: &Bundle, lines: &str) {
-        if let Err(error) = bundle.set_private_hosts(&self.nests_root(), lines) {
+    pub(super) fn name_hosts(&self, bundle: &Bundle) {
+        let lines = self.network.hosts_of(bundle.id, &bundle.options);
+        if let Err(error) = bundle.set_private_hosts(&self.nests_root(), &lines) {
             tracing::warn!(%error, container = bundle.id.directory(), "a container does not learn the names of the others");
         }
     }

@@ -34,7 +34,10 @@ const DONE_WITHIN: Duration = Duration::from_secs(60);
 
 impl Containers {
     /// `spec` has the streams, the limits and the control groups of the program. After an error, no process is left.
-    pub fn start(&self, entrance: &Entrance, quota: Option<Quota>, spec: SpawnSpec) -> Result<Pid, SpawnError> {
+    pub fn start(&self, entrance: &Entrance, quota: Option<Quota>, mut spec: SpawnSpec) -> Result<Pid, SpawnError> {
+        if let Some(bounds) = &mut spec.bounds {
+            entrance.0.set_limits(&mut bounds.limits);
+        }
         Ok(self.start_within(entrance, quota, spec, DONE_WITHIN)?.0)
     }
 
@@ -122,16 +125,17 @@ impl Containers {
             }
             if first.is_none() {
                 if let Some(ports) = &bundle.published {
-                    self.network.connect(host, (&bundle.host_name(), bundle.id), ports)?;
+                    let links = &bundle.options.links;
+                    self.network
+                        .connect(host, (&bundle.host_name(), bundle.id), ports, links)?;
                 }
                 if let Err(error) = bundle.renew_name_servers(&self.nests_root()) {
                     tracing::warn!(%error, container = bundle.id.directory(), "a container keeps its old name servers");
                 }
-                let lines = self.network.private_hosts();
-                if !lines.is_empty() {
-                    self.name_hosts(bundle, &lines);
-                }
+                self.name_hosts(bundle);
             }
+            // Otherwise the sessions that its processes make would stem from the run of crun.
+            self.tasks.nest.set_founder(pid, pid)?;
             spec.controlling_tty
                 .then(|| self.tasks.surrogates.control_by_input(host))
                 .transpose()?;

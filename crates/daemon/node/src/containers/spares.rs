@@ -72,13 +72,21 @@ impl Containers {
         Err(why)
     }
 
-    /// Has further nodes fetch an image, until two that take programs in have it.
-    pub fn add_spare(&self, id: &str, holders: &Holders) -> Result<(), Failure> {
+    /// Has further nodes fetch an image, until two that take programs in have it. The `heirs` get it in any case.
+    pub fn add_spare(&self, id: &str, heirs: &BTreeSet<Slot>, holders: &Holders) -> Result<(), Failure> {
         let (peers, table) = (&self.tasks.peers, self.tasks.peers.members.table());
         let mut has_it = holders.get(id).cloned().unwrap_or_default();
         has_it.retain(|it| is_open(&table, *it));
         let (mut refusing, mut result) = (BTreeSet::new(), Ok(()));
-        while let Some(node) = spare_for(&table, &has_it, &refusing) {
+        let next = |has_it: &BTreeSet<Slot>, refusing: &BTreeSet<Slot>| {
+            let lacks_it = |heir: &Slot| is_open(&table, *heir) && !has_it.contains(heir) && !refusing.contains(heir);
+            heirs
+                .iter()
+                .copied()
+                .find(lacks_it)
+                .or_else(|| spare_for(&table, has_it, refusing))
+        };
+        while let Some(node) = next(&has_it, &refusing) {
             result = peers.ask_within(node, &ObtainImage(id.into()), FETCHED_WITHIN);
             if result.is_ok() { &mut has_it } else { &mut refusing }.insert(node);
         }

@@ -14,7 +14,7 @@ use dunlin_moves::{Asker, of_another_user};
 use dunlin_network::datapath::paths;
 use dunlin_peers::RequestHandlers;
 use dunlin_peers::failure::{failure, named_node, nest_failure, no_process, unreachable};
-use dunlin_proto::control::{ExitStatus, Failure, FailureKind, Reply, Request};
+use dunlin_proto::control::{ExitStatus, Failure, FailureKind, MoveRequest, Reply, Request};
 use dunlin_proto::frame;
 use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::Caller;
@@ -35,6 +35,7 @@ const WAIT_WITHIN: Duration = Duration::from_secs(2);
 const WAIT_ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// The pause between two attempts to find a process that is being moved.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const LOOK_AT_SLEEPER_AFTER: Duration = Duration::from_millis(500);
 /// How many attempts are made.
 const LOOKS: u32 = 100;
 
@@ -75,7 +76,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
             signals::send(&node.runs.signals, *pid, Sent::bare(*signal, caller)).map(|()| Reply::Done)
         }
         Request::Wait { pid } => wait(node, *pid, caller, stream).map(Reply::Exited),
-        Request::Logs { .. } => logs(node, caller, request, tell),
+        Request::Logs { .. } | Request::TimedLogs { .. } => logs(node, caller, request, tell),
         Request::Type(keys) => typing::anywhere(node, caller, keys.clone(), || is_gone(stream)).map(|()| Reply::Done),
         Request::Ended => {
             let (rows, silent) = node.runs.catalog.gather_ended(caller);
@@ -95,9 +96,12 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
         Request::Token | Request::RenewKey | Request::RemoveNodes { .. } | Request::Leave => {
             membership::local(node, caller, request, tell)
         }
-        Request::Run(_) | Request::Volumes(_) | Request::Containers(_) | Request::Programs(_) => {
-            Err(failure(FailureKind::Invalid, "this command is not served here", None))
-        }
+        Request::Run(_)
+        | Request::Volumes(_)
+        | Request::Containers(_)
+        | Request::Programs(_)
+        | Request::Checkpoints(_)
+        | Request::Projects(_) => Err(failure(FailureKind::Invalid, "this command is not served here", None)),
     };
     done.unwrap_or_else(Reply::Error)
 }
@@ -105,7 +109,7 @@ pub fn local(node: &Arc<Node>, caller: Caller, request: &Request, stream: &UnixS
 /// Carries out a command that another node has passed on. Returns the last reply; earlier ones go to `tell`.
 pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>) -> Reply {
     let done = match request {
-        Request::Logs { .. } => logs(node, caller, request, tell),
+        Request::Logs { .. } | Request::TimedLogs { .. } => logs(node, caller, request, tell),
         Request::Move(_) | Request::CanMove { .. } | Request::TryMove { .. } => move_here(node, caller, request, tell),
         Request::Gateway => gateway::table(node),
         Request::WhyProcess { .. } | Request::WhyNode { .. } | Request::Drain(_) | Request::Undrain { .. } => {
@@ -118,6 +122,8 @@ pub fn forwarded(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell
         | Request::Volumes(_)
         | Request::Containers(_)
         | Request::Programs(_)
+        | Request::Checkpoints(_)
+        | Request::Projects(_)
         | Request::Ps { .. }
         | Request::Nodes
         | Request::Reboots(_)
@@ -194,7 +200,17 @@ fn move_here(node: &Arc<Node>, caller: Caller, request: &Request, tell: Tell<'_>
     node.runs.locator.permit_details(caller, pid)?;
     let user = |leaves_files| Asker::User { caller, leaves_files };
     let mut reply = match request {
-        Request::Move(request) => move_out(&node.moves.mover, user(request.leaves_files), request, tell),
+        Request::Move(request) => {
+            // The checkpoints of a job cannot have the files of another node.
+            let is_job = node.runs.catalog.bound(pid).is_some_and(|row| row.labels.is_job);
+            let leaves_files = request.leaves_files || is_job;
+            let request = MoveRequest {
+                leaves_files,
+                tree: request.tree || is_job,
+                ..request.clone()
+            };
+            move_out(&node.moves.mover, user(leaves_files), &request, tell)
+        }
         Request::CanMove { tree, leaves_files, .. } => moving::can_move(node, user(*leaves_files), pid, to, *tree),
         Request::TryMove {
             to, tree, leaves_files, ..
@@ -233,15 +249,25 @@ fn moved(node: &Node, request: &Request) -> Result<(Pid, Option<Slot>), Failure>
 }
 
 fn logs(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> Result<Reply, Failure> {
-    let &Request::Logs { pid, follow, tail } = request else {
-        return Err(failure(FailureKind::Invalid, "not about a log", None));
+    let (pid, follow, tail, since_ms) = match *request {
+        Request::Logs { pid, follow, tail } => (pid, follow, tail, None),
+        Request::TimedLogs {
+            pid,
+            follow,
+            tail,
+            since_ms,
+        } => (pid, follow, tail, Some(since_ms)),
+        _ => return Err(failure(FailureKind::Invalid, "not about a log", None)),
     };
     let home = node.modulus().home(pid).unwrap_or(node.slot());
     let log = node.relays.streams.find_log(pid, home)?;
     node.runs.locator.permit(caller, log.owner(), pid)?;
-    let read = node.relays.streams.read_log(log, (follow, tail), &mut |bytes| {
-        tell(Reply::Output { stream: 1, bytes })
-    });
+    let read = node
+        .relays
+        .streams
+        .read_log(log, (follow, tail), since_ms, &mut |bytes| {
+            tell(Reply::Output { stream: 1, bytes })
+        });
     read.map(|()| Reply::Done)
 }
 
@@ -272,6 +298,8 @@ pub fn serve_peers(node: &Arc<Node>, handlers: &mut RequestHandlers) {
     handlers.add(node, |node, _, Wait { pid, by }| wait_here(node, pid, by));
     typing::serve_peers(node, handlers);
     super::listing::serve_peers(node, handlers);
+    super::sleep::serve_peers(node, handlers);
+    super::checkpoints::serve_peers(node, handlers);
     super::startable::serve_peers(node, handlers);
 }
 
@@ -279,6 +307,10 @@ fn wait(node: &Arc<Node>, pid: Pid, caller: Caller, stream: &UnixStream) -> Resu
     let mut looks = 0;
     while !is_gone(stream) {
         let place = node.runs.locator.locate_despite_home(pid);
+        if matches!(place, Ok(Place::Nowhere) | Err(_)) && super::sleep::is_asleep(node, caller, pid) {
+            thread::sleep(LOOK_AT_SLEEPER_AFTER);
+            continue;
+        }
         // The daemon that has seen its end may be gone.
         if matches!(place, Ok(Place::Nowhere) | Err(_))
             && let Some(end) = node

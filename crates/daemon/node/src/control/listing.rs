@@ -1,8 +1,8 @@
 //! Lists the programs of the cluster, for `dunlin ps --programs`, `top` and the web page.
 
 use super::programs::volumes_of;
+use crate::launch::decode;
 use crate::node::Node;
-use crate::supervisor::decode;
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{ProgramRow, RunRow};
@@ -29,6 +29,8 @@ struct RunPart {
     run: Option<RunRow>,
     processes: Vec<Pid>,
     ports: BTreeSet<(u16, Proto)>,
+    #[serde(default)]
+    checkpoint_age_seconds: Option<u64>,
 }
 
 pub(super) fn serve_peers(node: &Arc<Node>, handlers: &mut RequestHandlers) {
@@ -42,10 +44,19 @@ fn parts(node: &Node) -> Vec<(Pid, RunPart)> {
         part.processes.push(pid);
         if pid == first {
             part.run = node.runs.catalog.bound(pid);
+            let age = part.run.as_ref().and_then(|row| node.moves.points.age_of_last(row));
+            part.checkpoint_age_seconds = age.map(|age| age.as_secs());
         }
         if !ports.is_empty() {
             let sockets = node.tasks.proc.sockets(pid).unwrap_or_default();
             part.ports.extend(sockets.iter().filter_map(|it| ports.remove(it)));
+        }
+    }
+    for checkpoint in node.moves.sleepers.list(Caller::SYSTEM) {
+        for (first, _) in checkpoint.runs {
+            let part = all.entry(first).or_default();
+            (part.processes, part.run) = (vec![first], node.runs.catalog.bound(first));
+            part.checkpoint_age_seconds = Some(checkpoint.age.as_secs());
         }
     }
     all.into_iter().collect()
@@ -60,6 +71,7 @@ pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
         whole.run = whole.run.take().or(part.run);
         whole.processes.extend(part.processes);
         whole.ports.extend(part.ports);
+        whole.checkpoint_age_seconds = whole.checkpoint_age_seconds.or(part.checkpoint_age_seconds);
     }
     // A start script may have ended, and have left a daemon behind.
     if runs.values().any(|part| part.run.is_none()) {
@@ -79,6 +91,7 @@ pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
             run,
             mut processes,
             mut ports,
+            checkpoint_age_seconds,
         },
     ) in runs
     {
@@ -98,6 +111,7 @@ pub(super) fn all(node: &Node, caller: Caller) -> Vec<ProgramRow> {
             row.restarts = run.instance.map(|it| it.number);
         }
         (row.processes, row.ports, row.health) = (processes, ports, health.get(&first).map(|it| it.state));
+        row.checkpoint_age_seconds = checkpoint_age_seconds;
         rows.push(row);
     }
     for (name, service) in &table.register.services {

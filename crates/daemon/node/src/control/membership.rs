@@ -29,6 +29,11 @@ pub fn local(node: &Node, caller: Caller, request: &Request, tell: Tell<'_>) -> 
                 None => named_node(&node.tasks.peers, name),
             };
             let slots = nodes.iter().map(named).collect::<Result<Vec<_>, _>>()?;
+            let sleeping = table.register.sleeping.iter().filter(|run| slots.contains(&run.node()));
+            let sleeping = Vec::from_iter(sleeping.map(|run| run.word.as_str()));
+            if !sleeping.is_empty() && !deletes_services {
+                return Err(would_give_up(nodes, &sleeping));
+            }
             let lost = node.policy.supervisor.lost_with(&slots);
             if !lost.is_empty() && !deletes_services {
                 return Err(would_delete(
@@ -65,7 +70,18 @@ fn would_delete(nodes: &[String], services: &[String]) -> Failure {
         nodes.join(" or "),
         services.join(", ")
     );
-    let hint = "to keep them, start the node and drain it; or save what `dunlin inspect NAME` shows, and run them anew \
+    let hint = "to keep them, start the node and drain it; or save what `dunlin inspect --show-secrets NAME` shows, and run them anew \
                 elsewhere; --force deletes them";
+    failure(FailureKind::Other, message, Some(hint))
+}
+
+/// The refusal to remove nodes on whose disks these programs sleep.
+fn would_give_up(nodes: &[String], programs: &[&str]) -> Failure {
+    let message = format!(
+        "nothing is removed, because these programs sleep on {} and would never wake: {}",
+        nodes.join(" or "),
+        programs.join(", ")
+    );
+    let hint = "to keep them, start the node and drain it; --force gives them up";
     failure(FailureKind::Other, message, Some(hint))
 }

@@ -34,7 +34,7 @@ pub fn place_snapshots(node: &Node, spec: &mut RunSpec, caller: &Starter) -> Res
 
 /// Lets a service with a mirror start on another node. Returns what its user must know of that.
 pub fn make_portable(node: &Node, spec: &mut RunSpec) -> Option<Problem> {
-    spec.restart?;
+    spec.restart.filter(|_| !spec.labels.is_job)?;
     if spec.options.mirror.is_none() {
         mirror_of(spec, &node.tasks.peers.members.table())?;
     }

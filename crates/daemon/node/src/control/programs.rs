@@ -1,13 +1,14 @@
 //! Finds a program by its name or its PID, also after its end. Carries out `dunlin inspect`, `rm` and `images prune`.
 
 use crate::containers::{Removal, permit};
+use crate::launch::decode;
 use crate::node::Node;
-use crate::supervisor::decode;
 use dunlin_peers::failure::{failure, invalid, nest_failure};
+use dunlin_peers::timers;
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::{Failure, FailureKind, Inspection, Reply, RunRow, VolumeUse};
 use dunlin_proto::frame;
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Pid, Slot};
 use dunlin_proto::peer::{Caller, Starter};
 use dunlin_proto::problem::Problem;
 use dunlin_proto::register::Service;
@@ -16,6 +17,11 @@ use dunlin_runs::ending::Ending;
 use dunlin_runs::locator::Place;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+/// How long the nodes may take to note the end of a first process, and how often they are asked.
+pub const NOTED_WITHIN: Duration = Duration::from_secs(10);
+pub const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// All that has one name, or the run with one PID.
 pub struct Program {
@@ -159,20 +165,39 @@ pub fn warn(stream: &UnixStream, problem: Problem) {
     let _ = frame::write(&mut &*stream, &Reply::Warning(problem));
 }
 
-pub fn inspect(node: &Node, caller: Caller, word: &str, stream: &UnixStream) -> Result<Inspection, Failure> {
+/// A program, and the node on which it runs or sleeps.
+fn find_with_node(node: &Node, caller: Caller, word: &str) -> Result<(Program, Option<Slot>), Failure> {
     let program = Program::find(node, caller, word)?;
     program.check_complete()?;
+    let slot = match program.running() {
+        None => None,
+        Some(row) if row.is_asleep => Some(row.run.origin),
+        Some(row) => match node.runs.locator.locate_despite_home(row.pid)? {
+            Place::Here(_) => Some(node.slot()),
+            Place::At(slot) => Some(slot),
+            Place::Ended { .. } | Place::Nowhere => None,
+        },
+    };
+    Ok((program, slot))
+}
+
+pub fn inspect(node: &Node, caller: Caller, word: &str, stream: &UnixStream) -> Result<Inspection, Failure> {
+    // The row of a process that has just ended lacks its exit status for a moment.
+    let is_ending = |found: &Result<(Program, _), _>| matches!(found, Ok((program, None)) if program.is_running);
+    let (program, slot) = timers::retry(
+        NOTED_WITHIN,
+        LOOK_EVERY,
+        || find_with_node(node, caller, word),
+        is_ending,
+    )?;
     let (run, pid) = (program.runs.last(), program.running().map(|it| it.pid));
     let mut found = Inspection {
         name: run.and_then(|it| it.labels.name.clone()),
         run: run.cloned(),
         stop_seconds: run.map(|row| node.runs.endings.of(row).timeout.as_secs()),
-        node: match pid.map(|pid| node.runs.locator.locate_despite_home(pid)).transpose()? {
-            Some(Place::Here(_)) => Some(node.tasks.config.name.clone()),
-            Some(Place::At(slot)) => Some(node.tasks.peers.name(slot)),
-            Some(Place::Ended { .. } | Place::Nowhere) | None => None,
-        },
+        node: slot.map(|slot| node.tasks.peers.name(slot)),
         volumes: program.volumes(node).into_iter().map(in_place).collect(),
+        health: pid.and_then(|pid| node.policy.containers.health().remove(&pid)),
         ..Inspection::default()
     };
     if let Some((name, service)) = &program.service {
@@ -190,7 +215,6 @@ pub fn inspect(node: &Node, caller: Caller, word: &str, stream: &UnixStream) -> 
             // A container that waits for its node is worth a look too.
             Err(Failure { message, hint, .. }) => warn(stream, Problem { what: message, hint }),
         }
-        let health = pid.and_then(|pid| node.policy.containers.health().remove(&pid));
         let table = node.tasks.peers.members.table();
         let network = table
             .register
@@ -199,7 +223,7 @@ pub fn inspect(node: &Node, caller: Caller, word: &str, stream: &UnixStream) -> 
             .find(|it| it.container == id.directory());
         let address = network.and_then(|it| node.network.datapath.private_address(it.number));
         if let Some(container) = &mut found.container {
-            (container.health, container.address) = (health, address);
+            container.address = address;
         }
     }
     Ok(found)

@@ -4,7 +4,7 @@
 //! run, as if the caller were there. Who the caller is, and his limits, are told by the daemon that he talks to.
 
 use super::run;
-use crate::launcher::Launch;
+use crate::launch::Launch;
 use crate::node::Node;
 use dunlin_nest::Bounds;
 use dunlin_peers::failure::{failure, unreachable};

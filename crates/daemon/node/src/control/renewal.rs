@@ -4,11 +4,12 @@
 //! second step can succeed.
 
 use super::programs::{Program, in_place, warn};
-use super::{bounds, start, startable, stopping};
+use super::{bounds, readiness, start, startable, stopping};
 use crate::containers::permit;
-use crate::launcher::{Launch, start_failure};
+use crate::launch::{Launch, decode};
+use crate::launcher::start_failure;
 use crate::node::Node;
-use crate::supervisor::{Supervisor, decode};
+use crate::supervisor::Supervisor;
 use dunlin_cluster::services::{Fate, is_open};
 use dunlin_images::bundle::bound;
 use dunlin_peers::failure::{failure, invalid};
@@ -110,6 +111,12 @@ fn fresh_launch(node: &Node, user: &Starter, program: &Program) -> Result<Option
             &format!("start {owner}"),
         );
     }
+    if launch.spec.options.kept.copies.is_some() && launch.spec.disposable().is_none() {
+        return invalid(
+            format!("only the container of {word} has its copied files"),
+            "repeat its `dunlin run` with --replace, or give `dunlin compose up --force-recreate`",
+        );
+    }
     launch.spec.volumes.retain(|it| ContainerId::at(it).is_none());
     // Its arguments begin with the entry point already.
     launch.spec.options.entry_point = Some(Vec::new());
@@ -125,12 +132,12 @@ fn start_afresh(
     stream: &UnixStream,
 ) -> Result<Pid, Failure> {
     let (containers, new) = (&node.policy.containers, ContainerId(dunlin_sys::random()));
-    let Some(Container::New { id, image, .. }) = &mut launch.spec.container else {
+    let Some(Container::New { id, .. }) = &mut launch.spec.container else {
         return Err(start_failure(&std::io::ErrorKind::InvalidData.into()));
     };
     let old = std::mem::replace(id, new).directory();
     node.policy.launcher.check_open()?;
-    containers.obtain(image)?;
+    launch.spec.images().iter().try_for_each(|id| containers.obtain(id))?;
     containers.make(&mut launch.spec, user)?;
     let (container, user) = (None, user.clone());
     let before = Predecessor {
@@ -286,7 +293,9 @@ impl Predecessor {
             (None, None) => program.volumes(node).into_iter().map(in_place).collect(),
         };
         let named = spec.volumes.clone();
-        for old in volumes.into_iter().filter(|it| !named.contains(&it.path)) {
+        // A compose file names all volumes of its services.
+        let inherits = spec.labels.fingerprint.is_none();
+        for old in volumes.into_iter().filter(|it| inherits && !named.contains(&it.path)) {
             if let Some(Container::New { points, .. }) = &mut spec.container {
                 if points.contains(&old.point) || spec.options.tmpfs.iter().any(|it| it.point == old.point) {
                     continue;
@@ -306,7 +315,7 @@ impl Predecessor {
         }))
     }
 
-    /// Ends it, and starts the new run. If that fails, a service or a container runs again as it was.
+    /// Ends it, and starts the new run. If that fails or does not get healthy, a service or a container runs again as it was.
     pub fn replace(
         self,
         node: &Arc<Node>,
@@ -320,6 +329,7 @@ impl Predecessor {
             Some(Container::New { id, .. }) if launch.spec.options.root == RootUse::Kept => Some(id),
             Some(Container::New { .. } | Container::Of(_)) | None => None,
         };
+        let name = launch.spec.labels.name.clone().unwrap_or_default();
         let attempt = || {
             let removed = match &self.program.service {
                 Some((name, _)) => node
@@ -340,7 +350,10 @@ impl Predecessor {
                 .container
                 .map(|old| containers.pass_data(old, successor))
                 .transpose()?;
-            Ok((start_detached(node, launch, place)?, left.flatten()))
+            let pid = start_detached(node, launch, place)?;
+            let proven = readiness::await_successor(node, caller, &name);
+            proven.map_err(|failure| self.withdraw(node, &name, failure, stream))?;
+            Ok((pid, left.flatten()))
         };
         let (pid, left) = attempt().map_err(|failure| self.reinstate(node, failure, stream))?;
         let removed = match (self.container, left) {
@@ -363,13 +376,36 @@ impl Predecessor {
         Ok(pid)
     }
 
+    /// Ends a successor that has not got healthy, and removes its container. Adds to its failure what has gone wrong with that.
+    fn withdraw(&self, node: &Node, name: &str, mut failure: Failure, stream: &UnixStream) -> Failure {
+        let caller = Caller::user(self.user.uid);
+        let container = Program::search(node, caller, name).container(node);
+        match stopping::stop(node, caller, name, None, stream) {
+            Err(why) if why.kind != FailureKind::NoProcess => {
+                failure.message += &format!("; it could not be stopped: {}", why.message);
+            }
+            Ok(()) | Err(_) => {
+                if container.is_some_and(|new| Some(new) != self.container)
+                    && let Err(why) = node.policy.containers.remove(container, &[], true, &self.user)
+                {
+                    tracing::warn!(why = why.message, "the container of a failed update stays");
+                }
+            }
+        }
+        failure
+    }
+
     /// Starts it again as far as that is possible, and adds the result to the failure of its successor.
     fn reinstate(&self, node: &Arc<Node>, mut failure: Failure, stream: &UnixStream) -> Failure {
         let (word, table) = (&self.program.word, node.tasks.peers.members.table());
         let now = Program::search(node, Caller::user(self.user.uid), word);
         let again = match &self.program.service {
             Some((name, _)) if table.register.services.contains_key(name) => return failure,
-            Some((name, service)) => node.policy.supervisor.reinstate(name, service),
+            Some((name, service)) => node
+                .policy
+                .supervisor
+                .reinstate(name, service)
+                .and_then(|()| await_successor(node, name, service, self.program.running()).map(drop)),
             None if !self.program.is_running || now.is_running => return failure,
             // No start may meet a process of the last one.
             None if !now.processes(node).is_ok_and(|left| left.is_empty()) => return failure,

@@ -5,7 +5,8 @@
 //! in the same way. After the program has ended, the caller may stay for the output of processes left in the
 //! background, or go.
 
-use crate::launcher::{Launch, Setting, start_failure};
+use crate::launch::Launch;
+use crate::launcher::{Setting, start_failure};
 use crate::node::Node;
 use dunlin_peers::failure::failure;
 use dunlin_peers::patience::Patience;

@@ -3,10 +3,12 @@
 //! It refuses only what is sure to fail. What it cannot tell is left to the start.
 
 use super::programs::Program;
-use crate::launcher::{Launch, start_failure};
+use crate::launch::{Launch, decode};
+use crate::launcher::start_failure;
 use crate::node::Node;
-use crate::supervisor::{Supervisor, decode};
+use crate::supervisor::Supervisor;
 use dunlin_cluster::services::{is_open, place};
+use dunlin_cluster::sleep;
 use dunlin_peers::failure::{failure, nest_failure, unreachable};
 use dunlin_peers::{RequestHandlers, request};
 use dunlin_process::files::FileRoot;
@@ -67,6 +69,10 @@ pub fn check(node: &Node, launch: &Launch, (place, files): (Slot, Slot)) -> Resu
 pub fn check_service(node: &Node, program: &Program, (name, service): (&str, &Service)) -> Result<(), Failure> {
     let peers = &node.tasks.peers;
     let table = peers.members.table();
+    if !program.is_running && sleep::node_of_instance(&table.register, service.instance).is_some() {
+        let problem = super::health::why_waiting(node, &table, name, service);
+        return Err(failure(FailureKind::Other, problem.what, problem.hint.as_deref()));
+    }
     if let Some((path, owner)) = Supervisor::awaited_volume(service, &table) {
         let owner = peers.name(owner);
         let message = format!("{name} needs the volume {path}, which {owner} has");
@@ -77,7 +83,10 @@ pub fn check_service(node: &Node, program: &Program, (name, service): (&str, &Se
     // It starts again where it ends.
     let present = match program
         .running()
-        .map(|row| node.runs.locator.find(row.pid))
+        .map(|row| match row.is_asleep {
+            true => Ok(Place::At(row.run.origin)),
+            false => node.runs.locator.find(row.pid),
+        })
         .transpose()?
     {
         Some(Place::Here(_)) => Some(node.slot()),

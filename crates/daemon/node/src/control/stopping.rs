@@ -1,6 +1,6 @@
 //! `dunlin stop`, and the first half of `restart` and `run --replace`.
 
-use super::programs::{Program, warn};
+use super::programs::{LOOK_EVERY, NOTED_WITHIN, Program, warn};
 use crate::node::Node;
 use crate::supervisor::without_row;
 use dunlin_peers::failure::{failure, invalid, nest_failure};
@@ -13,10 +13,6 @@ use dunlin_runs::ending::{Ending, in_words};
 use dunlin_runs::locator::Place;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
-
-/// How long the nodes may take to note the end of a first process, and how often they are asked.
-const NOTED_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Ends a program, and a service for good. `timeout` replaces the one that is kept with the run.
 pub fn stop(
@@ -100,6 +96,9 @@ pub fn end_service(
     let is_open =
         |other: Instance| other.service == service.instance.service && other.number >= service.instance.number;
     program.runs.retain(|row| row.instance.is_some_and(is_open));
+    // A job keeps its checkpoints, even if it exits with 0 on its stop signal.
+    let job = program.running().filter(|row| row.labels.is_job);
+    node.runs.catalog.interrupt(job.cloned());
     let mut runs = program.endings(node);
     if runs.is_empty() {
         runs.push(without_row(service));
@@ -118,6 +117,7 @@ fn end_runs(
     for run in &mut runs {
         run.timeout = timeout.unwrap_or(run.timeout);
     }
+    super::sleep::wake_to_end(node, program, stream)?;
     node.runs.endings.end(&runs, &mut |text| warn(stream, text.into()))?;
 
     let Some(last) = program.running() else { return Ok(()) };

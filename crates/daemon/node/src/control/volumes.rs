@@ -23,6 +23,11 @@ pub fn serve(node: &Node, user: &Starter, request: &VolumeRequest) -> Result<Rep
     };
     let (rows, silent) = match request {
         VolumeRequest::List => volumes.list(user.uid),
+        VolumeRequest::Define(path, wish) => {
+            let defined = volumes.define(std::slice::from_ref(path), (user, user), *wish)?;
+            wish.and_then(|_| volumes.await_standby(&defined[0]));
+            Default::default()
+        }
         VolumeRequest::Prune(path) => volumes.prune(path.as_deref(), user)?,
         VolumeRequest::Release(path) => (vec![volumes.release(path, user)?], Vec::new()),
         VolumeRequest::Mirror(path, wish) => {

@@ -157,8 +157,8 @@ fn hide_freeze(node: &Node) {
 }
 
 fn reaped(node: &Arc<Node>, pid: Pid, status: i32) {
-    // If it was only a surrogate that a move has replaced, its process lives on.
-    if node.tasks.surrogates.was_replaced(pid) {
+    // If it was only a surrogate that a move has replaced, its process lives on. So does one that sleeps.
+    if node.tasks.surrogates.was_replaced(pid) || node.moves.sleepers.has(pid) {
         return;
     }
     let status = dunlin_nest::status::decode(status);

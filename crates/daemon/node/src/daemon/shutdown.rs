@@ -70,6 +70,9 @@ pub fn shut_down(config: NodeConfig, grace: Duration) -> Result<(), DaemonError>
         }
     }
     node.runs.runs.read_rest(READ_WITHIN);
+    if let Err(error) = node.network.datapath.resign() {
+        tracing::warn!(%error, "the clients of sleeping programs may be reset");
+    }
     daemon.stop(super::ending::finish_output);
     Err(io_error("killing the nest")(kill_without_threads(&group)))
 }

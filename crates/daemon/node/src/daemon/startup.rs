@@ -56,7 +56,9 @@ fn handlers(node: &Arc<Node>) -> RequestHandlers {
 /// Settles the runs that have ended while there was no daemon. PID 1 reports their exit status as soon as a daemon
 /// listens. If there is no report within [`WORD_WITHIN`], the status is unknown.
 fn settle_ended_runs(node: &Arc<Node>, runs: Vec<Pid>) -> io::Result<()> {
-    let gone = |node: &Node, pid: &Pid| node.tasks.nest.host_pid(*pid).is_ok_and(|found| found.is_none());
+    let gone = |node: &Node, pid: &Pid| {
+        !node.moves.sleepers.has(*pid) && node.tasks.nest.host_pid(*pid).is_ok_and(|found| found.is_none())
+    };
     let silent: Vec<Pid> = runs.into_iter().filter(|pid| gone(node, pid)).collect();
     timers::repeat("settle", node, WORD_WITHIN, move |node| {
         for pid in &silent {

@@ -1,5 +1,6 @@
 //! Sends the programs of a closed node to the others, in [groups](Group), and tells why some stay.
 
+mod circles;
 mod sender;
 
 use super::{Drain, Progress};
@@ -8,7 +9,7 @@ use dunlin_moves::{Asker, Group};
 use dunlin_peers::failure::nest_failure;
 use dunlin_process::obstacle::{obstacle, passing};
 use dunlin_proto::control::{Failure, Obstacle};
-use dunlin_proto::ids::Pid;
+use dunlin_proto::ids::{Modulus, Pid};
 use dunlin_sys::mutex::lock;
 use dunlin_tasks::processes::programs;
 use sender::Sender;
@@ -18,6 +19,8 @@ use std::time::Instant;
 
 /// How often the groups are found and tried. Programs may start others meanwhile, and obstacles may pass.
 const ROUNDS: usize = 4;
+/// The kind of the obstacle that a run stays only because of another.
+const TIED: &str = "sharing";
 
 /// Why processes have stayed so far. Those of a group share one list.
 pub(super) type Stuck = Mutex<BTreeMap<Pid, Arc<[Obstacle]>>>;
@@ -69,7 +72,8 @@ impl Drain {
         }
     }
 
-    pub(super) fn programs_here(&self) -> Result<Vec<Pid>, Failure> {
+    /// The processes of this node that are no surrogates.
+    pub fn programs_here(&self) -> Result<Vec<Pid>, Failure> {
         programs(&self.tasks.proc, &self.tasks.hidden).map_err(nest_failure)
     }
 
@@ -115,7 +119,7 @@ impl Drain {
         let named = BTreeSet::from_iter(obstacles.iter().flat_map(|it| self.balance.lineage(it.pid)));
         if let Some(first) = obstacles.first().filter(|_| runs.len() > 1).cloned() {
             let why = "it cannot leave without that process, which stays";
-            let tied = |run: &Pid| obstacle(*run, "sharing", format!("process {}", first.pid), why, &*first.hint);
+            let tied = |run: &Pid| obstacle(*run, TIED, format!("process {}", first.pid), why, &*first.hint);
             obstacles.extend(runs.iter().filter(|it| !named.contains(it)).map(tied).map(passing));
         }
         obstacles
@@ -132,6 +136,20 @@ impl Drain {
         };
         (group.has_several_roots || preflight.has_room_for(&group.members).is_err())
             && group.members.iter().all(|(pid, _)| is_enclosed(*pid) || can_go(*pid))
+    }
+
+    /// Whether a drain has found no other obstacle than that no node takes some programs which were started here.
+    pub fn lacks_only_destinations(&self, obstacles: &[Obstacle]) -> bool {
+        let is_own = |pid: Pid| {
+            let home = Modulus(self.tasks.config.modulus).home(pid);
+            home == Some(self.tasks.peers.own()) && self.balance.is_here(pid).unwrap_or(false)
+        };
+        // The runs of a group stay for the obstacle of one.
+        let is_lasting = |found: &Obstacle| !found.is_passing || found.kind == TIED;
+        let can_move = |found: &Obstacle| !self.is_refused_here((found.pid, true), Scope::default(), obstacles);
+        obstacles
+            .iter()
+            .all(|found| is_own(found.pid) && is_lasting(found) && can_move(found))
     }
 
     /// Whether one of these obstacles is of this node, so that no other destination would help.

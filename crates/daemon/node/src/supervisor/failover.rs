@@ -1,17 +1,19 @@
 //! Keeps the services that can start on another node ready for the death of their own.
 
-use super::{Supervisor, decode};
+use super::Supervisor;
 use crate::containers::Holders;
+use crate::launch::{decode, mirror_nodes};
 use dunlin_cluster::services::{is_open, prefer_holder, warden};
 use dunlin_peers::failure::log;
 use dunlin_peers::timers::{Next, Timer};
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::RunSpec;
+use dunlin_proto::ids::Slot;
 use dunlin_proto::members::Members;
 use dunlin_proto::register::Service;
 use dunlin_proto::volumes::Volume;
 use std::cell::OnceCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +22,11 @@ use std::time::Duration;
 const FOLLOWS_WITHIN: Duration = Duration::from_secs(1);
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 
-/// The first container and the image of such a service.
-fn disposable(service: &Service) -> Option<(ContainerId, String)> {
+/// The run of such a service, with its first container.
+fn disposable(service: &Service) -> Option<(ContainerId, RunSpec)> {
     (service.is_portable && service.uid == 0).then_some(())?;
     let spec = decode(&service.launch).ok()?.spec;
-    spec.disposable().map(|(id, image)| (id, image.into()))
+    Some((spec.disposable()?.0, spec))
 }
 
 /// The first mirror among the volumes of a run.
@@ -52,11 +54,15 @@ impl Supervisor {
     /// Removes the containers of earlier starts. The warden of a service also sees to the copies of its image.
     fn prepare_failover(&self) -> Next {
         let (table, own) = (self.tasks.peers.members.table(), self.tasks.peers.own());
-        let (mut containers, mut images) = (Vec::new(), BTreeSet::new());
+        let (mut containers, mut images) = (Vec::new(), BTreeMap::<String, BTreeSet<Slot>>::new());
         for service in table.register.services.values() {
-            if let Some((id, image)) = disposable(service) {
+            if let Some((id, spec)) = disposable(service) {
                 containers.push(id);
-                images.extend((table.is_living(own) && warden(service, &table) == own).then_some(image));
+                if table.is_living(own) && warden(service, &table) == own {
+                    for image in spec.images() {
+                        images.entry(image).or_default().extend(mirror_nodes(&spec, &table));
+                    }
+                }
             }
         }
         if containers.is_empty() {
@@ -67,9 +73,9 @@ impl Supervisor {
             self.containers.clear_earlier(&containers),
         );
         let holders = OnceCell::new();
-        for image in images {
+        for (image, heirs) in images {
             let holders = holders.get_or_init(|| self.containers.holders());
-            if let Err(why) = self.containers.add_spare(&image, holders) {
+            if let Err(why) = self.containers.add_spare(&image, &heirs, holders) {
                 tracing::info!(image, why = why.message, "no second node has the image of a service");
             }
         }
@@ -85,8 +91,9 @@ impl Supervisor {
         holders: &OnceCell<Holders>,
     ) {
         if !table.is_living(old.node)
-            && let Some((_, image)) = disposable(old)
-            && let Some(holders) = holders.get_or_init(|| self.containers.holders()).get(&image)
+            && let Some((_, spec)) = disposable(old)
+            && let Some((_, image)) = spec.disposable()
+            && let Some(holders) = holders.get_or_init(|| self.containers.holders()).get(image)
         {
             prefer_holder(next, table, holders);
         }

@@ -1,6 +1,7 @@
 //! Asks all living nodes what has become of instances.
 
-use super::{Supervisor, decode};
+use super::Supervisor;
+use crate::launch::decode;
 use dunlin_cluster::services::{Fate, Testimony, fate};
 use dunlin_peers::failure::{nest_failure, not_yet, unreachable};
 use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request, timers};
@@ -25,6 +26,7 @@ request!(TestifyAll, "testify all", Vec<Option<Testimony>>);
 impl Supervisor {
     /// Registers the requests of other nodes.
     pub fn serve_peers(self: &Arc<Self>, handlers: &mut RequestHandlers) {
+        self.serve_jobs(handlers);
         handlers.add(self, |this, _, TestifyAll(all)| {
             Ok(Vec::from_iter(all.into_iter().map(|it| this.testify(it))))
         });

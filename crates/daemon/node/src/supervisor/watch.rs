@@ -1,16 +1,18 @@
 //! The timer that follows the services of the register.
 
-use super::Supervisor;
 use super::failover::start_on_mirror;
+use super::{Starting, Supervisor};
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::services::{Fate, Verdict, place, verdicts, warden};
 use dunlin_peers::events::{Program, What};
-use dunlin_peers::timers::{Next, Timer};
+use dunlin_peers::failure::nest_failure;
+use dunlin_peers::timers::{self, Next, Timer};
 use dunlin_proto::control::Failure;
 use dunlin_proto::ids::Pid;
 use dunlin_proto::members::Members;
-use dunlin_proto::register::{Instance, Service};
+use dunlin_proto::register::{Instance, Restart, Service};
 use dunlin_runs::locator::Place;
+use dunlin_sys::mutex::lock;
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::io;
@@ -30,8 +32,6 @@ struct Seen {
     missed_since: Option<Instant>,
     /// The end of its pause.
     due: Option<Instant>,
-    /// Whether this node has failed to start it.
-    has_failed: bool,
 }
 
 impl Seen {
@@ -41,7 +41,6 @@ impl Seen {
             pid: None,
             missed_since: None,
             due: None,
-            has_failed: false,
         }
     }
 }
@@ -57,6 +56,7 @@ impl Supervisor {
     /// Starts to decide. The runs of an earlier daemon must have been restored.
     pub fn begin(self: &Arc<Self>) -> io::Result<()> {
         self.begin_failover()?;
+        self.begin_jobs()?;
         let (mut seen, mut tidied_for) = (BTreeMap::new(), None);
         let services = self
             .tasks
@@ -111,12 +111,12 @@ impl Supervisor {
         }
     }
 
-    fn runs_here(&self, pid: Pid) -> bool {
+    pub(super) fn runs_here(&self, pid: Pid) -> bool {
         self.locator.here(pid).is_ok_and(|found| found.is_some())
     }
 
     /// Decides about all services of this warden, with one inquiry and one vote. Says when the next look is due.
-    fn look(&self, seen: &mut BTreeMap<Instance, Seen>) -> Result<Next, Failure> {
+    fn look(self: &Arc<Self>, seen: &mut BTreeMap<Instance, Seen>) -> Result<Next, Failure> {
         let table = self.tasks.peers.members.table();
         let mut missed = self.missed(&table, seen);
         let instances = Vec::from_iter(missed.iter().map(|it| it.service.instance));
@@ -144,6 +144,7 @@ impl Supervisor {
                         self.start_near_image(it.service, next, &table, &holders);
                         // Another node may have what that one lacks.
                         if fate != Fate::Unstartable {
+                            self.start_near_checkpoint(it.service, next, &table);
                             start_on_mirror(next, &table);
                         }
                     }
@@ -175,6 +176,7 @@ impl Supervisor {
             }
         }
         seen.retain(|instance, _| all.contains_key(instance));
+        lock(&self.unstartable).retain(|instance| all.contains_key(instance));
         let lives = |pid: Pid| matches!(self.locator.find(pid), Ok(Place::Here(_) | Place::At(_)));
         all.into_values()
             .zip(seen.values_mut())
@@ -198,7 +200,8 @@ impl Supervisor {
                     return None;
                 }
             }
-            Fate::Unstarted if seen.has_failed => return Some(Fate::Unstartable),
+            Fate::Over(run) if run.labels.is_job && !run.is_interrupted => return self.settle_job(run),
+            Fate::Unstarted if lock(&self.unstartable).contains(&service.instance) => return Some(Fate::Unstartable),
             Fate::Unstarted if place(service, table).is_none() => seen.due = Some(Instant::now() + LOST_AFTER),
             Fate::Over(_) | Fate::Unstarted | Fate::Unstartable => {}
         }
@@ -213,24 +216,40 @@ impl Supervisor {
         self.tasks.consensus.amend(Amendment::ReplaceAll(table, successors))
     }
 
-    fn start_some(&self, mut due: Vec<Missed<'_>>) -> Result<(), Failure> {
+    fn start_some(self: &Arc<Self>, mut due: Vec<Missed<'_>>) -> Result<(), Failure> {
         // A service that keeps failing must not keep the others waiting.
         due.sort_by_key(|it| it.seen.since);
         let began = Instant::now();
-        for Missed { name, service, seen } in due {
+        for Missed { name, service, .. } in due {
             self.launcher.check_open()?;
-            let (name, uid) = (name.to_owned(), service.uid);
-            match self.start(service, &self.announce(service.instance)) {
-                Ok(pid) => self.tasks.events.record(&What::Restarted(Program { pid, uid, name })),
-                Err(failure) => {
-                    seen.has_failed = true;
-                    self.tasks.events.record(&What::Unstarted(name, uid, failure.message));
-                }
+            let (starting, name, service) = (self.announce(service.instance), name.to_owned(), service.clone());
+            if service.restart == Restart::OnLoss {
+                // A restore reads all memory and all files of its job. The other services must not wait for that.
+                let resume = move || starting.0.start_again(name, &service, &starting);
+                timers::spawn("resume", resume).map_err(nest_failure)?;
+            } else {
+                self.start_again(name, &service, &starting);
             }
             if began.elapsed() > STARTS_FOR {
                 break;
             }
         }
         Ok(())
+    }
+
+    fn start_again(&self, name: String, service: &Service, starting: &Starting) {
+        let uid = service.uid;
+        let started = self.resume(service).and_then(|resumed| match resumed {
+            Some(_) => Ok(None),
+            None => self.start(service, starting).map(Some),
+        });
+        match started {
+            Ok(Some(pid)) => self.tasks.events.record(&What::Restarted(Program { pid, uid, name })),
+            Ok(None) => {}
+            Err(failure) => {
+                lock(&self.unstartable).insert(service.instance);
+                self.tasks.events.record(&What::Unstarted(name, uid, failure.message));
+            }
+        }
     }
 }

@@ -68,10 +68,13 @@ fn can_follow_others(amendment: &Amendment) -> bool {
         | Amendment::Name(..)
         | Amendment::Unname(_)
         | Amendment::Connect(..)
-        | Amendment::Pulled(..) => true,
+        | Amendment::Project(..)
+        | Amendment::Pulled(..)
+        | Amendment::Sleeping(_) => true,
         Amendment::Drained(_)
         | Amendment::Retire
         | Amendment::PassVolume(..)
+        | Amendment::SeizeVolume(..)
         | Amendment::ReleaseVolume(..)
         | Amendment::PassObjects(..)
         | Amendment::ReplaceAll(..)

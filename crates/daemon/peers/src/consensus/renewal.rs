@@ -54,6 +54,8 @@ pub(super) fn serve(consensus: &Arc<Consensus>, handlers: &mut RequestHandlers) 
 impl Consensus {
     /// Renews the key if it is old, or if that was begun.
     pub(super) fn renew_if_due(&self) -> Result<(), Failure> {
+        // A renewal that is under way has "begun", too. A second one must not follow it.
+        let _renewing = lock(&self.renewing);
         let key = self.config.disk_dir.join(KEY);
         let made = std::fs::metadata(key)
             .and_then(|meta| meta.modified())
@@ -62,7 +64,7 @@ impl Consensus {
         let has_begun = own.is_some_and(|own| own.next_key.is_some());
         // A clock that was set back makes a key seem new.
         match has_begun || made.elapsed().is_ok_and(|age| age > KEY_LASTS) {
-            true => self.renew(),
+            true => self.replace_key(),
             false => Ok(()),
         }
     }
@@ -70,6 +72,11 @@ impl Consensus {
     /// Gives this node a new key. If not all members answer, the old one stays in use, and the rest follows when they do.
     pub fn renew(&self) -> Result<(), Failure> {
         let _renewing = lock(&self.renewing);
+        self.replace_key()
+    }
+
+    /// The caller holds `renewing`.
+    fn replace_key(&self) -> Result<(), Failure> {
         let (current, next) = (self.config.disk_dir.join(KEY), self.config.disk_dir.join(NEXT_KEY));
         let own = self.peers.members.node(self.peers.own());
         let own = own.ok_or_else(|| failure(FailureKind::Invalid, "this node was removed from the cluster", None))?;

@@ -68,6 +68,16 @@ pub enum What {
     Undrained,
     /// A process gets this signal, because this node shuts down and it could not leave, for this reason.
     Terminated(Program, i32, String),
+    /// A program sleeps on this node's disk.
+    Asleep(Program),
+    /// It runs again.
+    Awake(Program),
+    /// It could not be woken, for this reason.
+    Unwoken(Program, String),
+    /// A program goes on from a checkpoint that is so many seconds old.
+    Restored(Program, u64),
+    /// A job has got no checkpoint, or none that another node has, for this reason.
+    Unsaved(Program, String),
     /// A node has left the cluster, or was removed.
     Removed(String),
     /// Another node was started anew before it was called dead. With `true`, it was drained.
@@ -78,6 +88,8 @@ pub enum What {
     Lost(Program, String),
     /// A process on this node ends, because this many pages of it were on nodes that are gone.
     Incomplete(Program, u64, String),
+    /// A woken process is ended, because a page of its checkpoint cannot be read, for this reason.
+    Unreadable(Program, String),
     /// A process on this node is killed, because the others have called this node dead.
     Outvoted(Program),
     /// A service is killed, because it has lost its files with that node.
@@ -147,12 +159,17 @@ impl What {
             What::Drained => ("drained", false, None, None),
             What::Undrained => ("undrained", false, None, None),
             What::Terminated(program, ..) => ("terminated", true, None, Some(program)),
+            What::Asleep(program) => ("asleep", false, None, Some(program)),
+            What::Awake(program) => ("awake", false, None, Some(program)),
+            What::Unwoken(program, _) => ("unwoken", true, None, Some(program)),
+            What::Restored(program, _) => ("restored", false, None, Some(program)),
+            What::Unsaved(program, _) => ("unsaved", true, None, Some(program)),
             What::Removed(node) => ("removed", false, Some(node), None),
             What::Reborn(node, is_drained) => ("reborn", !is_drained, Some(node), None),
             What::Rebooted(is_drained) => ("rebooted", !is_drained, None, None),
             What::Lost(program, node) => ("lost", true, Some(node), Some(program)),
             What::Incomplete(program, _, node) => ("killed", true, Some(node), Some(program)),
-            What::Outvoted(program) => ("killed", true, None, Some(program)),
+            What::Outvoted(program) | What::Unreadable(program, _) => ("killed", true, None, Some(program)),
             What::FilesLost(program, node) => ("killed", true, Some(node), Some(program)),
             What::Heir(nodes) => ("heir", false, Some(nodes), None),
             What::Stopped => ("stopped", true, None, None),
@@ -244,6 +261,11 @@ impl fmt::Display for What {
                 let signal = dunlin_proto::signals::name(*signal);
                 write!(f, "{program} gets {signal}, because this node shuts down: {why}")
             }
+            What::Asleep(program) => write!(f, "{program} sleeps on this node's disk"),
+            What::Awake(program) => write!(f, "{program} has woken"),
+            What::Unwoken(program, why) => write!(f, "{program} is not woken: {why}"),
+            What::Restored(program, age) => write!(f, "{program} goes on from its checkpoint of {age} s ago"),
+            What::Unsaved(program, why) => write!(f, "{program} runs on, but {why}"),
             What::Removed(node) => write!(f, "{node} has left the cluster, or was removed"),
             What::Reborn(node, true) => write!(f, "{node} was started anew; it was drained"),
             What::Rebooted(true) => write!(f, "this node was started anew; it was drained"),
@@ -258,6 +280,9 @@ impl fmt::Display for What {
                     f,
                     "{program} ends by SIGBUS: {pages} pages of its memory were on {node}"
                 )
+            }
+            What::Unreadable(program, why) => {
+                write!(f, "{program} ends by SIGBUS: its checkpoint cannot be read: {why}")
             }
             What::CannotBorrow(program, why) => write!(f, "{program} is short of memory and cannot borrow more: {why}"),
             What::OneHolder(program) => write!(

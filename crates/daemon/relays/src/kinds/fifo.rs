@@ -8,6 +8,7 @@ mod rendezvous;
 mod spill;
 pub(crate) mod unread;
 pub(crate) mod waiters;
+pub(crate) mod withheld;
 
 pub(super) use rendezvous::FifoRendezvous;
 
@@ -122,6 +123,11 @@ pub(crate) fn file_of(proxy: &Proxy) -> Option<(u64, u64)> {
         Some(relay) => *relay.file.get()?,
         None => *proxy.kind_as::<FifoRendezvous>()?.file.get()?,
     }
+}
+
+/// Whether a relay may have carried bytes.
+fn has_carried_bytes(relay: &Proxy) -> bool {
+    relay.kind_as::<Fifo>().is_some_and(|it| it.is_used.load(SeqCst))
 }
 
 fn rendezvous_at(relays: &Relays, file: (u64, u64)) -> Option<Arc<Proxy>> {
@@ -262,6 +268,8 @@ pub(crate) fn flush(relays: &Relays, which: impl Fn(&Proxy) -> bool) -> Result<(
     all.into_iter()
         .try_for_each(|(proxy, ticket)| match proxy.await_flush(ticket, deadline) {
             Err(FlushError::Ended) => Ok(()),
+            // The programs of the view have written these bytes themselves, and a move carries them.
+            Err(FlushError::OwnsInput) if proxy.is::<Fifo>() && !has_carried_bytes(&proxy) => Ok(()),
             flushed => flushed,
         })
 }

@@ -10,7 +10,7 @@ use dunlin_peers::{ANSWER_WITHIN, RequestHandlers, request};
 use dunlin_proto::control::{Failure, FailureKind, RunRow};
 use dunlin_proto::ids::Slot;
 use dunlin_runs::catalog::AddRuns;
-use dunlin_runs::logs::PieceRow;
+use dunlin_runs::logs::{PieceRow, Reader};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
@@ -34,6 +34,8 @@ request!(SpreadRuns, "spread runs", ());
 #[derive(Debug, Serialize, Deserialize)]
 struct PutPiece {
     row: PieceRow,
+    /// Whether the bytes are those of its times.
+    is_of_times: bool,
     at: u64,
     #[serde(with = "dunlin_proto::bytes")]
     bytes: Vec<u8>,
@@ -54,8 +56,12 @@ impl Streams {
                 .log_here(&BTreeSet::from_iter(rows.iter().map(|row| row.run)));
             Ok(())
         });
-        handlers.add(self, |streams, _, PutPiece { row, at, bytes }| {
-            streams.logs.receive(&row, at, &bytes).map_err(broken)
+        handlers.add(self, |streams, _, put: PutPiece| {
+            let received = match put.is_of_times {
+                true => streams.logs.receive_times(put.row.piece, put.at, &put.bytes),
+                false => streams.logs.receive(&put.row, put.at, &put.bytes),
+            };
+            received.map_err(broken)
         });
     }
 
@@ -63,6 +69,10 @@ impl Streams {
     /// still writes to stays here.
     pub fn hand_over(&self, to: Slot, mut tell: impl FnMut(usize)) -> Result<(), Failure> {
         timers::wait_until(SPREAD_WITHIN, TELL_EVERY, || self.spread());
+        // A run that sleeps may have no pipes any more. Its wake must begin a new piece all the same.
+        for row in self.catalog.asleep() {
+            self.catalog.add(&RunRow { is_spread: true, ..row }, false);
+        }
         let rows = self.catalog.rows();
         for some in rows.chunks(ROWS_AT_ONCE) {
             let request = AddRuns(some.iter().map(|row| (row.clone(), false)).collect());
@@ -99,13 +109,27 @@ impl Streams {
         }
         // The last output may still be queued.
         log.wait_for_end(ANSWER_WITHIN);
+        if let Some(mut times) = self.logs.open_times(row.piece) {
+            self.send_file(to, row, &mut times, true)?;
+        }
+        self.send_file(to, row, &mut log, false)?;
+        self.logs.remove_piece(row.piece).map_err(broken)
+    }
+
+    fn send_file(&self, to: Slot, row: &PieceRow, file: &mut Reader, is_of_times: bool) -> Result<(), Failure> {
         loop {
-            let (at, bytes) = log.read_kept().map_err(broken)?;
-            let (is_last, row) = (bytes.is_empty(), *row);
-            let sent = self.peers.ask_within(to, &PutPiece { row, at, bytes }, STORE_WITHIN);
+            let (at, bytes) = file.read_kept().map_err(broken)?;
+            let is_last = bytes.is_empty();
+            let put = PutPiece {
+                row: *row,
+                is_of_times,
+                at,
+                bytes,
+            };
+            let sent = self.peers.ask_within(to, &put, STORE_WITHIN);
             sent.map_err(|error| unreachable(&error))?;
             if is_last {
-                return self.logs.remove_piece(row.piece).map_err(broken);
+                return Ok(());
             }
         }
     }

@@ -2,13 +2,16 @@
 //!
 //! A log is one piece at the run's origin, until that node is [drained](super::handover).
 
+mod stamps;
+
 use super::Streams;
 use dunlin_peers::failure::{failure, unreachable};
 use dunlin_peers::{PeerError, RequestHandlers, request};
 use dunlin_proto::control::{Failure, FailureKind};
 use dunlin_proto::ids::{Pid, RunId, Slot};
-use dunlin_runs::logs::{Piece, PieceRow};
+use dunlin_runs::logs::{Mark, Piece, PieceRow};
 use serde::{Deserialize, Serialize};
+use stamps::Stamper;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -31,6 +34,7 @@ struct ReadPiece {
     piece: Piece,
     from: u64,
     waits: bool,
+    wants_times: bool,
 }
 
 request!(ReadPiece, "read log", Option<Excerpt>);
@@ -39,6 +43,8 @@ request!(ReadPiece, "read log", Option<Excerpt>);
 struct Excerpt {
     #[serde(with = "dunlin_proto::bytes")]
     bytes: Vec<u8>,
+    /// Their positions count from the first of the bytes.
+    marks: Vec<Mark>,
     next: u64,
     is_growing: bool,
 }
@@ -66,6 +72,9 @@ impl FoundLog {
     }
 }
 
+/// Takes bytes of a log, with their marks.
+type Listener<'a> = &'a mut dyn FnMut(Vec<u8>, &[Mark]) -> io::Result<()>;
+
 fn broken(error: io::Error) -> Failure {
     failure(FailureKind::Other, format!("the log: {error}"), None)
 }
@@ -80,8 +89,9 @@ impl Streams {
                     nonce: row.piece.nonce,
                 })
             };
-            let is_whole =
-                matches!(&pieces[..], [one] if one.piece.since_ms == 0 && !run(one).is_some_and(|it| it.is_spread));
+            // A restore gives a PID of this node to a run of another, whose drain may bring its log here.
+            let goes_on_elsewhere = |piece| run(piece).is_none_or(|it| it.is_spread || it.has_checkpoint);
+            let is_whole = matches!(&pieces[..], [one] if one.piece.since_ms == 0 && !goes_on_elsewhere(one));
             Ok((pieces, is_whole))
         });
         handlers.add(self, |streams, _, asked: ReadPiece| {
@@ -103,8 +113,18 @@ impl Streams {
         log.set_position(asked.from)?;
         let is_growing = log.wait(if asked.waits { FOLLOW_WITHIN } else { Duration::ZERO })?;
         let (bytes, next) = (log.read()?, log.position()?);
+        // In place of a hole, the bytes are a line that tells of it.
+        let is_output = next == asked.from + bytes.len() as u64;
+        let mut marks = match asked.wants_times && is_output && !bytes.is_empty() {
+            true => self.logs.marks(asked.piece, (asked.from, next))?,
+            false => Vec::new(),
+        };
+        for (position, _) in &mut marks {
+            *position = position.saturating_sub(asked.from);
+        }
         Ok(Some(Excerpt {
             bytes,
+            marks,
             next,
             is_growing,
         }))
@@ -143,13 +163,20 @@ impl Streams {
     }
 
     /// Gives `tell` the output, or its last `lines`. With `follows`, it goes on until the run is over, and tells nothing
-    /// now and then, which fails if the reader has gone.
+    /// now and then, which fails if the reader has gone. With `since_ms`, each line begins with its time, and earlier ones are
+    /// left out.
     pub fn read_log(
         &self,
         mut log: FoundLog,
         (follows, mut lines): (bool, Option<u64>),
+        since_ms: Option<u64>,
         tell: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     ) -> Result<(), Failure> {
+        let mut stamper = since_ms.map(Stamper::new);
+        let tell = &mut |bytes: Vec<u8>, marks: &[Mark]| match &mut stamper {
+            Some(stamper) => stamper.tell(&bytes, marks, tell),
+            None => tell(bytes),
+        };
         let mut positions = BTreeMap::new();
         for &(node, PieceRow { piece, .. }) in log.pieces.iter().rev() {
             let answer = self
@@ -160,8 +187,11 @@ impl Streams {
             lines = lines.map(|lines| lines.saturating_sub(found));
         }
         if log.pieces[0].1.piece.since_ms != 0 && lines != Some(0) {
-            tell(b"[dunlin: older output is not kept, or is on a node that does not answer]\n".into())
-                .map_err(broken)?;
+            tell(
+                b"[dunlin: older output is not kept, or is on a node that does not answer]\n".into(),
+                &[],
+            )
+            .map_err(broken)?;
         }
         let mut waits = false;
         loop {
@@ -174,6 +204,7 @@ impl Streams {
                         piece,
                         from: *from,
                         waits,
+                        wants_times: since_ms.is_some(),
                     };
                     self.read_on(node, asked, follows, (from, tell))
                         .map(|grows| grows || may_grow)
@@ -197,7 +228,7 @@ impl Streams {
                 Some(_) if follows && may_grow => waits = true,
                 _ => return Ok(()),
             }
-            tell(Vec::new()).map_err(broken)?;
+            tell(Vec::new(), &[]).map_err(broken)?;
         }
     }
 
@@ -208,13 +239,14 @@ impl Streams {
         node: Slot,
         mut asked: ReadPiece,
         follows: bool,
-        (position, tell): (&mut u64, &mut dyn FnMut(Vec<u8>) -> io::Result<()>),
+        (position, tell): (&mut u64, Listener<'_>),
     ) -> Result<bool, Failure> {
         let began = std::time::Instant::now();
         loop {
             let answer = self.peers.ask_within(node, &asked, READ_WITHIN);
             let Some(Excerpt {
                 bytes,
+                marks,
                 next,
                 is_growing,
             }) = answer.map_err(|error| unreachable(&error))?
@@ -224,7 +256,7 @@ impl Streams {
             if bytes.is_empty() {
                 return Ok(is_growing);
             }
-            tell(bytes).map_err(broken)?;
+            tell(bytes, &marks).map_err(broken)?;
             (asked.from, *position) = (next, next);
             asked.waits &= follows && began.elapsed() < FOLLOW_WITHIN;
         }

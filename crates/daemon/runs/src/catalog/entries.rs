@@ -24,6 +24,9 @@ struct Stored {
     row: RunRow,
     /// The mark of the nest in which it is bound.
     bound_in: Option<u64>,
+    /// The same for the nest in which it was bound until its end.
+    #[serde(default)]
+    ended_in: Option<u64>,
     /// By this node's clock.
     changed_ms: u64,
 }
@@ -73,6 +76,10 @@ impl Entries {
         self.get(*self.bound.get(&pid)?)
     }
 
+    pub fn has_ended_in_this_nest(&self, nonce: u64) -> bool {
+        self.all.get(&nonce).is_some_and(|it| it.ended_in == Some(self.nest))
+    }
+
     /// Each row, and whether it is bound.
     pub fn rows(&self) -> impl Iterator<Item = (&RunRow, bool)> {
         self.all.values().map(|it| (&it.row, it.bound_in == Some(self.nest)))
@@ -88,10 +95,14 @@ impl Entries {
             version: Stored::VERSION,
             row: row.clone(),
             bound_in: None,
+            ended_in: None,
             changed_ms: 0,
         });
         stored.row.merge(row);
         let is_bound = (binds || stored.bound_in == Some(self.nest)) && stored.row.end.is_none();
+        if stored.bound_in == Some(self.nest) && !is_bound {
+            stored.ended_in = stored.bound_in;
+        }
         stored.bound_in = is_bound.then_some(self.nest);
         self.put(stored);
     }

@@ -22,6 +22,21 @@ struct GetLabels;
 
 request!(GetLabels, "labels", Vec<(Pid, Labels)>);
 
+/// Fails unless these can be the name of a program and of its group.
+pub fn check_words(wanted: &Labels) -> Result<(), Failure> {
+    for word in [&wanted.name, &wanted.apart].into_iter().flatten() {
+        let is_plain = |c: char| c.is_alphanumeric() || "-_.".contains(c);
+        if !word.starts_with(char::is_alphabetic) || !word.chars().all(is_plain) || word.len() > MAX_WORD_BYTES {
+            return Err(failure(
+                FailureKind::Invalid,
+                format!("{word:?} cannot be the name of a program or a group"),
+                Some("a name begins with a letter; letters, digits, -, _ and . follow, at most 64 bytes in all"),
+            ));
+        }
+    }
+    Ok(())
+}
+
 impl Locator {
     pub(super) fn serve_labels(self: &Arc<Self>, handlers: &mut RequestHandlers) {
         handlers.add(self, |locator, _, GetLabels| Ok(locator.catalog.labels()));
@@ -69,16 +84,7 @@ impl Locator {
     /// Checks the labels of a new program: that they are names, and that no other program of the cluster has the name.
     /// Returns the nodes that have not answered.
     pub fn accept(&self, wanted: &Labels) -> Result<Vec<String>, Failure> {
-        for word in [&wanted.name, &wanted.apart].into_iter().flatten() {
-            let is_plain = |c: char| c.is_alphanumeric() || "-_.".contains(c);
-            if !word.starts_with(char::is_alphabetic) || !word.chars().all(is_plain) || word.len() > MAX_WORD_BYTES {
-                return Err(failure(
-                    FailureKind::Invalid,
-                    format!("{word:?} cannot be the name of a program or a group"),
-                    Some("a name begins with a letter; letters, digits, -, _ and . follow, at most 64 bytes in all"),
-                ));
-            }
-        }
+        check_words(wanted)?;
         let Some(name) = &wanted.name else {
             return Ok(Vec::new());
         };

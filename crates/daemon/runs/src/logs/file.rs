@@ -4,7 +4,9 @@
 //! Readers get a line that says where output is missing.
 
 use crate::PIECE_BYTES;
+use crate::logs::times::Marker;
 use crate::logs::{Logs, MAX_RUN_BYTES, lock};
+use dunlin_peers::events::unix_ms;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 use rustix::pipe::{SpliceFlags, splice};
@@ -40,6 +42,7 @@ struct State {
 #[derive(Debug)]
 pub struct Log {
     growth: Arc<Growth>,
+    marker: Marker,
     uid: u32,
     all: Weak<Logs>,
     limit: u64,
@@ -59,7 +62,7 @@ pub struct Reader {
 }
 
 impl Log {
-    pub(crate) fn new(file: File, uid: u32, all: Weak<Logs>) -> io::Result<Log> {
+    pub(super) fn new(file: File, marker: Marker, uid: u32, all: Weak<Logs>) -> io::Result<Log> {
         let end = file.metadata()?.len();
         let start = seek(&file, SeekFrom::Data(0)).unwrap_or(0);
         let state = State {
@@ -73,6 +76,7 @@ impl Log {
                 state: Mutex::new(state),
                 changed: Condvar::new(),
             }),
+            marker,
             uid,
             all,
             limit: MAX_RUN_BYTES,
@@ -95,6 +99,7 @@ impl Log {
     /// `None` if the file does not take them that way. They are then still in the pipe.
     pub fn splice(&mut self, pipe: &OwnedFd) -> Option<usize> {
         let mut end = (!self.is_full).then(|| lock(&self.growth.state).end)?;
+        self.mark(end);
         match splice(
             pipe,
             None,
@@ -119,10 +124,18 @@ impl Log {
             return;
         }
         let end = lock(&self.growth.state).end;
+        self.mark(end);
         let written = self.growth.file.write_all_at(bytes, end);
         // After an error, a part of the bytes may have been written.
         let grown = self.growth.file.metadata().and_then(|file| self.grow_to(file.len()));
         self.report(written.and(grown));
+    }
+
+    /// Output counts for more than its time, so it is also kept without one.
+    fn mark(&mut self, position: u64) {
+        if let Err(error) = self.marker.mark(position, unix_ms()) {
+            tracing::debug!(%error, "the time of some output is lost");
+        }
     }
 
     fn report(&mut self, result: io::Result<()>) {

@@ -1,6 +1,6 @@
 //! The pieces of logs that this node has, and those that a drained node hands to it.
 
-use super::{Logs, Reader, remove};
+use super::{Logs, Mark, Reader, remove, times};
 use dunlin_proto::ids::Pid;
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
@@ -63,6 +63,7 @@ impl Logs {
 
     /// Removes a piece that another node has now. A power cut would otherwise bring back a part of it, which hides the whole.
     pub fn remove_piece(&self, piece: Piece) -> io::Result<()> {
+        remove(&self.times_of(piece))?;
         remove(&self.path_of(piece))?;
         File::open(&self.directory)?.sync_all()
     }
@@ -85,6 +86,28 @@ impl Logs {
         file.sync_all()?;
         fs::rename(unnamed, self.path_of(row.piece))?;
         File::open(&self.directory)?.sync_all()
+    }
+
+    /// The marks that hold for a range of positions in a piece.
+    pub fn marks(&self, piece: Piece, range: (u64, u64)) -> io::Result<Vec<Mark>> {
+        times::read(&self.times_of(piece), range)
+    }
+
+    /// Opens the file with the times of a piece, to hand it over. `None` if there is none.
+    pub fn open_times(&self, piece: Piece) -> Option<Reader> {
+        let file = File::open(self.times_of(piece)).ok()?;
+        Some(Reader::new(file, piece.nonce, None))
+    }
+
+    /// Stores bytes of that file from another node.
+    pub fn receive_times(&self, piece: Piece, at: u64, bytes: &[u8]) -> io::Result<()> {
+        let file = times::open_for_writing(&self.times_of(piece))?;
+        file.write_all_at(bytes, at)?;
+        file.sync_data()
+    }
+
+    fn times_of(&self, piece: Piece) -> PathBuf {
+        times::path(&self.directory, (piece.nonce, piece.since_ms))
     }
 
     pub(super) fn path_of(&self, piece: Piece) -> PathBuf {

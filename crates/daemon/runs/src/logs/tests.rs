@@ -152,3 +152,22 @@ fn a_pid_that_is_given_out_anew_has_a_new_log() {
     assert_eq!(logs.pieces(Some(Pid(129))).unwrap()[0].uid, 8);
     fs::remove_dir_all(path).unwrap();
 }
+
+#[test]
+fn a_run_that_has_lost_its_pid_does_not_take_it_back() {
+    let path = directory("replaced");
+    let logs = Logs::open(&path).unwrap();
+    drop(logs.create(1, 7, 7).unwrap());
+    logs.name(1, Pid(129)).unwrap();
+    let mut restored = logs.create(2, 7, 7).unwrap();
+    logs.name(2, Pid(129)).unwrap();
+    restored.append(b"restored");
+    let first = Piece {
+        pid: Pid(129),
+        nonce: 1,
+        since_ms: 0,
+    };
+    logs.resume_named(first, 7).unwrap().append(b"late");
+    assert_eq!(read_all(&logs, 129), b"restored");
+    fs::remove_dir_all(path).unwrap();
+}

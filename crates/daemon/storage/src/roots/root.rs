@@ -41,6 +41,8 @@ pub struct Root {
     arriving: Option<Arc<ArrivingCopies>>,
     /// Whether the processes may go on using descriptions of this node.
     pub(super) may_lend: bool,
+    /// Whether they come back to this node, and to no other.
+    pub(super) stays: bool,
     loans: Arc<Loans>,
     pub(super) has_guard: AtomicBool,
     sandbox: Option<Arc<Sandbox>>,
@@ -64,6 +66,7 @@ impl Root {
             node,
             view,
             may_lend: true,
+            stays: false,
             volume: None,
             is_plain: false,
             copied: Vec::new(),
@@ -81,6 +84,7 @@ impl Root {
         self.outer = Some(Box::new(Root {
             loans: self.loans.clone(),
             may_lend: self.may_lend,
+            stays: self.stays,
             copied: self.copied.clone(),
             arriving: self.arriving.clone(),
             ..Root::new(self.roots.clone(), self.node, self.view.clone())
@@ -113,6 +117,12 @@ impl Root {
         self.copied = volumes.to_vec();
         self.arriving = (!tops.is_empty()).then(|| Arc::new(ArrivingCopies::new(tops)));
         Ok(())
+    }
+
+    /// Like [`Root::expect`] for processes from a checkpoint. See [`ArrivingCopies::present`].
+    pub fn expect_present(&mut self, volumes: &[VolumeId], are_originals: bool) {
+        self.copied = volumes.to_vec();
+        self.arriving = Some(Arc::new(ArrivingCopies::present(are_originals)));
     }
 
     /// Whether processes that arrive get the plain directory of a volume.

@@ -27,6 +27,15 @@ impl FileRoots {
     /// The root of the processes with these PIDs on the machine, if one has mounts of its own. For `is_kept`, see
     /// [`FileRoots::of_process`].
     pub fn sandbox_of(self: &Arc<Self>, process_set: &[i32], is_kept: impl Fn(Slot) -> bool) -> Option<Root> {
+        self.sandbox(process_set, is_kept, false)
+    }
+
+    /// The same for processes that fall asleep. They get the files of this node again.
+    pub fn staying_sandbox_of(self: &Arc<Self>, process_set: &[i32]) -> Option<Root> {
+        self.sandbox(process_set, |_| false, true)
+    }
+
+    fn sandbox(self: &Arc<Self>, process_set: &[i32], is_kept: impl Fn(Slot) -> bool, stays: bool) -> Option<Root> {
         let (link, init) = (|host| ProcDir::process(host).link("ns/mnt").ok(), self.nest.init_pid());
         let nests = link(init)?;
         let each = process_set.iter().filter_map(|host| Some((link(*host)?, *host)));
@@ -47,6 +56,7 @@ impl FileRoots {
             first: *host,
         };
         let mut root = self.of_process(outside.first().map_or(*host, |it| it.1), is_kept);
+        root.stays = stays;
         let mut sandbox = root
             .with_mounts(|nest| {
                 Sandbox::open(
@@ -62,6 +72,7 @@ impl FileRoots {
         if sandbox.is_alone {
             root = Root::new(self.clone(), None, None);
         }
+        root.stays = stays;
         root.enclose(sandbox);
         Some(root)
     }
@@ -149,6 +160,7 @@ impl Root {
             root: roots.nest.root(),
             outer: &NestFiles::new(roots.nest.root(), &roots.config.shared).with_root(Some(self)),
             volumes: views.collect(),
+            stays: self.stays,
             plain: plain.collect(),
             plain_tops: tops
                 .iter()

@@ -16,7 +16,7 @@ use dunlin_sys::mutex::lock;
 use dunlin_sys::procfs::{ProcDir, mounts};
 use rustix::fs::{self, AtFlags, Mode, OFlags, ResolveFlags, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
@@ -63,11 +63,25 @@ pub(crate) struct VolumeMount {
     disks: BTreeSet<u64>,
 }
 
-fn disks_along(path: &Path, all: &[mounts::MountInfo]) -> BTreeSet<u64> {
-    let disks = all
-        .iter()
-        .filter(|it| path.starts_with(&it.point) && it.kind != "fuse.dunlin");
-    disks.map(|it| it.device).collect()
+/// The devices at each mount point, but for the views.
+struct Disks<'a>(HashMap<&'a Path, Vec<u64>>);
+
+impl Disks<'_> {
+    fn of(all: &[mounts::MountInfo]) -> Disks<'_> {
+        let mut disks = HashMap::<_, Vec<_>>::new();
+        for mount in all.iter().filter(|mount| mount.kind != "fuse.dunlin") {
+            disks.entry(mount.point.as_path()).or_default().push(mount.device);
+        }
+        Disks(disks)
+    }
+
+    fn along(&self, path: &Path) -> BTreeSet<u64> {
+        path.ancestors()
+            .filter_map(|point| self.0.get(point))
+            .flatten()
+            .copied()
+            .collect()
+    }
 }
 
 impl VolumeMount {
@@ -92,7 +106,7 @@ impl VolumeMount {
             is_plain: AtomicBool::new(mounted.found_at(nest.root(), &path).is_none()),
             plain_mounts: Mutex::default(),
             top: OnceLock::new(),
-            disks: disks_along(&path, &all),
+            disks: Disks::of(&all).along(&path),
             mounted,
             path,
             service,
@@ -293,8 +307,9 @@ impl FileRoots {
             return Ok(());
         }
         let all = mounts_of(self.mounts.as_fd())?;
+        let disks = Disks::of(&all);
         for (id, volume) in covered {
-            if !disks_along(&volume.path, &all).is_subset(&volume.disks)
+            if !disks.along(&volume.path).is_subset(&volume.disks)
                 && let Fulfilled::Volume(status) = self.tend(id, VolumeOrder::Status)?
                 && (status.standing.copy, status.standing.offer) == (CopyKind::Old, None)
             {

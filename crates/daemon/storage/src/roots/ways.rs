@@ -61,7 +61,8 @@ impl FileRoots {
         known: &mut BTreeMap<PathBuf, OwnedFd>,
     ) -> io::Result<OwnedFd> {
         let all = mounts_of(namespace)?;
-        let top = all.iter().find(|mount| Some(mount.id) == mount_of(&all, &volume.path));
+        let top_id = mount_of(&all, &volume.path);
+        let top = all.iter().find(|mount| Some(mount.id) == top_id);
         let top = top.filter(|top| volume.way_of(top) == Some(Way::View));
         let top = top.ok_or_else(|| io::Error::other("its view is not mounted"))?;
         let is_beneath =
@@ -111,8 +112,8 @@ impl FileRoots {
         for namespace in self.namespaces_with(id)?.into_iter().chain(self.sandboxes(leaving)?) {
             let all = mounts_of(namespace.as_fd())?;
             // No mount changes the root directory of a process.
-            let visible = all
-                .iter()
+            let of_volume = all.iter().filter(|mount| volume.way_of(mount).is_some());
+            let visible = of_volume
                 .filter(|mount| mount.point.parent().is_some() && mount_of(&all, &mount.point) == Some(mount.id));
             for mount in visible {
                 match volume.way_of(mount) {
@@ -185,9 +186,9 @@ impl FileRoots {
 /// Whether a mount is a visible view on top of a plain mount that an earlier [`FileRoots::cover`] has covered.
 fn covers_plain(volume: &VolumeMount, mount: &MountInfo, all: &[MountInfo]) -> bool {
     let by_id = |id: u64| all.iter().find(|other| other.id == id && other.point == mount.point);
-    let is_plain = by_id(mount.parent).is_some_and(|below| matches!(volume.way_of(below), Some(Way::Plain { .. })));
+    let is_plain = |below| matches!(volume.way_of(below), Some(Way::Plain { .. }));
     volume.way_of(mount) == Some(Way::View)
-        && is_plain
+        && by_id(mount.parent).is_some_and(is_plain)
         && mount_of(all, &mount.point) == Some(mount.id)
         && dunlin_process::files::mount_of(&volume.mounted.root).is_ok_and(|lowest| lowest != mount.id)
 }

@@ -78,7 +78,8 @@ impl Volumes {
         });
     }
 
-    pub(super) fn resolve(&self, path: &str, user: &Starter) -> Result<String, Failure> {
+    /// The path that a directory has or would have as a volume.
+    pub fn resolve(&self, path: &str, user: &Starter) -> Result<String, Failure> {
         if self.tasks.peers.members.table().register.volumes.contains_key(path) {
             return Ok(path.into());
         }
@@ -195,12 +196,16 @@ impl Volumes {
                 );
             }
         }
-        new.into_iter()
-            .try_for_each(|(path, volume)| self.register(path, volume))?;
+        if !new.is_empty() {
+            new.into_iter()
+                .try_for_each(|(path, volume)| self.register(path, volume))?;
+            // The other nodes mount them now, because a program may start there next.
+            self.reports();
+        }
         Ok(resolved)
     }
 
-    fn register(&self, path: &str, volume: Volume) -> Result<(), Failure> {
+    pub(super) fn register(&self, path: &str, volume: Volume) -> Result<(), Failure> {
         let (id, uid) = (volume.id, volume.uid);
         if let Some(mirror) = volume.mirror {
             self.make_image(path, &volume, mirror.bytes).map_err(|error| {
@@ -224,9 +229,7 @@ impl Volumes {
             self.roots.tend(id, VolumeOrder::Forget).map_err(failed)?;
             return Err(unfit(path, &error));
         }
-        self.check_start(&[path.into()], uid, None)?;
-        self.reports();
-        Ok(())
+        self.check_start(&[path.into()], uid, None).map(drop)
     }
 
     /// Has a directory follow a program that runs on this node. Returns its row, with only that volume.
@@ -272,12 +275,13 @@ impl Volumes {
         self.mount_all();
         self.roots.show_volumes();
         let table = self.tasks.peers.members.table();
+        let mut statuses = self.statuses(table.register.volumes.values().map(|volume| volume.id));
         let each = table.register.volumes.values().map(|&Volume { id, .. }| {
             let unmounted = lock(&self.unmounted).get(&id).cloned();
             let (image, of_image) = self.report_image(id);
             let report = VolumeReport {
                 image,
-                status: self.status(id).ok().filter(|_| unmounted.is_none()),
+                status: statuses.remove(&id).filter(|_| unmounted.is_none()),
                 fault: of_image.or(unmounted).or_else(|| lock(&self.undone).get(&id).cloned()),
                 programs: self.catalog.users_of(id),
             };

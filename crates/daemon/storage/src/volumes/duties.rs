@@ -1,22 +1,53 @@
 //! Does what `dunlin_cluster::volumes` asks of this node: after a vote, and after a move whose outcome it has forgotten.
 
 use super::Volumes;
+use crate::roots::VolumeMount;
 use dunlin_cluster::register::Amendment;
 use dunlin_cluster::volumes::{Duty, Settlement, duty, settle};
 use dunlin_files::control::VolumeOrder;
 use dunlin_peers::{LOOK_WITHIN, RequestHandlers, request};
-use dunlin_proto::ids::MoveId;
-use dunlin_proto::volumes::{CopyKind, Offer, Standing, VolumeId, VolumeRole};
+use dunlin_proto::ids::{MoveId, Slot};
+use dunlin_proto::volumes::{CopyKind, Offer, Standing, Volume, VolumeId, VolumeRole};
 use dunlin_sys::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 /// Asks the other node of a move for its standing in a volume. It has none for the caller while it takes part in the move.
 #[derive(Debug, Serialize, Deserialize)]
 struct GetStanding(VolumeId, MoveId);
 request!(GetStanding, "volume-standing", Option<Standing>);
+
+/// How long a volume is left alone while nothing about it changes.
+const SETTLED_FOR: Duration = Duration::from_secs(30);
+
+/// All that decides what a node does about a volume.
+#[derive(PartialEq)]
+pub(super) struct Situation {
+    volume: Volume,
+    standing: Standing,
+    is_plain: bool,
+    is_reachable: bool,
+    mount: SameMount,
+}
+
+/// Equal only for one mount. A new one has a new view, which knows no owner.
+struct SameMount(Weak<VolumeMount>);
+
+impl PartialEq for SameMount {
+    fn eq(&self, other: &SameMount) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
+}
+
+impl Situation {
+    fn is_quiet(&self, own: Slot) -> bool {
+        let is_covered = self.standing.role == VolumeRole::Serving && !self.is_plain;
+        duty(own, &self.volume, self.standing) == Duty::Wait && self.standing.offer.is_none() && !is_covered
+    }
+}
 
 impl Volumes {
     pub(super) fn serve_duties(self: &Arc<Self>, handlers: &mut RequestHandlers) {
@@ -39,19 +70,46 @@ impl Volumes {
     pub(super) fn follow_votes(&self) -> bool {
         let mut undone = BTreeMap::new();
         let mut is_done = true;
-        for (id, _) in self.roots.mounted_volumes() {
+        let mounted = self.roots.mounted_volumes();
+        let mut statuses = self.statuses(mounted.iter().map(|(id, _)| *id));
+        let table = self.tasks.peers.members.table();
+        let entries = BTreeMap::from_iter(table.register.volumes.values().map(|volume| (volume.id, volume)));
+        let mut earlier = std::mem::take(&mut *lock(&self.settled));
+        let mut settled = BTreeMap::new();
+        for (id, _) in mounted {
+            let Some(&volume) = entries.get(&id) else { continue };
+            let situation = statuses
+                .remove(&id)
+                .zip(self.roots.volume(id).ok())
+                .map(|(status, mount)| Situation {
+                    volume: volume.clone(),
+                    standing: status.standing,
+                    mount: SameMount(Arc::downgrade(&mount)),
+                    is_plain: mount.is_plain(),
+                    is_reachable: table.is_living(volume.owner) && table.is_living(self.tasks.peers.own()),
+                });
+            // Each vote leads here, so a volume that it has not changed must cost little.
+            let still_holds =
+                |(seen, at): &(Situation, Instant)| Some(seen) == situation.as_ref() && at.elapsed() < SETTLED_FOR;
+            if let Some(known) = earlier.remove(&id).filter(still_holds) {
+                settled.insert(id, known);
+                continue;
+            }
             match self.do_duty(id) {
                 Ok(has_ended) => is_done &= has_ended,
                 Err(error) => drop(undone.insert(id, error.to_string())),
             }
+            let is_quiet = |now: &Situation| now.is_quiet(self.tasks.peers.own()) && !undone.contains_key(&id);
+            settled.extend(situation.filter(is_quiet).map(|now| (id, (now, Instant::now()))));
         }
         is_done &= undone.is_empty();
         *lock(&self.undone) = undone;
+        *lock(&self.settled) = settled;
         is_done
     }
 
     /// Returns whether it needs no second look.
-    fn do_duty(&self, id: VolumeId) -> io::Result<bool> {
+    pub(super) fn do_duty(&self, id: VolumeId) -> io::Result<bool> {
         let table = self.tasks.peers.members.table();
         let own = self.tasks.peers.own();
         let Some((path, volume)) = table.register.volumes.iter().find(|(_, volume)| volume.id == id) else {
@@ -99,7 +157,7 @@ impl Volumes {
 
     /// A move must not cover it in between.
     pub(super) fn uncover_served(&self, id: VolumeId) -> io::Result<()> {
-        let Some(_starting) = self.starts.pass([id].into(), std::time::Duration::ZERO) else {
+        let Some(_starting) = self.starts.pass([id].into(), Duration::ZERO) else {
             return Ok(());
         };
         let standing = self.status(id)?.standing;

@@ -132,6 +132,11 @@ impl Volumes {
         volume.is_some_and(|volume| volume.is_layer && volume.is_plain())
     }
 
+    /// Readies this machine for a container from a checkpoint. A boot forgets the AppArmor profile.
+    pub fn prepare_container(&self) -> io::Result<()> {
+        dunlin_images::apparmor::load().map(drop)
+    }
+
     pub(super) fn store(&self) -> io::Result<Store> {
         Store::open(self.tasks.config.disk_dir.join(STORE))
     }

@@ -17,6 +17,7 @@ use std::ffi::OsStr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// A PID in the nest, and on the machine.
 type Process = (Pid, i32);
@@ -66,6 +67,18 @@ impl Volumes {
                 && self.roots.volume(*id).is_ok_and(|volume| !is_on_view(&volume))
         };
         self.plain_of(members).into_iter().filter(leaves).collect()
+    }
+
+    /// The volumes whose files these processes find by their paths after a sleep: all with a plain directory here, except the
+    /// layers of other containers.
+    pub fn found_by_path(&self, members: &[Process]) -> Vec<VolumeId> {
+        let own = self.plain_of(members);
+        let is_reached = |id: &VolumeId| {
+            let is_open_to_all = |volume: Arc<VolumeMount>| volume.is_plain() && !volume.is_layer;
+            own.contains(id) || self.roots.volume(*id).is_ok_and(is_open_to_all)
+        };
+        let mounted = self.roots.mounted_volumes().into_iter().map(|(id, _)| id);
+        mounted.filter(is_reached).collect()
     }
 
     /// What must move with these processes for their volumes to leave: some runs, by their first processes, and some processes.
@@ -172,11 +185,12 @@ fn has_view(volume: &VolumeMount, host: i32) -> bool {
     let all = Vec::from_iter(mounts::parse(
         &ProcDir::process(host).bytes("mountinfo").unwrap_or_default(),
     ));
-    let mut visible = all.iter().filter(|mount| {
+    let is_visible = |mount: &mounts::MountInfo| {
         !all.iter()
             .any(|other| other.parent == mount.id && other.point == mount.point && other.id != mount.id)
-    });
-    visible.any(|mount| volume.way_of(mount) == Some(Way::View))
+    };
+    all.iter()
+        .any(|mount| volume.way_of(mount) == Some(Way::View) && is_visible(mount))
         || links(host).any(|(_, device)| device == volume.mounted.device)
 }
 

@@ -7,7 +7,6 @@ use crate::descriptors::kind::Making;
 use crate::files::FileRef;
 use dunlin_proto::ids::Pid;
 use rustix::fs::OFlags;
-use rustix::io::ioctl_fionread;
 use std::io;
 
 /// A reader at home that would get no more bytes from the moving processes. A view keeps them for its own readers.
@@ -17,6 +16,12 @@ pub(super) fn starved_reader(look: &Look<'_>, file: (u64, u64)) -> Option<Pid> {
         .filter(|_| look.around.moving_access(file) == (true, true))
 }
 
+/// Whether the content stays at home, from where the readers fetch it. It must go along with a reader that also writes, because
+/// the later bytes of that process would overtake it.
+pub(super) fn content_stays(look: &Look<'_>, file: (u64, u64)) -> bool {
+    look.around.files.view().is_none() && look.around.moving_access(file) != (true, true)
+}
+
 /// Ends what is under way, in the freeze. The error says why the process cannot leave now.
 pub(super) fn settle(look: &Look<'_>, file: (u64, u64)) -> io::Result<Result<(), &'static str>> {
     Ok(
@@ -24,8 +29,6 @@ pub(super) fn settle(look: &Look<'_>, file: (u64, u64)) -> io::Result<Result<(),
             Err("a named pipe of packets (O_DIRECT) cannot be relayed")
         } else if look.around.files.view().is_some() {
             look.around.relays().settle_fifo(file)
-        } else if ioctl_fionread(look.handle()?)? > 0 && look.around.moving_access(file) == (true, true) {
-            Err("bytes wait in the named pipe, and the program's own later bytes would overtake them")
         } else {
             Ok(())
         },
@@ -42,8 +45,10 @@ impl Fifo {
         self.is_rooted() && making.kit.files.view().is_none()
     }
 
-    /// The pipe at home outlives an aborted move, which would double such bytes.
-    pub(super) fn brings_bytes_home(&self, making: &Making<'_, '_>) -> bool {
-        self.goes_home(making) && self.state.as_ref().is_some_and(|it| !it.contents.bytes.is_empty())
+    /// The bytes that a move carries for such a pipe. Other nodes could get them from either copy, so both daemons must
+    /// withhold them until the decision.
+    pub fn carried(&self) -> Option<&[u8]> {
+        let bytes = &self.state.as_ref().filter(|_| self.is_rooted())?.contents.bytes;
+        Some(&bytes[..]).filter(|bytes| !bytes.is_empty())
     }
 }

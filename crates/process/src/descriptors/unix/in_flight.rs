@@ -2,13 +2,11 @@
 
 use crate::descriptors::Look;
 use crate::descriptors::kind::{Found, Frozen};
+use crate::descriptors::queued::has_descriptors_queued;
 use crate::descriptors::unix::{UnixMessage, passing, sender};
 use dunlin_sys::foothold::take_descriptor;
-use dunlin_sys::holders::{self, Descriptor};
-use dunlin_sys::procfs::ProcDir;
-use dunlin_sys::socket::unix::has_descriptors;
+use dunlin_sys::holders;
 use dunlin_sys::socket::unix::hidden::{self, Unread};
-use rustix::fs::FileType;
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::AsFd;
@@ -19,7 +17,7 @@ pub(super) fn moves_along(look: &Look<'_>, inode: u64) -> io::Result<bool> {
         return Ok(true);
     }
     let descriptors = look.around.moving.iter().copied().flat_map(holders::descriptors);
-    for receiver in descriptors.filter(awaits_descriptors) {
+    for receiver in descriptors.filter(has_descriptors_queued) {
         look.around.halts.add(receiver.process)?;
         // A running program may have closed it, and some kernels show no queue. The socket then counts as one that stays.
         let sent = take_descriptor(receiver.process, receiver.number)
@@ -29,11 +27,6 @@ pub(super) fn moves_along(look: &Look<'_>, inode: u64) -> io::Result<bool> {
         }
     }
     Ok(false)
-}
-
-fn awaits_descriptors(socket: &Descriptor) -> bool {
-    let info = || ProcDir::process(socket.thread).text(&format!("fdinfo/{}", socket.number));
-    socket.kind == FileType::Socket && info().is_ok_and(|info| has_descriptors(&info))
 }
 
 /// Gives the messages of a hidden queue the form in which they travel.
@@ -48,7 +41,7 @@ pub(super) fn portable(look: &Look<'_>, queue: Vec<Unread>, frozen: &mut dyn Fro
         for tag in &unread.descriptions {
             let Some(&(host, number)) = places.get(tag) else {
                 return passing(look.refuse(
-                    "a descriptor that its sender has closed waits in a connection that is not accepted yet, or is reset",
+                    "a descriptor that its sender has closed waits in a connection that is not accepted yet, is reset, or has an urgent byte",
                     "try again when the program has received it",
                 )?);
             };
@@ -62,6 +55,7 @@ pub(super) fn portable(look: &Look<'_>, queue: Vec<Unread>, frozen: &mut dyn Fro
             descriptors,
             credentials: unread.credentials.map(sender),
             from: None,
+            is_urgent: unread.is_urgent,
         });
     }
     Ok(Ok(messages))

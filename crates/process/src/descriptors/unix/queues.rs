@@ -47,7 +47,10 @@ pub(super) fn send_all(
             let pid = host.unwrap_or(std::process::id() as i32);
             Credentials { pid, uid, gid }
         });
-        let mut sent = unix::send_to(far.as_fd(), to, &message.bytes, &fds, credentials)?;
+        let mut sent = match message.is_urgent {
+            true => unix::send_urgent(far.as_fd(), &message.bytes, &fds, credentials)?,
+            false => unix::send_to(far.as_fd(), to, &message.bytes, &fds, credentials)?,
+        };
         while is_stream && sent < message.bytes.len() {
             sent += unix::send(far.as_fd(), &message.bytes[sent..], &[], credentials)?;
         }

@@ -45,7 +45,7 @@ impl<'a> Sockets<'a> {
 impl Open<'_> {
     /// The daemon's descriptor of the new socket.
     pub(super) fn made<'kit>(&self, kit: &'kit Kit<'_>) -> io::Result<&'kit OwnedFd> {
-        let made = kit.common.descriptions.get(&self.key);
+        let made = kit.common.descriptions.get(&self.key).map(AsRef::as_ref);
         made.ok_or_else(|| io::Error::other("a unix socket that was not made"))
     }
 }

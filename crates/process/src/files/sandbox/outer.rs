@@ -17,6 +17,7 @@ pub(super) struct Outer<'a> {
     /// Each comes after those above it.
     pub mounts: Vec<MountInfo>,
     files: &'a NestFiles<'a>,
+    stays: bool,
 }
 
 /// All mounts of a namespace, also those outside the root directories of its members.
@@ -44,6 +45,7 @@ impl<'a> Outer<'a> {
             namespace,
             mounts,
             files: nest.outer,
+            stays: nest.stays,
         })
     }
 
@@ -65,7 +67,7 @@ impl<'a> Outer<'a> {
             return Err(io::Error::other("it shows devices of this machine"));
         }
         let is_nodes = file.served.is_none() && file.handle.is_none() && !file.is_in_kernel_tree();
-        if is_nodes && mount.flags.starts_with("rw") && !self.is_usual(mount) {
+        if is_nodes && mount.flags.starts_with("rw") && !self.stays && !self.is_usual(mount) {
             return Err(io::Error::other(
                 "it is writable, in no volume, and would stay on this node",
             ));

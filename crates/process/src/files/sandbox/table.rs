@@ -31,6 +31,8 @@ pub struct NestMounts<'a> {
     pub plain: Vec<(VolumeId, u64, &'a Path)>,
     /// The directories of those that a new sandbox gets without the view.
     pub plain_tops: Vec<VolumeTop<'a>>,
+    /// Whether the sandbox is made again on this node.
+    pub stays: bool,
 }
 
 /// The mounts of a namespace.
@@ -143,6 +145,41 @@ impl MountTable {
             let file = self.outer(mount)?;
             let is_nodes = file.served.is_none() && file.handle.is_none() && !file.is_in_kernel_tree();
             is_nodes.then(|| (&*mount.point, file.as_path()))
+        })
+    }
+
+    /// Whether its root directory is a volume, as that of an image is.
+    pub fn is_of_container(&self) -> bool {
+        self.mounts
+            .first()
+            .is_some_and(|root| self.volume(root.system).is_some())
+    }
+
+    /// The path outside of the file that has this path inside. `None` if it is in a volume, a tmpfs or a file system of the kernel.
+    pub fn path_outside(&self, inside: &Path) -> Option<PathBuf> {
+        let mount = self.mounts.iter().rfind(|mount| inside.starts_with(&mount.point))?;
+        let below = inside.strip_prefix(&mount.point).ok()?;
+        Some(
+            self.outer(mount)?
+                .as_path()
+                .components()
+                .chain(below.components())
+                .collect(),
+        )
+    }
+
+    /// The paths outside that must exist before the mounts can be made: the tops of binds, and the points of mounts.
+    pub fn needed_paths(&self) -> impl Iterator<Item = PathBuf> {
+        self.mounts.iter().flat_map(|mount| {
+            let top = self.outer(mount).map(|file| file.as_path().to_owned());
+            let point = mount.parent.map(|parent| &self.mounts[parent]).and_then(|above| {
+                Some(
+                    self.outer(above)?
+                        .as_path()
+                        .join(mount.point.strip_prefix(&above.point).ok()?),
+                )
+            });
+            top.into_iter().chain(point)
         })
     }
 

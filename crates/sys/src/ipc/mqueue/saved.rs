@@ -55,6 +55,12 @@ impl SavedQueue {
         }
     }
 
+    /// Whether a queue has its owner and its sizes.
+    pub fn is_like(&self, queue: BorrowedFd<'_>) -> io::Result<bool> {
+        let (about, stat) = (attributes(queue)?, fstat(queue)?);
+        Ok((stat.st_uid, about.capacity, about.message_bytes) == (self.owner.0, self.capacity, self.message_bytes))
+    }
+
     /// Makes the queue. The calling thread gets another real user, so it must end afterwards.
     ///
     /// RLIMIT_MSGQUEUE counts the queues of a real user. That must not be the owner, who could then signal this process.

@@ -3,7 +3,7 @@
 
 use super::{SOL, Waiting, queued_bytes};
 use crate::mutex::lock;
-use crate::socket::seen_empty;
+use crate::socket::marks::Mark;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -51,7 +51,7 @@ pub(super) fn complete(
             Err(io::ErrorKind::WouldBlock.into())
         };
     }
-    let was_seen = seen_empty::is_set(socket)?;
+    let was_seen = Mark::SeenEmpty.is_on(socket)?;
     // An earlier daemon has read the queue, or this one has forgotten it.
     if all.remove(&cookie).is_none() && was_seen && head.is_some() {
         return Err(io::ErrorKind::WouldBlock.into());
@@ -60,7 +60,7 @@ pub(super) fn complete(
     let empty: Vec<_> = empty.map(|(at, it)| (at, it.clone())).collect();
     let is_seen = !empty.is_empty();
     (is_seen != was_seen)
-        .then(|| seen_empty::set(socket, is_seen))
+        .then(|| Mark::SeenEmpty.set(socket, is_seen))
         .transpose()?;
     if is_seen {
         if all.len() == MAX_QUEUES {
@@ -126,7 +126,7 @@ mod tests {
         assert_eq!(count(&socket), Err(io::ErrorKind::WouldBlock));
         assert_eq!([(); 2].map(|()| socket.recv(&mut [0; 9]).unwrap()), [5, 0]);
         assert_eq!(count(&socket), Ok(0));
-        assert!(!seen_empty::is_set(socket.as_fd()).unwrap());
+        assert!(!Mark::SeenEmpty.is_on(socket.as_fd()).unwrap());
     }
 
     #[test]

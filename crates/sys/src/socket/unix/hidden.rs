@@ -1,8 +1,8 @@
 //! Reads the queues of unix sockets that no system call shows without a change.
 //!
 //! A connection that nobody has accepted has no descriptor, and accept(2) cannot be undone. A peek clears the error that
-//! waits in a socket. So these queues are copied from the kernel's memory. All functions fail on a kernel without BTF, with
-//! other types, or under `lockdown=confidentiality`.
+//! waits in a socket, and does not show where an urgent byte is. So these queues are copied from the kernel's memory. All
+//! functions fail on a kernel without BTF, with other types, or under `lockdown=confidentiality`.
 
 mod kernel;
 #[cfg(test)]
@@ -68,6 +68,8 @@ pub struct Unread {
     pub descriptions: Vec<u64>,
     /// The sender, if the kernel has recorded it.
     pub credentials: Option<Credentials>,
+    /// Whether it is the urgent byte (MSG_OOB).
+    pub is_urgent: bool,
 }
 
 /// Begins to load what the other functions need. That takes too long for a freeze.

@@ -1,11 +1,12 @@
-//! Ends processes of which a part of the memory was on a node that is gone.
+//! Ends processes of which a part of the memory was on a node that is gone, or in a checkpoint that cannot be read.
 
 use crate::memory::Arrivals;
 use dunlin_peers::events::What;
 use dunlin_process::loss::{Missing, end_by_bus_error};
-use dunlin_proto::ids::{Pid, Slot};
+use dunlin_proto::ids::{ImageId, Pid, Slot};
 use dunlin_proto::pages::PAGE_BYTES;
 use dunlin_sys::mutex::lock;
+use dunlin_sys::procfs::ProcDir;
 use dunlin_tasks::processes::program;
 use dunlin_tasks::surrogates::registry::Resident;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,14 +27,38 @@ impl Arrivals {
 
     /// The same if it has lost so many pages with each of these nodes.
     pub(crate) fn end_for_loss(self: &Arc<Self>, pid: Pid, elsewhere: BTreeMap<Slot, u64>) {
-        if elsewhere.is_empty() || !lock(&self.ending).insert(pid) {
+        if elsewhere.is_empty() {
             return;
         }
         let gone: BTreeSet<Slot> = elsewhere.keys().copied().collect();
         let pages: u64 = elsewhere.values().sum();
         let nodes: Vec<String> = gone.iter().map(|node| self.tasks.peers.name(*node)).collect();
         let what = What::Incomplete(program(&self.tasks.nest, pid), pages, nodes.join(", "));
-        self.tasks.events.record(&what);
+        self.end(pid, gone, &what);
+    }
+
+    /// Ends the processes that need an image which cannot be read.
+    pub(crate) fn end_readers_of(self: &Arc<Self>, image: ImageId, why: &str) {
+        let mut spaces = self.tasks.pager.spaces();
+        spaces.retain(|space| space.pages_elsewhere().contains_key(&image));
+        for space in spaces {
+            let status = space.pid().and_then(|host| ProcDir::process(host).status().ok());
+            match status.map(|status| Pid(status.nest_pid())) {
+                Some(pid) if self.tasks.hidden.kind(pid).is_none() => {
+                    let what = What::Unreadable(program(&self.tasks.nest, pid), why.into());
+                    self.end(pid, [image.holder].into(), &what);
+                }
+                // It gets the signal when it touches a missing page.
+                _ => drop(space.give_up()),
+            }
+        }
+    }
+
+    fn end(self: &Arc<Self>, pid: Pid, gone: BTreeSet<Slot>, what: &What) {
+        if !lock(&self.ending).insert(pid) {
+            return;
+        }
+        self.tasks.events.record(what);
         let arrivals = self.clone();
         // Whatever happens to this thread, the processes that it traces do not run on.
         let end = move || {

@@ -29,6 +29,9 @@ use std::time::{Duration, Instant};
 const BATCH_BYTES: u64 = 4 << 20;
 /// The most pages in one request. Both nodes copy it several times.
 const REQUEST_BYTES: usize = 256 << 10;
+/// Examining a process walks all its pages. An eviction keeps sending for this multiple of that time, so that the walk stays a
+/// small share of the work at any size.
+const AMORTIZED_OVER: u32 = 6;
 /// A process keeps so much. With less it would hardly get on.
 const KEPT_BYTES: u64 = 8 << 20;
 /// A loan is closed at this size, or at the 64th part of `--borrow`. Each has connections of its own.
@@ -80,6 +83,7 @@ struct Victim<'a> {
     memory: &'a Lendable,
     space: Option<SpaceHandle>,
     hand: &'a mut Hand,
+    stopped_at: Instant,
 }
 
 impl Eviction<'_> {
@@ -128,6 +132,7 @@ impl Eviction<'_> {
         if self.allowance(members) == 0 {
             return Err(self.exhausted(pid));
         }
+        let stopped_at = Instant::now();
         let first = Pause::begin(host).map_err(refused)?;
         let mut threads = Pause::of_other_threads(host, Some(host)).map_err(refused)?;
         let bystanders = self.stop_active(host, members, notes);
@@ -144,6 +149,7 @@ impl Eviction<'_> {
                             memory,
                             space,
                             hand,
+                            stopped_at,
                         },
                         members,
                     )
@@ -200,18 +206,19 @@ impl Eviction<'_> {
         Unlent::Lasting(pid, format!("it has borrowed all {mib} MiB of its --borrow"))
     }
 
-    /// Sends batches until the run has its reserve and one more batch. So a program that grows faster than the link waits.
+    /// Sends batches until the run has its reserve and at least one more batch. So a program that grows faster than the link waits.
     fn make_room(&self, mut victim: Victim<'_>, members: &[(Pid, i32)]) -> Result<(), Unlent> {
         let (pid, began, mut has_sent) = (victim.pid, Instant::now(), false);
+        let worthwhile = AMORTIZED_OVER * victim.stopped_at.elapsed();
         // The pager has released the loans of an address space that it no longer serves.
         victim.hand.loan.take_if(|_| victim.space.is_none());
         loop {
             let (room, allowance) = (self.of.room(self.run), self.allowance(members));
             let is_late = began.elapsed() > if room.is_urgent() { PATIENCE } else { PATIENCE / 30 };
-            if room.spare() >= BATCH_BYTES as i64
-                || has_sent && is_late
-                || anonymous_bytes(victim.thread.host) <= KEPT_BYTES
-            {
+            let needs_more = room.spare() < BATCH_BYTES as i64;
+            let may_send_more = allowance > 0 && room.spare() < room.plenty();
+            let wants_more = has_sent && may_send_more && began.elapsed() < worthwhile;
+            if !needs_more && !wants_more || has_sent && is_late || anonymous_bytes(victim.thread.host) <= KEPT_BYTES {
                 return Ok(());
             }
             if allowance == 0 {

@@ -97,8 +97,15 @@ impl Partners {
         facts.is_whole_run = self.catalog.is_bound(process.0);
         let reach = match asker {
             Asker::Balancer => Reach::Tree,
-            Asker::User { .. } => Reach::Program,
-            Asker::Drain { .. } => Reach::Application,
+            Asker::User { .. }
+            | Asker::Sleep {
+                takes_partners: false, ..
+            }
+            | Asker::Checkpoint => Reach::Program,
+            Asker::Drain { .. }
+            | Asker::Sleep {
+                takes_partners: true, ..
+            } => Reach::Application,
         };
         group(&mut facts, process, reach)
     }

@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 const ENDING: [u8; 4] = [4, 5, 9, 11];
 
 /// What the freeze sends of a private network, beside its sockets.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Belongings {
     /// The endpoint of each mask, the container's port, and what was seen of the connection.
     masks: Vec<(Endpoint, u16, u8)>,

@@ -16,10 +16,10 @@ use rustix::fs::OFlags;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 pub(super) struct Made {
-    pub(super) fd: OwnedFd,
+    pub(super) fd: Arc<OwnedFd>,
     pub(super) socket: Socket,
     pub(super) then: Then,
 }
@@ -80,7 +80,7 @@ pub(super) fn make(socket: &Socket) -> Result<Made, ArriveError> {
         Ok(fd)
     };
     Ok(Made {
-        fd: made().map_err(about(socket))?,
+        fd: Arc::new(made().map_err(about(socket))?),
         socket: socket.clone(),
         then: Then::Nothing,
     })
@@ -138,8 +138,19 @@ impl Made {
         }
         match (&new.state, is_tcp(&self.socket)) {
             (SocketState::Idle, true) => self.then = Then::Finish(done),
-            (SocketState::Over { received, peer }, true) => {
+            (
+                SocketState::Over {
+                    received,
+                    peer,
+                    is_reset,
+                },
+                true,
+            ) => {
                 self.end(received, *peer, ways)?;
+                // Otherwise the program has already got this error from the old socket.
+                if !is_reset {
+                    socket::take_error(fd)?;
+                }
                 self.then = Then::Finish(done);
             }
             (SocketState::Listening { backlog, callers }, true) => {
@@ -157,7 +168,8 @@ impl Made {
                         return Err(io::Error::new(io::ErrorKind::Unsupported, why));
                     }
                     // Put the callers in only when the move is decided, because closing a queue resets them.
-                    self.then = Then::LetIn(callers.iter().map(portable).collect::<io::Result<_>>()?);
+                    let outside = callers.iter().filter(|caller| !is_loopback(caller.to.ip()));
+                    self.then = Then::LetIn(outside.map(portable).collect::<io::Result<_>>()?);
                 }
             }
             (SocketState::Opening { first }, true) => {
@@ -198,6 +210,18 @@ impl Made {
         }
         rustix::fs::fcntl_setfl(fd, flags & (OFlags::NONBLOCK | OFlags::from_bits_retain(0o20000)))?;
         Ok(())
+    }
+
+    /// Puts the callers over loopback into the queue of a listener. Their other ends move along, so an abort resets no client.
+    pub(super) fn let_own_callers_in(&self, new: &FrozenSocket, ways: &Ways) -> io::Result<()> {
+        let (SocketState::Listening { callers, .. }, Some(entrance)) = (&new.state, &ways.entrance) else {
+            return Ok(());
+        };
+        let own = callers.iter().filter(|caller| is_loopback(caller.to.ip()));
+        match &own.map(portable).collect::<io::Result<Vec<_>>>()?[..] {
+            [] => Ok(()),
+            own => entrance.let_in(self.fd.as_fd(), own),
+        }
     }
 
     /// What differs from the captured socket, if anything.
@@ -309,8 +333,6 @@ impl Made {
             bytes: &[],
         };
         deliver(&broken_off.packet()?)?;
-        // The program has already got this error from the old socket.
-        socket::take_error(fd)?;
         match tcp::info(fd)?.state {
             State::Closed => Ok(()),
             state => Err(io::Error::other(format!(

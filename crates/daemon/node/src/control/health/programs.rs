@@ -1,10 +1,11 @@
 //! What `dunlin status` tells of services and other programs.
 
 use super::row;
-use crate::launcher::Launch;
+use crate::launch::{Launch, decode};
 use crate::node::Node;
-use crate::supervisor::{Supervisor, decode};
+use crate::supervisor::Supervisor;
 use dunlin_cluster::services::{Fate, place};
+use dunlin_cluster::sleep;
 use dunlin_proto::containers::ContainerId;
 use dunlin_proto::control::Health;
 use dunlin_proto::control::{HealthRow, HealthState, ProcessRow};
@@ -12,7 +13,7 @@ use dunlin_proto::ids::Pid;
 use dunlin_proto::members::Members;
 use dunlin_proto::peer::Caller;
 use dunlin_proto::problem::Problem;
-use dunlin_proto::register::Service;
+use dunlin_proto::register::{Service, SleepingRun};
 use dunlin_tasks::lifecycle::Dependency;
 use dunlin_tasks::processes::seen_by;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,32 @@ pub(super) fn check(node: &Node, caller: Caller) -> Vec<HealthRow> {
     rows.extend(unhealthy_containers(node, &processes, &health));
     rows.extend(shared_networks(node, caller));
     rows.extend(replaced_code(&processes));
+    rows.extend(sleepers(node, caller, &processes));
     rows
+}
+
+fn sleepers(node: &Node, caller: Caller, processes: &[ProcessRow]) -> Vec<HealthRow> {
+    let asleep = processes.iter().filter(|process| process.state == ProcessRow::ASLEEP);
+    let table = node.tasks.peers.members.table();
+    let is_seen = |run: &&SleepingRun| caller.privileged || run.bearer.uid == caller.uid;
+    let entered = table.register.sleeping.iter().filter(is_seen);
+    let absent = entered.filter(|run| !table.is_living(run.node()));
+    let absent = absent.map(|run| format!("{} on {}", run.word, node.tasks.peers.name(run.node())));
+    let names = Vec::from_iter(asleep.map(name_of).chain(absent).take(MOST_NAMED));
+    let listed = (!names.is_empty()).then(|| row("sleep", format!("these sleep: {}", names.join(", ")), None));
+    let unreadable = node
+        .moves
+        .sleepers
+        .unreadable()
+        .into_iter()
+        .filter(|_| caller.privileged);
+    let hint = "put the file and its key back, and restart the daemon; or remove the file, and lose its program";
+    let faults = unreadable.map(|why| row("sleep", format!("a checkpoint cannot be read: {why}"), Some(hint)));
+    listed.into_iter().chain(faults).collect()
+}
+
+fn name_of(process: &ProcessRow) -> String {
+    process.name.clone().unwrap_or_else(|| process.pid.to_string())
 }
 
 /// That is no fault, because the programs work, and only their owners know when to restart them.
@@ -42,8 +68,7 @@ fn replaced_code(processes: &[ProcessRow]) -> Option<HealthRow> {
     let first_ones = outdated
         .filter(|process| !pids.contains(&process.ppid))
         .take(MOST_NAMED);
-    let names =
-        Vec::from_iter(first_ones.map(|process| process.name.clone().unwrap_or_else(|| process.pid.to_string())));
+    let names = Vec::from_iter(first_ones.map(name_of));
     let text = format!(
         "these run code that an update has replaced, until their next start: {}",
         names.join(", ")
@@ -103,10 +128,18 @@ fn services(node: &Node, caller: Caller, processes: &[ProcessRow], health: &BTre
     let own = all.filter(|(_, service)| caller.privileged || service.uid == caller.uid);
     let instances = Vec::from_iter(own.clone().map(|(_, service)| service.instance));
     let fates = node.policy.supervisor.inquire(&instances, &table);
+    let unsaved = node.policy.supervisor.job_faults();
     let each = own.enumerate().map(|(at, (name, service))| {
         let problem = match fates.as_ref().map(|all| all[at].as_ref()) {
             Ok(Some(Fate::Runs(run))) => {
-                let runs = format!("{name} runs as process {}", run.pid);
+                let sleeps = processes
+                    .iter()
+                    .any(|it| it.pid == run.pid && it.state == ProcessRow::ASLEEP);
+                let runs = format!(
+                    "{name} {} as process {}",
+                    if sleeps { "sleeps" } else { "runs" },
+                    run.pid
+                );
                 let failing = health
                     .get(&run.pid)
                     .filter(|health| health.state == HealthState::Unhealthy);
@@ -121,7 +154,13 @@ fn services(node: &Node, caller: Caller, processes: &[ProcessRow], health: &BTre
                     )
                 });
                 let first = processes.iter().find(|process| process.pid == run.pid);
-                match of_health.or_else(|| far_from_files(name, first?)) {
+                let of_checkpoints = unsaved.get(&run.pid).map(|why| {
+                    Problem::new(
+                        format!("{runs}, but {why}"),
+                        format!("`dunlin checkpoint {name}` tries again, and tells more"),
+                    )
+                });
+                match of_health.or(of_checkpoints).or_else(|| far_from_files(name, first?)) {
                     Some(problem) => problem,
                     None => return row("services", runs, None),
                 }
@@ -148,6 +187,11 @@ fn far_from_files(name: &str, process: &ProcessRow) -> Option<Problem> {
 
 /// Why a service does not run.
 pub(in crate::control) fn why_waiting(node: &Node, table: &Members, name: &str, service: &Service) -> Problem {
+    if let Some(slot) = sleep::node_of_instance(&table.register, service.instance) {
+        let home = node.tasks.peers.name(slot);
+        let hint = format!("start {home}; to give up what it had in memory, give `dunlin stop {name}` and run it anew");
+        return Problem::new(format!("{name} waits for {home}, on whose disk it sleeps"), hint);
+    }
     if place(service, table).is_none() {
         let files = node.tasks.peers.name(service.files);
         let hint = match table.register.drained.contains(&service.files) {

@@ -8,7 +8,7 @@ use crate::drain::Progress;
 use crate::node::Node;
 use dunlin_cluster::reboots::{after_turn, at_step};
 use dunlin_peers::timers;
-use dunlin_proto::control::{DrainRequest, Failure};
+use dunlin_proto::control::{DrainRequest, Failure, Obstacle};
 use dunlin_proto::reboots::{RebootStep, Reboots};
 use std::io;
 use std::time::{Duration, Instant};
@@ -69,6 +69,11 @@ pub(super) fn take(node: &Node, record: Reboots) {
     }
 }
 
+fn check_drained(obstacles: &[Obstacle]) -> Result<(), Interruption> {
+    let refused = |first| Interruption::Trouble(format!("its drain is refused: {first}"));
+    obstacles.first().map(refused).map_or(Ok(()), Err)
+}
+
 impl Turn<'_> {
     fn name(&self) -> &str {
         &self.node.tasks.config.name
@@ -86,20 +91,26 @@ impl Turn<'_> {
             self.record.step = RebootStep::Draining;
         }
         if matches!(self.record.step, RebootStep::Draining | RebootStep::Preparing) {
-            self.drain()?;
+            if !self.is_alone() {
+                self.drain()?;
+            }
             terms.before.as_deref().map(|script| self.prepare(script)).transpose()?;
             if !terms.if_needed || self.machine.needs_reboot() {
                 self.machine.note_boot()?;
                 return self.reboot();
             }
             self.record.story.push(format!("{name} needs no reboot"));
-        } else if self.record.step == RebootStep::Rebooting {
+        } else if matches!(self.record.step, RebootStep::Hibernating | RebootStep::Rebooting) {
             if !self.machine.has_rebooted() {
                 return self.reboot();
             }
             self.record.story.push(format!("{name} has rebooted"));
         }
         self.come_back()
+    }
+
+    fn is_alone(&self) -> bool {
+        self.node.tasks.peers.members.table().nodes.len() == 1
     }
 
     fn is_current(&self) -> bool {
@@ -155,8 +166,15 @@ impl Turn<'_> {
             }
             true
         })?;
-        let refused = |first| Interruption::Trouble(format!("its drain is refused: {first}"));
-        obstacles.first().map(refused).map_or(Ok(()), Err)
+        match obstacles.first() {
+            Some(first) if self.node.drain.lacks_only_destinations(&obstacles) => {
+                let name = self.name();
+                let sentence = format!("what no other node takes will sleep on {name}: {first}");
+                self.record.story.push(sentence);
+                Ok(())
+            }
+            Some(_) | None => check_drained(&obstacles),
+        }
     }
 
     fn prepare(&mut self, script: &str) -> Result<(), Interruption> {
@@ -187,10 +205,31 @@ impl Turn<'_> {
     fn reboot(&mut self) -> Result<(), Interruption> {
         // The command may have taken long, and another node may have failed meanwhile.
         self.await_well_without_this_node()?;
-        self.enter(RebootStep::Rebooting)?;
-        self.machine.reboot()?;
+        self.go_down().inspect_err(|_| self.wake())?;
         self.wait(DOWN_WITHIN, || None::<()>)?;
+        self.wake();
         Err(Interruption::Trouble("it has not gone down".into()))
+    }
+
+    fn go_down(&mut self) -> Result<(), Interruption> {
+        if self.record.step == RebootStep::Hibernating || !self.node.drain.programs_here()?.is_empty() {
+            self.enter(RebootStep::Hibernating)?;
+            let slept = self.node.moves.sleepers.hibernate_all();
+            slept.map_err(|why| Interruption::Trouble(format!("a program cannot sleep: {why}")))?;
+            // The first drain has ended at those programs.
+            if !self.is_alone() {
+                check_drained(&self.node.drain.around_sleepers()?)?;
+            }
+        }
+        self.enter(RebootStep::Rebooting)?;
+        Ok(self.machine.reboot()?)
+    }
+
+    /// Wakes the programs for a reboot that does not come.
+    fn wake(&self) {
+        for sentence in self.node.moves.sleepers.wake_all() {
+            tracing::warn!("{sentence}");
+        }
     }
 
     /// A mirror gets its second copy on a third node, if there is one. Otherwise it must wait for this one.
@@ -215,6 +254,9 @@ impl Turn<'_> {
             let is_open = || (!self.node.tasks.intake.is_closed()).then_some(());
             self.wait(WELL_WITHIN, is_open)?
                 .ok_or(Interruption::Trouble("it takes no programs in".into()))?;
+        }
+        if let Some(unwoken) = self.node.moves.sleepers.wake_all().into_iter().next() {
+            return Err(Interruption::Trouble(unwoken));
         }
         self.await_well()?;
         if !self.record.was_drained && !self.record.programs.is_empty() {

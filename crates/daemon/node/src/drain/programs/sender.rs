@@ -1,5 +1,6 @@
 //! Makes the moves of a drain. Small groups leave side by side, and each other group alone. See docs/design/groups.md.
 
+use super::circles::Circles;
 use super::{Scope, Stuck};
 use crate::balance::first_of;
 use crate::drain::destinations::{Survey, no_node};
@@ -59,6 +60,7 @@ pub(super) struct Sender<'a> {
     /// A program that others may call on its own node. All go to the node of the first move then, the `meeting`.
     server: Option<Pid>,
     meeting: Option<String>,
+    circles: Circles,
     remaining: u32,
     told_at: Instant,
 }
@@ -81,6 +83,7 @@ impl<'a> Sender<'a> {
             survey: None,
             server: drain.moves.preflight.partners.local_server().map_err(nest_failure)?,
             meeting: None,
+            circles: Circles::default(),
             remaining: 0,
             told_at: Instant::now(),
         })
@@ -91,6 +94,10 @@ impl<'a> Sender<'a> {
         let drain = self.drain;
         let groups = drain.groups()?;
         self.remaining = drain.programs_here()?.len() as u32;
+        for group in &groups {
+            self.circles
+                .add(self.volumes_of(group.members.iter().map(|(pid, _)| pid)));
+        }
         let whole = groups.iter().map(|group| (group.root(), Some(group)));
         let mut refused = self.send_all(whole, tell)?;
         refused.retain(|group| group.members.len() > 1 && drain.can_go_in_parts(group, self.scope));
@@ -152,13 +159,17 @@ impl<'a> Sender<'a> {
         }
     }
 
+    fn volumes_of<'p>(&self, members: impl Iterator<Item = &'p Pid>) -> BTreeSet<VolumeId> {
+        let volumes = &self.drain.moves.preflight.volumes;
+        members.flat_map(|member| volumes.following(*member)).collect()
+    }
+
     fn load_of<'g>(&self, pid: Pid, group: Option<&'g Group>) -> Load<'g> {
         let members = match group {
             Some(group) => group.members.iter().map(|(member, _)| *member).collect(),
             None => vec![pid],
         };
-        let all_volumes = &self.drain.moves.preflight.volumes;
-        let volumes = BTreeSet::from_iter(members.iter().flat_map(|member| all_volumes.following(*member)));
+        let volumes = self.volumes_of(members.iter());
         let bytes_if_idle = |member: &Pid| {
             let life = self.drain.tasks.proc.life(*member).ok()??;
             (life.used * SMALL_SHARE <= life.age).then_some(life.memory_bytes)
@@ -212,7 +223,8 @@ impl<'a> Sender<'a> {
         }
         self.survey.take_if(|survey| !load.is_small || survey.is_old());
         let survey = self.survey.get_or_insert_with(|| drain.survey());
-        let nodes = survey.in_order(drain.preferred(pid, self.meeting.as_deref()).as_deref());
+        let meeting = self.meeting.as_deref().or(self.circles.node_of(&load.volumes));
+        let nodes = survey.in_order(drain.preferred(pid, meeting).as_deref());
         let services = load.group.map(|group| group.services.clone()).unwrap_or_default();
         let sender = flight.sender.clone();
         let send = move || {
@@ -271,6 +283,7 @@ impl<'a> Sender<'a> {
 
     fn note_left(&mut self, load: &Load<'_>, reports: &[MoveReport], tell: &mut dyn FnMut(Progress)) {
         let MoveReport { to, mode, .. } = &reports[0];
+        self.circles.settle(&load.volumes, to);
         let count = reports.len() as u32;
         // A new count lists all processes of the node.
         self.remaining = match load.is_small && reports.len() == load.members.len() && self.remaining > count {

@@ -5,7 +5,7 @@
 
 use super::origin::{FifoPartner, Leaving, MeetAtFifo};
 use super::spill::{self, Spill};
-use super::{Fifo, file_of};
+use super::{Fifo, file_of, has_carried_bytes};
 use crate::closes::{CloseWatch, Closes};
 use crate::messages::CloseRelay;
 use crate::openers::Opener;
@@ -243,8 +243,7 @@ impl PartnerSearch {
     fn spill(&mut self, relays: &Relays, has_newcomer: bool, had_writer: bool) -> io::Result<()> {
         let had_leftover = std::mem::take(&mut self.has_leftover);
         if self.presence.contains(&Presence::Gone) {
-            let has_fetched = |it: Arc<Proxy>| it.kind_as::<Fifo>().is_some_and(|it| it.is_used.load(SeqCst));
-            let is_own = !self.relay.upgrade().is_some_and(has_fetched);
+            let is_own = !self.relay.upgrade().is_some_and(|it| has_carried_bytes(&it));
             let stays = had_leftover || had_writer && (self.spill.is_none() || !is_own);
             self.has_leftover = stays && self.presence[READERS] != Presence::Gone && self.content(relays)?.0;
             if !self.has_leftover {

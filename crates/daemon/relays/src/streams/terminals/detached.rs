@@ -7,7 +7,7 @@ use dunlin_peers::failure::log;
 use dunlin_process::terminal;
 use dunlin_proto::control::{RunRow, Typing};
 use dunlin_proto::ids::{RunId, Slot};
-use dunlin_proto::stream::{StreamKind, StreamRef};
+use dunlin_proto::stream::{StreamKind, StreamRef, TtyState};
 use dunlin_sys::mutex::lock;
 use rustix::io::Errno;
 use std::io;
@@ -52,6 +52,19 @@ impl Terminals {
             .filter_map(|(_, keys)| keys.ok())
             .flatten()
             .collect()
+    }
+
+    /// The keys that were typed ahead into the terminal of a frozen run.
+    pub fn waiting_keys(&self, run: RunId) -> Vec<u8> {
+        lock(&self.left)
+            .get(&run)
+            .map(|(_, keys)| keys.clone())
+            .unwrap_or_default()
+    }
+
+    /// Has them wait for a run that wakes. This daemon may not be the one that has taken them.
+    pub fn keep_keys(&self, run: RunId, state: TtyState, keys: Vec<u8>) {
+        lock(&self.left).insert(run, (state, keys));
     }
 
     /// A console lasts while a surrogate leads its session. It must not keep the log open on this node meanwhile.

@@ -17,6 +17,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 pub(super) const RLIMIT_CORE: u32 = 4;
 const PR_SET_DUMPABLE: u64 = 4;
@@ -62,7 +63,7 @@ impl Surrogates {
         ];
         make_directories(&mount, &expand(&pattern, &values))?;
         let directory = Wanted {
-            fd: openat(&mount, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?,
+            fd: Arc::new(openat(&mount, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?),
             number: DIRECTORY_FD,
             close_on_exec: true,
         };

@@ -25,6 +25,7 @@ use rustix::process::Signal;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 /// The number of seccomp filters that every task of the nest inherits from init.
 const NEST_FILTERS: u32 = 1;
@@ -258,7 +259,7 @@ impl Surrogates {
         self.nest.register_surrogate(pid)?;
         let program = self.nest.surrogate_program().try_clone_to_owned()?;
         let wanted = vec![Wanted {
-            fd: program,
+            fd: Arc::new(program),
             number: 3,
             close_on_exec: true,
         }];

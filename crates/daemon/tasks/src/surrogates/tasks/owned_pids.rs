@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 
 const FORBIDDEN: &str = "the relative that must make its entry may choose no PID namespace";
 
@@ -54,7 +55,7 @@ impl Surrogates {
         const NUMBER: i32 = 3;
         let at = syscall_instruction(&ProcDir::process(thread.tid())).map_err(other)?;
         let wanted = Wanted {
-            fd: namespace.into(),
+            fd: Arc::new(namespace.into()),
             number: NUMBER,
             close_on_exec: true,
         };

@@ -13,6 +13,7 @@ use dunlin_sys::nr;
 use dunlin_sys::procfs::ProcDir;
 use dunlin_sys::ptrace::Options;
 use std::io;
+use std::sync::Arc;
 
 const TIOCSCTTY: u64 = 0x540e;
 
@@ -58,7 +59,7 @@ impl Surrogates {
             return Ok(());
         };
         let wanted = Wanted {
-            fd: terminal.try_clone()?,
+            fd: Arc::new(terminal.try_clone()?),
             number: FREE,
             close_on_exec: true,
         };

@@ -286,11 +286,7 @@ impl Kernel {
     /// The queue of a connected socket. Its bytes are taken from `room`.
     pub fn messages(&self, socket: u64, room: &mut usize) -> io::Result<Vec<Unread>> {
         let Kernel { memory, at, .. } = self;
-        if let Some(urgent) = self.unix_urgent
-            && memory.pointer(socket, urgent)? != 0
-        {
-            return Err(io::Error::other("an urgent byte waits among them"));
-        }
+        let urgent = self.unix_urgent.map(|at| memory.pointer(socket, at)).transpose()?;
         let peer = memory.pointer(socket, at.unix_peer)?;
         let mut messages = Vec::new();
         for buffer in self.buffers(socket)? {
@@ -307,6 +303,7 @@ impl Kernel {
                 bytes: bytes.get(consumed..).ok_or_else(changed)?.to_vec(),
                 descriptions: self.files_in(buffer)?,
                 credentials: self.sender(control)?,
+                is_urgent: urgent == Some(buffer),
             });
         }
         Ok(messages)

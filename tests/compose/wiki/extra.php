@@ -1,0 +1,4 @@
+<?php
+$wgMainCacheType = CACHE_MEMCACHED;
+$wgMemCachedServers = ['cache:11211'];
+$wgRateLimits = [];
