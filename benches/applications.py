@@ -2,6 +2,7 @@
 
     postgres   PostgreSQL with 50 clients and 300 MB of tables in a volume
     container  the same in a container
+    mirrored   the same on a mirror, against the baseline on a plain volume
     reconnect  the same with 30 transactions a second, each on a new connection, against lasting connections
     large      the same with ten times the data
     mariadb    MariaDB with O_DIRECT and as much data, against PostgreSQL
@@ -29,7 +30,7 @@ from statistics import median
 
 from drive import criu
 from drive.bench import main
-from drive.cluster import LINK_BYTES_PER_SECOND, PLAIN_VOLUME, VOLUME, Cluster, Drain
+from drive.cluster import LINK_BYTES_PER_SECOND, PLAIN_VOLUME, VOLUME, Cluster, Drain, mirror
 from drive.lab import PYTHON, WORKLOADS, Broken, Lab
 from drive.outside import addresses, client, run
 from drive.postgres import SCALE, Postgres, criu_ms
@@ -37,6 +38,7 @@ from drive.report import Row, row
 from move import own_gap, peer_gap
 from pager import goal, tasks, workers
 
+DATABASE_GOALS = {"slowest": 1 / 6, "freeze_ms": 1 / 2}
 KEYS = 1 << 18
 VALUE_BYTES = 4000
 ROWS = 2_000_000
@@ -113,7 +115,7 @@ def ordinary(lab: Lab, quick: bool) -> list[Drain]:
 def database(point: str, lab: Lab, quick: bool, in_container: bool) -> Iterator[Row]:
     own, sizes = zip(*(drained_postgres(lab.dunlin, SCALE, in_container, at) for at in samples(quick)), strict=True)
     old = [drained_postgres(lab.baseline, SCALE, in_container, at)[0] for at in samples(quick) if lab.baseline]
-    yield from compared(point, list(own), old, {"slowest": 1 / 6, "freeze_ms": 1 / 2})
+    yield from compared(point, list(own), old, DATABASE_GOALS)
     link = goal("the link for files and buffers", median(sizes) / LINK_BYTES_PER_SECOND, 1.3)
     yield row(point, "the whole drain", "s", [one.seconds for one in own], **link)
 
@@ -129,6 +131,12 @@ def postgres(lab: Lab, quick: bool) -> Iterator[Row]:
 
 def container(lab: Lab, quick: bool) -> Iterator[Row]:
     yield from database("container", lab, quick, True)
+
+
+def mirrored(lab: Lab, quick: bool) -> Iterator[Row]:
+    own = [drained_postgres(lab.dunlin, SCALE, False, at, mirror("3G"))[0] for at in samples(quick)]
+    old = [drained_postgres(lab.baseline, SCALE, False, at)[0] for at in samples(quick) if lab.baseline]
+    yield from compared("mirrored", own, old, DATABASE_GOALS)
 
 
 def reconnect(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -194,9 +202,7 @@ def await_port(cluster: Cluster, port: int = 6379) -> str:
     return address
 
 
-def store(
-    point: str, builds: tuple[str, str | None], quick: bool, start: Callable[[Cluster], int], peer: Callable[[], int]
-) -> Iterator[Row]:
+def store(point: str, lab: Lab, quick: bool, start: Callable[[Cluster], int], peer: Callable[[], int]) -> Iterator[Row]:
     """A server for store_client.py, with this build and a baseline. `start` returns the number of connections that it is to get."""
 
     def drained(dunlin: str) -> Drain:
@@ -207,8 +213,8 @@ def store(
                 drain: Drain = cluster.drain()
                 return drain.note(json.loads(asker.communicate(timeout=120)[0]))
 
-    own, old = ([drained(build) for _ in samples(quick) if build] for build in builds)
-    yield from compared(point, own, old, {})
+    own, old = ([drained(build) for _ in samples(quick) if build] for build in (lab.dunlin, lab.baseline))
+    yield from compared(point, own, old, {"slowest": 1 / 3})
     yield slowest(point, own, **goal("the freeze + 10 ms", median(one.freeze_ms for one in own) + 10, 1))
     yield slowest(point, own, **goal("CRIU", peer(), 0.01))
 
@@ -228,7 +234,7 @@ def redis(lab: Lab, quick: bool) -> Iterator[Row]:
         client(cluster, "sh", "-ec", f"{ask} --pipe <{commands}; {rewritten}")
         return 50
 
-    yield from store("redis", (lab.dunlin, lab.baseline), quick, start, lambda: criu.move_redis("copy", commands)[1])
+    yield from store("redis", lab, quick, start, lambda: criu.move_redis("copy", commands)[1])
 
 
 def java(lab: Lab, quick: bool) -> Iterator[Row]:
@@ -242,7 +248,7 @@ def java(lab: Lab, quick: bool) -> Iterator[Row]:
 
     alive = f"rm keys-{KEYS}; sleep 2; ls keys-{KEYS}"
     program = f"{command} {source} {KEYS}"
-    yield from store("java", (lab.dunlin, None), quick, start, lambda: criu.move("copy", program, alive, alive)[1])
+    yield from store("java", lab, quick, start, lambda: criu.move("copy", program, alive, alive)[1])
 
 
 def drained_files(dunlin: str, count: int) -> Drain:
@@ -322,5 +328,5 @@ def gap(lab: Lab, quick: bool) -> Iterator[Row]:
 
 
 if __name__ == "__main__":
-    points = postgres, container, reconnect, large, mariadb, busy, redis, java, workers, owner, files, forks, forecast, gap
+    points = postgres, container, mirrored, reconnect, large, mariadb, busy, redis, java, workers, owner, files, forks, forecast, gap
     main("applications", __doc__, points)

@@ -1,4 +1,4 @@
-"""What a container costs: its clients' pause in a move, its freeze, its start, programs that it starts, a failover, and a published port. The peer is podman."""
+"""What a container costs: its clients' pause in a move, its freeze, its start, programs that it starts, a failover, a published port, and a stack. The peer is podman."""
 
 import contextlib
 import functools
@@ -31,7 +31,7 @@ def milliseconds(command: Command, *words: str) -> float:
 def docks(lab: Lab, name: str, more_mib: int = 0) -> Iterator[tuple[Lab, Command, str]]:
     """A lab whose nodes have their own files, podman with a store of its own, and the id of an image that both have.
 
-    The verb `beside` of podman runs a command in its namespaces.
+    The verb `beside` of podman runs a command in its namespaces, and `compose` is podman-compose.
     """
     run(HERE.parent / "scripts/make-image", lab.work / "layout", name)
     if more_mib:
@@ -51,6 +51,11 @@ def docks(lab: Lab, name: str, more_mib: int = 0) -> Iterator[tuple[Lab, Command
             more = ["--network=host", "--ulimit=nofile=4096", "--ulimit=nproc=4096", "--user=0"] if verb == "run" else []
             if verb == "beside":
                 return str(run(*enter, *words))
+            if verb == "compose":
+                wrapper = lab.work / "podman"
+                wrapper.write_text(f'#!/bin/sh\nexec podman {" ".join(settings)} "$@"\n')
+                wrapper.chmod(0o755)
+                return str(run(*enter, "env", "-C", lab.work, path, "podman-compose", "--podman-path", wrapper, *words))
             more = more[1:] if "-p" in words else more
             return str(run(*enter, "env", "-C", lab.work, path, "podman", *settings, verb, *more, *words))
 
@@ -182,5 +187,25 @@ def private(lab: Lab, quick: bool) -> Iterator[Row]:
     yield row("private", "freeze of redis", "ms", own, against="on the cluster's network, ms", reference=median(plain), at_most=1.3, goal="≤ 1.3")
 
 
+def compose(lab: Lab, quick: bool) -> Iterator[Row]:
+    """`up -d` of ten containers with a present image, each with a named volume, in the project's network."""
+    with docks(lab, "shell") as (apart, podman, image):
+        limits = {"nofile": 4096, "nproc": 4096}
+        common = {"image": image, "command": ["sleep", "1000"], "stop_signal": "SIGKILL", "restart": "always", "ulimits": limits}
+        services = {f"app{number}": common | {"volumes": [f"data{number}:/data"]} for number in range(10)}
+        file = lab.work / "compose.yaml"
+        file.write_text(json.dumps({"services": services, "volumes": {f"data{number}": {} for number in range(10)}}))
+        ways: list[Command] = [functools.partial(apart.call, "compose"), functools.partial(podman, "compose")]
+        own: list[float] = []
+        peer: list[float] = []
+        for _ in range(3 if quick else 7):
+            for call, samples in zip(ways, (own, peer), strict=True):
+                samples.append(milliseconds(call, "-f", str(file), "-p", "ten", "up", "-d"))
+                if call is ways[1] and len(podman("ps", "--quiet").split()) != len(services):
+                    raise Broken("podman-compose has not started all containers")
+                call("-f", str(file), "-p", "ten", "down", "--volumes")
+    yield row("compose", "up of ten containers", "ms", own, against="podman-compose, ms", reference=median(peer), at_most=0.5, goal="≤ 0.5")
+
+
 if __name__ == "__main__":
-    main("containers", __doc__, [pause, freeze, start, failover, published, private])
+    main("containers", __doc__, [pause, freeze, start, failover, published, private, compose])

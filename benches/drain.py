@@ -64,6 +64,9 @@ def many(lab: Lab, quick: bool) -> Iterator[Row]:
             times.append(took)
     goal = f"≤ {MOST_GROWTH}"
     yield row("many", f"drain of {10 * few}", "s", times[1:], against=f"s for {few}", reference=times[0], at_most=MOST_GROWTH, goal=goal)
+    if lab.baseline:
+        with drained(lab.baseline, 10 * few) as (_, old):
+            yield row("many", f"drain of {10 * few}", "s", times[1:], against="baseline", reference=old, at_most=0.1, goal="≤ 0.1")
 
 
 def plan(lab: Lab, quick: bool) -> Iterator[Row]:

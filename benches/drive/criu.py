@@ -1,5 +1,6 @@
 """CRIU as a peer, by peer/criu-move. Its programs have no clients, because CRIU 4.1 cannot dump TCP on a recent kernel."""
 
+import json
 from pathlib import Path
 
 from drive.outside import run
@@ -15,3 +16,9 @@ def move_redis(mode: str, commands: Path) -> tuple[int, int]:
     """The same for a redis that has carried out a file of commands."""
     server = "redis-server --port 0 --unixsocket $WORK/door --save '' --enable-debug-command yes"
     return move(mode, server, f"redis-cli -s door --pipe <{commands}", "redis-cli -s door debug digest")
+
+
+def sleep(*lines: str) -> dict[str, float]:
+    """The figures of peer/criu-sleep, in milliseconds and bytes."""
+    figures: dict[str, float] = json.loads(run(Path(__file__).parent.parent / "peer/criu-sleep", *lines))
+    return figures
