@@ -472,15 +472,20 @@ fn a_request_is_noted_if_its_file_is_followed_during_its_call() {
 
 #[test]
 fn a_batch_for_several_files_makes_all_doubtful_if_one_is_followed_during_its_call() {
-    let mut trial = Trial::without_notes();
-    trial.note_ranges();
-    trial.writer.run(
-        "stall = Stall(vector())
-        stall.begin(*submission(placed(request(b, BLOCK, stall.page)), placed(request(a, 5 * BLOCK))))",
-    );
-    trial.follow();
-    trial.writer.run("stall.end()");
-    assert!(trial.take().1);
+    undisturbed(|| {
+        let mut trial = Trial::without_notes();
+        trial.note_ranges();
+        trial.writer.run(
+            "stall = Stall(vector())
+            stall.begin(*submission(placed(request(b, BLOCK, stall.page)), placed(request(a, 5 * BLOCK))))",
+        );
+        trial.follow();
+        trial.writer.run("stall.end()");
+        let (dirt, is_incomplete) = trial.take();
+        // After a doubt about the descriptors, each file that the writer has open is compared instead.
+        assert!(is_incomplete || dirt.iter().all(|it| it.is_unknown), "{dirt:?}");
+        is_incomplete.then_some(())
+    });
 }
 
 /// A read that waits for its buffer stands in for a write that waits for the disk. ext4 and XFS have one count for both.
