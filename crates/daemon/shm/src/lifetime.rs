@@ -8,6 +8,7 @@ use dunlin_cluster::segment::Manager;
 use dunlin_files::shm::store;
 use dunlin_nest::Entry;
 use dunlin_pager::segments::Journal;
+use dunlin_peers::failure::log;
 use dunlin_peers::timers;
 use dunlin_process::error::CaptureError;
 use dunlin_process::memory::shared::Memory;
@@ -85,15 +86,20 @@ impl SharedMemory {
         time: Duration,
     ) -> Result<SegmentId, CaptureError> {
         let known = || self.table.of_memory(memory).map(|record| record.segment);
-        if let Some(segment) = known().filter(|segment| self.table.pin(*segment, time) == Some(Stage::Shared)) {
-            return Ok(segment);
+        if let Some(segment) = known() {
+            match self.table.pin(segment, time) {
+                Some(Stage::Shared) => return Ok(segment),
+                // An end cannot be called off, and the upkeep of a busy node may be late with it.
+                Some(Stage::Ending) => log("ending a segment that is needed again", self.end(segment)),
+                Some(Stage::Adopting | Stage::Joining) | None => {}
+            }
         }
         let _adopting = self.adopting.take(memory).map_err(io::Error::from)?;
         let segment = match known() {
             Some(segment) => segment,
             None => self.begin_adoption(open()?)?,
         };
-        if self.table.shared(memory).is_some() && self.table.pin(segment, time) == Some(Stage::Shared) {
+        if self.table.pin(segment, time) == Some(Stage::Shared) {
             return Ok(segment);
         }
         let record = self.table.get(segment).filter(|record| record.stage == Stage::Adopting);
