@@ -15,7 +15,7 @@ use crate::support::commands::{events, must, rows, shut_down, start};
 use crate::support::fuse::{cut_power_in, nest_of, while_fused};
 use crate::support::{until, until_it_says};
 use dunlin_lab::{Lab, Options};
-use dunlin_proto::control::ExitStatus;
+use dunlin_proto::control::{ExitStatus, ProcessRow};
 use dunlin_proto::ids::Pid;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -147,6 +147,29 @@ fn a_tree_sleeps_without_processes_and_goes_on_where_it_was() {
         must(lab, &["wake", &word]);
         for output in waiting.map(|thread| thread.join().unwrap()) {
             assert_eq!(output.status.code(), Some(7), "{output:?}");
+        }
+    });
+}
+
+#[test]
+fn a_name_is_found_at_each_moment_of_a_sleep_a_wake_and_a_move() {
+    let lab = &Lab::up("sleep-name", &Options::default());
+    let pid = start(lab, "n1", &["--name", "idle"], "exec sleep 600");
+    let changes = || {
+        for _ in 0..3 {
+            must(lab, &["hibernate", "idle"]);
+            must(lab, &["wake", "idle"]);
+            for to in ["n2", "n3", "n1"] {
+                lab.move_tree(pid, to);
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        let changing = scope.spawn(changes);
+        while !changing.is_finished() {
+            let rows = lab.ps();
+            let is_it = |row: &ProcessRow| row.pid == pid && row.name.as_deref() == Some("idle");
+            assert!(rows.iter().any(is_it), "{rows:?}");
         }
     });
 }

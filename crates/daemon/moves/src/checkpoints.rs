@@ -447,7 +447,7 @@ impl Checkpoints {
 
     /// Lets go of what a program has occupied, and delivers its packets.
     pub(crate) fn leave(&self, id: MoveId, ids: &[Pid]) {
-        self.mark_awake(id);
+        self.mark_awake(id, || ());
         log(
             "delivering held packets",
             self.datapath.release_all(id).map_err(io::Error::other),
@@ -459,8 +459,11 @@ impl Checkpoints {
     }
 
     /// Notes that the processes of a program take the place of its checkpoint. Their ends count from now on.
-    pub(crate) fn mark_awake(&self, id: MoveId) {
+    ///
+    /// Listings show it asleep until `enter_processes` has returned, so that it is never missing from them.
+    pub(crate) fn mark_awake(&self, id: MoveId, enter_processes: impl FnOnce()) {
         let sleeper = lock(&self.sleepers).remove(&id);
+        enter_processes();
         for row in sleeper.iter().flat_map(|sleeper| &sleeper.summary.rows) {
             self.catalog.set_asleep(row, false);
         }

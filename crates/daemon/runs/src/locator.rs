@@ -21,7 +21,7 @@ use dunlin_tasks::Tasks;
 use dunlin_tasks::processes::exits::Watch;
 use dunlin_tasks::processes::{self, FROZEN};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
@@ -297,6 +297,7 @@ impl Locator {
     /// The processes on this node, for `dunlin ps`; with `load`, including the load and the dependencies of each.
     pub fn local_rows(&self, load: bool) -> io::Result<Vec<ProcessRow>> {
         let mut stopped = self.tasks.nest.stopped_by_fence()?;
+        let mut woken = self.catalog.asleep();
         let mut rows = processes::rows(
             &self.tasks.peers,
             self.modulus,
@@ -325,6 +326,14 @@ impl Locator {
             rows.retain(|row| row.pid != run.pid);
             rows.push(ProcessRow::asleep(run, &self.tasks.config.name));
         }
+        // One that has woken meanwhile may have been a blank when the processes were read.
+        let listed = BTreeSet::from_iter(rows.iter().map(|row| row.pid));
+        woken.retain(|run| !listed.contains(&run.pid));
+        rows.extend(
+            woken
+                .into_iter()
+                .map(|run| ProcessRow::asleep(run, &self.tasks.config.name)),
+        );
         Ok(rows)
     }
 

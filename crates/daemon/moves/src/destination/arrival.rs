@@ -23,6 +23,12 @@ const QUIET_AFTER_PRE_COPY: Duration = Duration::from_millis(20);
 impl RebuiltArrival {
     /// Lets the processes run. From now on they belong to this node.
     pub(super) fn resume(&mut self, site: &mut Site) {
+        self.enter(site);
+        self.let_run(site);
+    }
+
+    /// The first half of [`RebuiltArrival::resume`]: commands and signals find the processes from now on.
+    pub(super) fn enter(&mut self, site: &Site) {
         let (destination, id) = (&*site.destination, site.id);
         steps::mark("asking the home");
         for process in &self.processes {
@@ -35,6 +41,11 @@ impl RebuiltArrival {
             process.enter(destination, id);
         }
         steps::mark("entering the processes");
+    }
+
+    /// The second half.
+    pub(super) fn let_run(&mut self, site: &mut Site) {
+        let (destination, id) = (&*site.destination, site.id);
         let blanks = std::mem::take(&mut site.blanks);
         site.parts.iter_mut().for_each(|part| part.commit(&blanks));
         site.parts

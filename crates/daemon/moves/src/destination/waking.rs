@@ -94,9 +94,11 @@ impl Destination {
         });
         let outcome = match committed {
             Ok(mut rebuilt) => {
-                checkpoints.mark_awake(id);
-                site.name_files();
-                rebuilt.resume(&mut site);
+                checkpoints.mark_awake(id, || {
+                    site.name_files();
+                    rebuilt.enter(&site);
+                });
+                rebuilt.let_run(&mut site);
                 checkpoints.leave(id, &record.ids);
                 served.settle();
                 Ok(())
