@@ -66,6 +66,12 @@ impl EventQueues {
         next
     }
 
+    /// How many events wait. Each queue counts one more, for the event that is being forwarded.
+    pub fn backlog(&self) -> usize {
+        let state = lock(&self.state);
+        state.queues.values().map(|(queue, _)| queue.len() + 1).sum()
+    }
+
     /// Calls `set` to put a mark into the nest's event stream, behind all events so far.
     /// [`EventQueues::reached`] must be called when the mark comes out.
     pub fn mark<E>(&self, set: impl FnOnce(u64) -> Result<(), E>) -> Result<u64, E> {
