@@ -46,12 +46,19 @@ fn programs_stop_at_the_mounts_of_their_first_node() {
     );
     does(&mut first, &["untouched = open('renamed/b/later', 'w+b')"]);
     it.at_home("mv renamed lost");
-    until("the mount is lost", || {
+    until("the old name is gone", || {
         first.ask("os.path.exists('renamed')") == "False"
     });
-    for name in ["file", "later"] {
-        let opened = first.ask(&format!("open('lost/b/{name}', 'r+b')"));
-        assert!(opened.contains("busy"), "{name}: {opened}");
+    // The mount follows if the daemon has happened to look before the sandbox's umount, or to meet the new name first.
+    if first.ask("os.path.ismount('lost/b')") == "True" {
+        println!("the mount has followed");
+        does(&mut first, &[&map("lost"), "lost[0]", "top[0] = 9"]);
+        assert_eq!(first.ask("lost[0]"), "9");
+    } else {
+        for name in ["file", "later"] {
+            let opened = first.ask(&format!("open('lost/b/{name}', 'r+b')"));
+            assert!(opened.contains("busy"), "{name}: {opened}");
+        }
     }
     does(&mut first, &["untouched.close(); os.remove('lost/b/later')"]);
     does(&mut first, &["os.system('rm -rf --one-file-system lost 2>/dev/null')"]);
