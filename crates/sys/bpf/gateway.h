@@ -3,6 +3,7 @@
 
 #include "firewall.h"
 #include "forward.h"
+#include "steps.h"
 
 /* Handles a packet from the inside to the world. */
 INLINE int to_outside(struct __sk_buff *skb, const struct config *c, struct packet *p, __u16 origin)
@@ -45,7 +46,7 @@ INLINE int from_outside(struct __sk_buff *skb, const struct config *c, struct pa
 {
   const __u8 *in = inside(c, p);
   if (p->kind == LATER)
-    return rewrite(skb, p, 0, in) ? drop(ODD) : follow_first(skb, c, p, OUTSIDE);
+    return rewrite(skb, p, 0, in) ? drop(ODD) : go_on(skb, TO_INSIDE, NOWHERE, OUTSIDE);
   struct passage_key k;
   struct found f;
   int opening = is_opening(p);
@@ -68,7 +69,7 @@ INLINE int from_outside(struct __sk_buff *skb, const struct config *c, struct pa
     return drop(ODD);
   if (rewrite(skb, p, 0, in))
     return drop(ODD);
-  return steer(skb, c, p, &k.flow, &f, NOWHERE, OUTSIDE);
+  return go_on(skb, TO_INSIDE, NOWHERE, OUTSIDE);
 }
 
 /* Whether a packet to the outside address is the machine's own. */

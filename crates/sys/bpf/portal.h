@@ -6,6 +6,7 @@
 #include "firewall.h"
 #include "forward.h"
 #include "refusal.h"
+#include "steps.h"
 
 #define LOOPBACK_IF 1
 /* How many ports are tried for a new connection. */
@@ -75,9 +76,8 @@ INLINE int at_node_address(struct __sk_buff *skb, const struct config *c, struct
 INLINE int from_portal(struct __sk_buff *skb, const struct config *c, struct packet *p)
 {
   if (p->kind == LATER)
-    return name_portal(skb, p, 0, c->self) ? drop(ODD) : follow_first(skb, c, p, OUTSIDE);
+    return name_portal(skb, p, 0, c->self) ? drop(ODD) : go_on(skb, TO_INSIDE, NOWHERE, OUTSIDE);
   struct passage_key k;
-  struct found f;
   outer_key(p, &k);
   struct passage *outer = is_opening(p) ? 0 : living(&dialled, &k);
   int is_called = !outer;
@@ -119,8 +119,7 @@ INLINE int from_portal(struct __sk_buff *skb, const struct config *c, struct pac
   }
   if (name_portal(skb, p, 0, c->self))
     return drop(ODD);
-  find_receiver(c, p, &k.flow, &f);
-  return steer(skb, c, p, &k.flow, &f, NOWHERE, OUTSIDE);
+  return go_on(skb, TO_INSIDE, NOWHERE, OUTSIDE);
 }
 
 /* Asks the machine's routes for the way to an IPv4 address. The kernel answers only for a device that forwards, which

@@ -10,6 +10,7 @@
 #include "output.h"
 #include "portal.h"
 #include "private.h"
+#include "steps.h"
 
 INLINE int is_muted(const struct packet *p)
 {
@@ -127,7 +128,7 @@ int nest_out(struct __sk_buff *skb)
   if (is_outside(c, &p, p.dst) && swap_addresses(skb, c, &p))
     return drop(ODD);
   if (same(p.dst, inside(c, &p)))
-    return to_inside(skb, c, &p, c->self, NEST);
+    return go_on(skb, TO_INSIDE, c->self, NEST);
   if (!is_unicast(&p))
     return drop(UNREACHABLE);
   __u16 portal = has_portals() ? portal_for(c, &p) : NOWHERE;
@@ -139,7 +140,7 @@ int nest_out(struct __sk_buff *skb)
   if (!may_leave(skb, &p, sender))
     return portal == NOWHERE ? to_lobby(skb, sender, BY_GATEWAY, c->gateway) : to_lobby(skb, sender, BY_PORTAL, portal);
   if (portal == c->self)
-    return through_portal(skb, c, &p, c->self, NEST);
+    return go_on(skb, THROUGH_PORTAL, c->self, NEST);
   if (portal == NOWHERE && c->gateway == c->self)
     return to_outside(skb, c, &p, c->self);
   if (is_opening(&p))
@@ -167,7 +168,7 @@ int machine_out(struct __sk_buff *skb)
     if (name_portal(skb, &p, 0, c->self))
       return drop(ODD);
   }
-  return to_inside(skb, c, &p, NOWHERE, MACHINE);
+  return go_on(skb, TO_INSIDE, NOWHERE, MACHINE);
 }
 
 /* Notes the number of a probe, by which a daemon tries the path from its node. src/steer/probe.rs has the form. */
@@ -206,11 +207,11 @@ INLINE int from_node(struct __sk_buff *skb, const struct config *c, struct packe
     return to_private(skb, LINK);
   }
   if (is_for_nest(c, p))
-    return to_inside(skb, c, p, origin, LINK);
+    return go_on(skb, TO_INSIDE, origin, LINK);
   if (is_answer(p))
     note_answer(skb, p, origin);
   if (has_portals() && !same(p->src, inside(c, p)))
-    return portal_named(p, p->src) == c->self ? through_portal(skb, c, p, origin, LINK) : drop(UNREACHABLE);
+    return portal_named(p, p->src) == c->self ? go_on(skb, THROUGH_PORTAL, origin, LINK) : drop(UNREACHABLE);
   __u16 machine = machine_of(p, p->dst);
   if (machine == c->self) {
     if (is_opening(p))
@@ -311,10 +312,34 @@ int park_in(struct __sk_buff *skb)
   if (number_of(c, &p, p.dst))
     return to_private(skb, PARK);
   if (is_for_nest(c, &p))
-    return to_inside(skb, c, &p, NOWHERE, PARK);
+    return go_on(skb, TO_INSIDE, NOWHERE, PARK);
   if (is_outside(c, &p, p.dst))
     return from_outside(skb, c, &p);
   return has_portals() ? from_portal(skb, c, &p) : drop(ODD);
+}
+
+/* The step TO_INSIDE. */
+SEC("classifier")
+int inside_step(struct __sk_buff *skb)
+{
+  struct packet p;
+  struct config *c = configuration();
+  if (!c)
+    return DROP;
+  parse(skb, &p);
+  return to_inside(skb, c, &p, skb->cb[STEP_ORIGIN], skb->cb[STEP_FROM]);
+}
+
+/* The step THROUGH_PORTAL. */
+SEC("classifier")
+int portal_step(struct __sk_buff *skb)
+{
+  struct packet p;
+  struct config *c = configuration();
+  if (!c)
+    return DROP;
+  parse(skb, &p);
+  return through_portal(skb, c, &p, skb->cb[STEP_ORIGIN], skb->cb[STEP_FROM]);
 }
 
 char LICENCE[] SEC("license") = "GPL";

@@ -6,24 +6,16 @@ mod btf;
 pub mod fields;
 mod links;
 pub(crate) mod memory;
+mod object;
 
 pub(crate) use links::{CONNECT4, CONNECT6, EGRESS, NETFILTER, attach_to_cgroup, attach_to_tracepoint};
 pub use links::{Side, attach, attach_for_good, attach_to_connect, attach_to_input, device_of};
+pub use object::Instruction;
+pub(crate) use object::{Object, object};
 
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-
-/// The bytes of an object file that the build script has made, with the alignment that ELF needs.
-macro_rules! object {
-    ($name:literal) => {{
-        #[repr(C, align(8))]
-        struct Aligned<T: ?Sized>(T);
-        const ALIGNED: &Aligned<[u8]> = &Aligned(*include_bytes!(concat!(env!("OUT_DIR"), $name)));
-        &ALIGNED.0
-    }};
-}
-pub(crate) use object;
 
 const MAP_CREATE: u32 = 0;
 const MAP_LOOKUP: u32 = 1;
@@ -226,50 +218,6 @@ impl AsFd for Map {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
-}
-
-/// One BPF instruction, in the kernel's layout.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(C)]
-pub struct Instruction {
-    /// The operation.
-    pub code: u8,
-    /// The destination register in the low half, the source register in the high half.
-    pub registers: u8,
-    /// The offset of a jump or of a memory access.
-    pub offset: i16,
-    /// The constant operand.
-    pub immediate: i32,
-}
-
-impl From<&aya_obj::generated::bpf_insn> for Instruction {
-    fn from(parsed: &aya_obj::generated::bpf_insn) -> Instruction {
-        Instruction {
-            code: parsed.code,
-            registers: parsed.dst_reg() | parsed.src_reg() << 4,
-            offset: parsed.off,
-            immediate: parsed.imm,
-        }
-    }
-}
-
-/// One program of an object file, with these maps and constants in place of those of bpf/kernel.h.
-pub(crate) fn link(object: &[u8], name: &str, maps: &[&Map], constants: &[u32]) -> io::Result<Vec<Instruction>> {
-    const FIRST_MAP: i32 = 0x7d10_0000;
-    const PSEUDO_MAP: u8 = 1 << 4;
-    let object = aya_obj::Object::parse(object).map_err(io::Error::other)?;
-    let function = &object.functions[&object.programs[name].function_key()];
-    let mut all = Vec::from_iter(function.instructions.iter().map(Instruction::from));
-    for instruction in &mut all {
-        let place = |first: i32| instruction.immediate.wrapping_sub(first) as usize;
-        if let Some(map) = maps.get(place(FIRST_MAP)) {
-            instruction.registers |= PSEUDO_MAP;
-            instruction.immediate = map.as_fd().as_raw_fd();
-        } else if let Some(constant) = constants.get(place(fields::FIRST_MEMBER)) {
-            instruction.immediate = *constant as i32;
-        }
-    }
-    Ok(all)
 }
 
 /// Loads a program that sees packets (BPF_PROG_TYPE_SCHED_CLS). Its licence is GPL, as some kernel functions demand.

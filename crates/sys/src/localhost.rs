@@ -1,7 +1,7 @@
 //! Diverts and records the connections that programs make within their own node (bpf/localhost.bpf.c).
 
 use crate::bpf::fields::offsets_of;
-use crate::bpf::{CONNECT4, CONNECT6, Map, attach_to_cgroup, link, load};
+use crate::bpf::{CONNECT4, CONNECT6, Map, Object, attach_to_cgroup, load, object};
 use crate::namespace::in_network;
 use crate::socket::filter::Filter;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
@@ -12,9 +12,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-static OBJECT: &[u8] = crate::bpf::object!("/localhost.bpf.o");
+static OBJECT: Object = object!("localhost");
 
-/// The constant that stands for a program's first map.
 /// In the order of `enum constant`.
 const MEMBERS: [&str; 7] = [
     "task_struct.signal",
@@ -211,6 +210,6 @@ fn attach(
     maps: &[&Map],
     constants: &[u32],
 ) -> io::Result<OwnedFd> {
-    let all = link(OBJECT, name, maps, constants)?;
+    let all = OBJECT.link(name, maps, constants);
     attach_to_cgroup(load(name, kind, hook, &all)?.as_fd(), to, hook)
 }

@@ -18,7 +18,7 @@ fn steps_of_verifier(program: &OwnedFd) -> u32 {
 fn programs_pass_the_verifier_and_tables_return_what_was_set() {
     let tables = steer::Tables::complete(Vec::new(), true).unwrap();
     for has_portals in [false, true] {
-        let programs = steer::Programs::of(&tables, has_portals).unwrap();
+        let programs = steer::Programs::of(&tables, has_portals);
         for program in steer::Program::ALL {
             let steps = steps_of_verifier(&programs.load(program).unwrap());
             assert!(steps < MOST_STEPS, "the verifier took {steps} steps for {program:?}");

@@ -7,9 +7,9 @@ const STRUCT: u32 = 4;
 const UNION: u32 = 5;
 const FUNCTION: u32 = 12;
 
-pub(super) struct Types<'a> {
-    words: &'a [[u8; 4]],
-    names: &'a [u8],
+/// Where the types begin.
+#[derive(Default)]
+pub(super) struct Index {
     /// The first word of each type, by its id less one. A type begins with its name, its kind and length, and its size.
     starts: Vec<u32>,
     /// The name and the id of each struct and function.
@@ -17,50 +17,68 @@ pub(super) struct Types<'a> {
     functions: Vec<(u32, u32)>,
 }
 
-impl<'a> Types<'a> {
-    pub fn parse(bytes: &'a [u8]) -> Option<Types<'a>> {
-        let header = bytes.as_chunks::<4>().0.first_chunk::<6>()?;
-        let [magic, header, types_at, types_bytes, names_at, names_bytes] =
-            header.map(|word| u32::from_ne_bytes(word) as usize);
-        let body = bytes.get(header..).filter(|_| magic & 0xffff == 0xeb9f)?;
-        let mut all = Types {
-            words: body.get(types_at..types_at + types_bytes)?.as_chunks().0,
-            names: body.get(names_at..names_at + names_bytes)?,
-            starts: Vec::new(),
-            structs: Vec::new(),
-            functions: Vec::new(),
-        };
+impl Index {
+    /// `None` if the bytes have an unknown format.
+    pub fn of(bytes: &[u8]) -> Option<Index> {
+        let empty = Index::default();
+        let types = Types::new(bytes, &empty)?;
+
+        let mut index = Index::default();
         let mut at = 0;
-        while let Some(name) = all.word(at) {
-            let (kind, length) = all.shape(at)?;
-            all.starts.push(at);
+        while let Some(name) = types.word(at) {
+            let (kind, length) = types.shape(at)?;
+            index.starts.push(at);
+            let id = index.starts.len() as u32;
             match kind {
-                STRUCT => all.structs.push((name, all.starts.len() as u32)),
-                FUNCTION => all.functions.push((name, all.starts.len() as u32)),
+                STRUCT => index.structs.push((name, id)),
+                FUNCTION => index.functions.push((name, id)),
                 _ => {}
             }
             at += 3 + extra_words(kind, length)?;
         }
-        Some(all)
+        Some(index)
+    }
+}
+
+pub(super) struct Types<'a> {
+    words: &'a [[u8; 4]],
+    names: &'a [u8],
+    index: &'a Index,
+}
+
+impl<'a> Types<'a> {
+    /// `index` must be that of these bytes.
+    pub fn new(bytes: &'a [u8], index: &'a Index) -> Option<Types<'a>> {
+        let header = bytes.as_chunks::<4>().0.first_chunk::<6>()?;
+        let [magic, header, types_at, types_bytes, names_at, names_bytes] =
+            header.map(|word| u32::from_ne_bytes(word) as usize);
+        let body = bytes.get(header..).filter(|_| magic & 0xffff == 0xeb9f)?;
+        Some(Types {
+            words: body.get(types_at..types_at + types_bytes)?.as_chunks().0,
+            names: body.get(names_at..names_at + names_bytes)?,
+            index,
+        })
     }
 
     /// The id of a function.
     pub fn function(&self, name: &str) -> Option<u32> {
-        Some(self.functions.iter().find(|it| self.is_named(it.0, name))?.1)
+        let mut functions = self.index.functions.iter();
+        let (_, id) = functions.find(|(own, _)| self.is_named(*own, name))?;
+        Some(*id)
     }
 
     /// The offset in bytes of a member, such as `file.f_path.dentry`.
     pub fn offset(&self, path: &str) -> Option<u32> {
         let (outer, members) = path.split_once('.')?;
         let step = |(id, bits), name| self.member(id, name).map(|(inner, more)| (inner, bits + more));
-        let mut candidates = self.structs.iter().filter(|it| self.is_named(it.0, outer));
+        let mut candidates = self.index.structs.iter().filter(|it| self.is_named(it.0, outer));
         let (_, bits) = candidates.find_map(|it| members.split('.').try_fold((it.1, 0u32), step))?;
         Some(bits / 8)
     }
 
     /// The type of a member, and its offset in bits. It may lie in an anonymous struct or union.
     fn member(&self, id: u32, name: &str) -> Option<(u32, u32)> {
-        let at = *self.starts.get(id.checked_sub(1)? as usize)?;
+        let at = *self.index.starts.get(id.checked_sub(1)? as usize)?;
         let (_, length) = self.shape(at).filter(|it| matches!(it.0, STRUCT | UNION))?;
         (1..=length).map(|nth| at + 3 * nth).find_map(|at| {
             let (id, bits) = (self.word(at + 1)?, self.word(at + 2)? & 0xff_ffff);
@@ -81,7 +99,7 @@ impl<'a> Types<'a> {
 
     fn is_named(&self, at: u32, name: &str) -> bool {
         let at = at as usize;
-        self.names.get(at + name.len()) == Some(&0) && self.names[at..].starts_with(name.as_bytes())
+        matches!(self.names.get(at + name.len()), Some(0)) && self.names[at..].starts_with(name.as_bytes())
     }
 }
 

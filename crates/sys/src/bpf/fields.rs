@@ -3,9 +3,8 @@
 //! The answer is `None` on a kernel without BTF, with other types, or under `lockdown=confidentiality`. The programs believe
 //! that a file is of their kind, so that is checked first.
 
-use super::btf::Types;
-use super::{Instruction, call, load_for};
-use aya_obj::Object;
+use super::btf::{Index, Types};
+use super::{Instruction, Object, call, load_for, object};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::net::{AddressFamily, sockopt};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -13,9 +12,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
-static OBJECT: &[u8] = super::object!("/fields.bpf.o");
+static OBJECT: Object = object!("fields");
 static READERS: LazyLock<io::Result<Readers>> = LazyLock::new(|| with_types(Readers::fit));
 
 const TYPES: &str = "/sys/kernel/btf/vmlinux";
@@ -135,22 +134,33 @@ struct Readers {
 
 /// The offsets of these members in the running kernel.
 pub(crate) fn offsets_of(members: &[&str]) -> io::Result<Vec<u32>> {
-    with_types(|bytes| {
-        let offsets = Types::parse(bytes).and_then(|types| members.iter().map(|it| types.offset(it)).collect());
+    with_types(|types| {
+        let offsets: Option<_> = members.iter().map(|member| types.offset(member)).collect();
         offsets.ok_or_else(|| io::Error::other(format!("{TYPES} lacks one of {members:?}")))
     })
 }
 
 /// The id of a function of the running kernel.
 pub(crate) fn kernel_function(name: &str) -> io::Result<u32> {
-    with_types(|bytes| {
-        let id = Types::parse(bytes).and_then(|types| types.function(name));
+    with_types(|types| {
+        let id = types.function(name);
         id.ok_or_else(|| io::Error::other(format!("{TYPES} lacks {name}")))
     })
 }
 
 /// Calls `read` with the types of the running kernel.
-fn with_types<T>(read: impl FnOnce(&[u8]) -> io::Result<T>) -> io::Result<T> {
+fn with_types<T>(read: impl FnOnce(&Types<'_>) -> io::Result<T>) -> io::Result<T> {
+    // The kernel's types never change, and their index takes longer to make than any search in it.
+    static INDEX: OnceLock<Option<Index>> = OnceLock::new();
+
+    with_bytes_of_types(|bytes| {
+        let index = INDEX.get_or_init(|| Index::of(bytes));
+        let types = index.as_ref().and_then(|index| Types::new(bytes, index));
+        read(&types.ok_or_else(|| io::Error::other(format!("{TYPES} lacks a known format")))?)
+    })
+}
+
+fn with_bytes_of_types<T>(read: impl FnOnce(&[u8]) -> io::Result<T>) -> io::Result<T> {
     let file = File::open(TYPES).map_err(|error| io::Error::other(format!("{TYPES}: {error}")))?;
     match Mapped::new(file.as_fd(), file.metadata()?.len() as usize) {
         // SAFETY: the mapping outlives the call, and the kernel's types never change.
@@ -161,16 +171,13 @@ fn with_types<T>(read: impl FnOnce(&[u8]) -> io::Result<T>) -> io::Result<T> {
 }
 
 impl Readers {
-    fn fit(types: &[u8]) -> io::Result<Readers> {
+    fn fit(types: &Types<'_>) -> io::Result<Readers> {
         const RAW_TRACEPOINT: u32 = 17;
         const TRACING: u32 = 26;
         let lacks = |what: &str| io::Error::other(format!("{TYPES} lacks {what}"));
-        let object = Object::parse(OBJECT).map_err(io::Error::other)?;
-        let types = Types::parse(types).ok_or_else(|| lacks("a known format"))?;
         let offsets = MEMBERS.map(|names| names.split(" or ").find_map(|it| types.offset(it)).ok_or(names));
         let program = |name: &str, kind, hook| {
-            let function = &object.functions[&object.programs[name].function_key()];
-            let mut all: Vec<Instruction> = function.instructions.iter().map(Instruction::from).collect();
+            let mut all = OBJECT.instructions(name);
             for Instruction { immediate, .. } in &mut all {
                 if let Some(offset) = offsets.get(immediate.wrapping_sub(FIRST_MEMBER) as usize) {
                     *immediate = offset.map_err(lacks)? as i32;

@@ -5,13 +5,13 @@
 //! the caller must prove that what it has read has not changed.
 
 use super::fields::run_with;
-use super::{Map, link, load};
+use super::{Map, Object, load, object};
 use crate::mutex::lock;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Mutex;
 
-static OBJECT: &[u8] = super::object!("/memory.bpf.o");
+static OBJECT: Object = object!("memory");
 
 const WINDOW_BYTES: usize = 4096;
 
@@ -28,7 +28,7 @@ impl KernelMemory {
         const ARRAY: u32 = 2;
         const RAW_TRACEPOINT: u32 = 17;
         let window = Map::make([ARRAY, 4, WINDOW_BYTES as u32, 1, 0])?;
-        let program = |name| load(name, RAW_TRACEPOINT, 0, &link(OBJECT, name, &[&window], &[])?);
+        let program = |name| load(name, RAW_TRACEPOINT, 0, &OBJECT.link(name, &[&window], &[]));
         Ok(KernelMemory {
             copy_bytes: program("copy_bytes")?,
             own_task: program("own_task")?,

@@ -10,7 +10,7 @@ use super::filter::Filter;
 use super::tcp::{self, Connection, State};
 use super::wire::{self, Segment};
 use super::{get_word, set_word};
-use crate::bpf::{self, Instruction, Side};
+use crate::bpf::{self, Instruction, Object, Side, object};
 use crate::namespace;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-static OBJECT: &[u8] = crate::bpf::object!("/porter.bpf.o");
+static OBJECT: Object = object!("porter");
 
 /// The kernel function that does it, since Linux 6.9.
 const ASSIGN: &str = "bpf_sk_assign_tcp_reqsk";
@@ -78,7 +78,7 @@ impl Porter {
         let mut bytes = [0; 8];
         rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
         let secret = u64::from_ne_bytes(bytes);
-        let program = bpf::load_classifier("porter", &instructions(assign, secret)?)?;
+        let program = bpf::load_classifier("porter", &instructions(assign, secret))?;
         Ok(Porter { program, secret })
     }
 
@@ -289,13 +289,11 @@ impl Drop for PinnedToCpu {
 }
 
 /// The program's instructions, with the number of the kernel function and the secret filled in.
-fn instructions(assign: u32, secret: u64) -> io::Result<Vec<Instruction>> {
+fn instructions(assign: u32, secret: u64) -> Vec<Instruction> {
     const CALL: u8 = 0x85;
     const LOAD_DOUBLE: u8 = 0x18;
     const PSEUDO_KERNEL_FUNCTION: u8 = 2;
-    let object = aya_obj::Object::parse(OBJECT).map_err(io::Error::other)?;
-    let function = object.functions.values().next().expect("the object has one");
-    let mut all: Vec<Instruction> = function.instructions.iter().map(Instruction::from).collect();
+    let mut all = OBJECT.instructions("porter");
     let mut placed = (0, 0);
     for at in 0..all.len() {
         if all[at].code == CALL && all[at].immediate == ASSIGN_PLACE {
@@ -313,5 +311,5 @@ fn instructions(assign: u32, secret: u64) -> io::Result<Vec<Instruction>> {
         }
     }
     assert_eq!(placed, (1, 1), "the porter has another form");
-    Ok(all)
+    all
 }

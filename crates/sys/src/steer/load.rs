@@ -1,20 +1,20 @@
 //! Makes the tables, and loads programs for them.
 
 use super::tables::{NAMES, Tables};
-use crate::bpf::fields::{FIRST_MEMBER, kernel_function, offsets_of};
-use crate::bpf::{self, Instruction, Map};
-use aya_obj::Object;
-use std::collections::HashSet;
+use crate::bpf::fields::{kernel_function, offsets_of};
+use crate::bpf::{self, Map, Object, object};
 use std::io;
-use std::marker::PhantomData;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-static OBJECT: &[u8] = crate::bpf::object!("/steer.bpf.o");
+static OBJECT: Object = object!("steer");
 
 /// The number that stands for `has_portals` in bpf/passages.h, in both halves of a constant.
 const PORTALS_PLACE: i32 = 0x0b5e_55ed;
 /// The number that stands for bpf_dynptr_from_skb in bpf/firewall.h.
 const VIEW_PLACE: i32 = 0x7ffd;
+/// The table of bpf/steps.h, and its programs in the order of `enum step`.
+const STEPS_TABLE: &str = "steps";
+const STEPS: [Program; 2] = [Program::ToInside, Program::ThroughPortal];
 /// In the order of `enum member` in bpf/output.h.
 const MEMBERS: [&str; 11] = [
     "sk_buff.sk",
@@ -67,11 +67,15 @@ pub enum Program {
     LobbyIn,
     /// Packets of the daemon's own sockets that have passed the machine's output rules.
     CatchTrial,
+    /// Packets to the inside address. Other programs lead to this step.
+    ToInside,
+    /// Packets that leave by an address of this machine. Other programs lead to this step.
+    ThroughPortal,
 }
 
 impl Program {
     /// All programs.
-    pub const ALL: [Program; 17] = [
+    pub const ALL: [Program; 19] = [
         Program::NestEgress,
         Program::NestOut,
         Program::DeviceIn,
@@ -89,6 +93,8 @@ impl Program {
         Program::LobbyOut,
         Program::LobbyIn,
         Program::CatchTrial,
+        Program::ToInside,
+        Program::ThroughPortal,
     ];
 
     /// Its name in the object, its type, and the type of its attachment.
@@ -115,17 +121,16 @@ impl Program {
             Program::LobbyOut => ("lobby_out", CLASSIFIER, 0),
             Program::LobbyIn => ("lobby_in", CLASSIFIER, 0),
             Program::CatchTrial => ("catch_trial", CGROUP_PACKET, bpf::EGRESS),
+            Program::ToInside => ("inside_step", CLASSIFIER, 0),
+            Program::ThroughPortal => ("portal_step", CLASSIFIER, 0),
         }
     }
 }
 
 /// A number that differs between builds whose programs differ (FNV-1a).
 pub fn fingerprint() -> u64 {
-    let words = OBJECT
-        .as_chunks::<8>()
-        .0
-        .iter()
-        .map(|word| super::entries::u64_at(word, 0));
+    let words = OBJECT.programs.iter().flat_map(|(_, bytes)| bytes.as_chunks().0);
+    let words = words.copied().map(u64::from_le_bytes);
     words.fold(0xcbf2_9ce4_8422_2325, |hash, word| {
         (hash ^ word).wrapping_mul(0x0100_0000_01b3).rotate_left(29)
     })
@@ -133,47 +138,56 @@ pub fn fingerprint() -> u64 {
 
 impl Tables {
     /// Takes the first tables in the order of [`Tables::fds`], and makes the others. Without portals, their tables have
-    /// no room.
+    /// no room. The table of steps is new and empty.
     pub fn complete(mut fds: Vec<OwnedFd>, has_portals: bool) -> io::Result<Tables> {
-        if fds.len() < Tables::COUNT {
-            let object = Object::parse(OBJECT).map_err(io::Error::other)?;
-            let make = |name: &str, is_used: bool| {
-                let map = &object.maps[name];
-                let most = if is_used { map.max_entries() } else { 1 };
-                let made = Map::make([map.map_type(), map.key_size(), map.value_size(), most, map.map_flags()]);
-                let made = made.map_err(|e| io::Error::new(e.kind(), format!("the BPF map {name}: {e}")))?;
-                made.as_fd().try_clone_to_owned()
-            };
-            for (at, name) in NAMES.iter().enumerate().skip(fds.len()) {
-                fds.push(make(name, has_portals || at < Tables::BEFORE_PORTALS)?);
-            }
+        for (at, name) in NAMES.iter().enumerate().skip(fds.len()) {
+            let map = make_map(name, has_portals || at < Tables::BEFORE_PORTALS)?;
+            fds.push(map.as_fd().try_clone_to_owned()?);
         }
-        Tables::from_fds(fds)
+        Tables::from_fds(fds, make_map(STEPS_TABLE, true)?)
     }
+
+    /// The descriptor of a table that the programs define.
+    fn named(&self, name: &str) -> BorrowedFd<'_> {
+        if name == STEPS_TABLE {
+            return self.steps.as_fd();
+        }
+        let at = NAMES.iter().position(|known| *known == name);
+        self.fds()[at.expect("NAMES has each table of the programs")]
+    }
+}
+
+fn make_map(name: &str, is_used: bool) -> io::Result<Map> {
+    let [kind, key_bytes, value_bytes, most_entries, flags] = OBJECT.map(name);
+    let most_entries = if is_used { most_entries } else { 1 };
+    let made = Map::make([kind, key_bytes, value_bytes, most_entries, flags]);
+    made.map_err(|e| io::Error::new(e.kind(), format!("the BPF map {name}: {e}")))
 }
 
 /// The programs of this build for one set of tables, ready to be loaded.
 #[derive(Debug)]
 pub struct Programs<'a> {
-    object: Object,
+    tables: &'a Tables,
     has_portals: bool,
-    /// The instructions name the descriptors of the tables.
-    tables: PhantomData<&'a Tables>,
 }
 
 impl<'a> Programs<'a> {
-    /// Prepares the programs. With portals, the nests use the addresses of the machines.
-    pub fn of(tables: &'a Tables, has_portals: bool) -> io::Result<Programs<'a>> {
-        let mut object = Object::parse(OBJECT).map_err(io::Error::other)?;
-        let maps = std::mem::take(&mut object.maps);
-        let named = NAMES.into_iter().zip(tables.fds());
-        let named = named.map(|(name, fd)| (name, fd.as_raw_fd(), &maps[name]));
-        object.relocate_maps(named, &HashSet::new()).map_err(io::Error::other)?;
-        Ok(Programs {
-            object,
-            has_portals,
-            tables: PhantomData,
-        })
+    /// With portals, the nests use the addresses of the machines.
+    pub fn of(tables: &'a Tables, has_portals: bool) -> Programs<'a> {
+        Programs { tables, has_portals }
+    }
+
+    /// Fills the table of steps. A program that is attached before this would drop the packets that it hands on.
+    pub fn load_steps(&self) -> io::Result<()> {
+        for (index, step) in (0u32..).zip(STEPS) {
+            if step == Program::ThroughPortal && !self.has_portals {
+                continue;
+            }
+            let program = self.load(step)?;
+            let descriptor = program.as_raw_fd().to_ne_bytes();
+            self.tables.steps.set(&index.to_ne_bytes(), &descriptor)?;
+        }
+        Ok(())
     }
 
     /// Loads one program into the kernel.
@@ -193,8 +207,9 @@ impl<'a> Programs<'a> {
         const LOAD_DOUBLE: u8 = 0x18;
         const PSEUDO_KERNEL_FUNCTION: u8 = 2;
         let (name, kind, hook) = program.definition();
-        let function = &self.object.functions[&self.object.programs[name].function_key()];
-        let mut all: Vec<Instruction> = function.instructions.iter().map(Instruction::from).collect();
+        let maps = Vec::from_iter(OBJECT.maps.iter().map(|(name, _)| self.tables.named(name)));
+
+        let mut all = OBJECT.link(name, &maps, offsets);
         for at in 0..all.len() {
             match (all[at].code, all[at].immediate) {
                 (LOAD_DOUBLE, PORTALS_PLACE) => {
@@ -205,13 +220,10 @@ impl<'a> Programs<'a> {
                     all[at].registers = PSEUDO_KERNEL_FUNCTION << 4;
                     all[at].immediate = kernel_function("bpf_dynptr_from_skb")? as i32;
                 }
-                (_, constant) => {
-                    if let Some(offset) = offsets.get(constant.wrapping_sub(FIRST_MEMBER) as usize) {
-                        all[at].immediate = *offset as i32;
-                    }
-                }
+                _ => {}
             }
         }
+
         let loaded = bpf::load(name, kind, hook, &all);
         loaded.map_err(|e| io::Error::new(e.kind(), format!("the BPF program {name}: {e}")))
     }

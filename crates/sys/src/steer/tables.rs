@@ -71,6 +71,9 @@ pub struct Tables {
     pub(super) routes: Map,
     /// Those of private networks.
     pub private: NetworkTables,
+    /// The programs that others lead to (bpf/steps.h). It is not among [`Tables::fds`], because only the programs of one
+    /// build may share it. The kernel empties it when its last descriptor is closed.
+    pub steps: Map,
     /// Whether the programs know that the table `flows` has entries. Before that they do not look into it.
     flows_enabled: AtomicBool,
 }
@@ -111,7 +114,7 @@ impl Tables {
     /// The number of tables in front of those that only portals use.
     pub const BEFORE_PORTALS: usize = 23;
 
-    pub(super) fn from_fds(fds: Vec<OwnedFd>) -> io::Result<Tables> {
+    pub(super) fn from_fds(fds: Vec<OwnedFd>, steps: Map) -> io::Result<Tables> {
         let mut fds = fds.into_iter();
         let private = NetworkTables::from_fds(&mut fds)?;
         let mut next = || Map::from_fd(fds.next().ok_or(io::ErrorKind::InvalidData)?);
@@ -139,6 +142,7 @@ impl Tables {
             addresses: next()?,
             routes: next()?,
             private,
+            steps,
             flows_enabled: AtomicBool::new(false),
         })
     }

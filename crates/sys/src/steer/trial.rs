@@ -87,7 +87,7 @@ impl Trials {
     pub fn open(tables: &Tables) -> io::Result<Trials> {
         let lacking = || io::Error::new(io::ErrorKind::NotFound, "no cgroup2 file system is mounted");
         let cgroup = File::open(crate::cgroup::own().ok_or_else(lacking)?)?;
-        let program = Programs::of(tables, false)?.load(Program::CatchTrial)?;
+        let program = Programs::of(tables, false).load(Program::CatchTrial)?;
         Ok(Trials {
             results: Map::from_fd(tables.trials.as_fd().try_clone_to_owned()?)?,
             _link: bpf::attach_to_cgroup(program.as_fd(), cgroup.as_fd(), bpf::EGRESS)?,

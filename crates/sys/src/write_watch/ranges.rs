@@ -3,14 +3,14 @@
 //! Each system call of the machine is a little slower while a [`RangeRecord`] exists.
 
 use crate::bpf::fields::{offsets_of, run};
-use crate::bpf::{Map, attach_to_tracepoint, link, load, object};
+use crate::bpf::{Map, Object, attach_to_tracepoint, load, object};
 use crate::fdpass;
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 
-static OBJECT: &[u8] = object!("/ranges.bpf.o");
+static OBJECT: Object = object!("ranges");
 
 /// In the order of `enum member`.
 const MEMBERS: [&str; 18] = [
@@ -126,7 +126,7 @@ pub fn load_record() -> io::Result<OwnedFd> {
     let doubts = Map::make([HASH, 8, 4, MAX_DOUBTS, 0])?;
     let maps = [&followed, &calls, &counters, &notes, &doubts];
     let names = ["follow", "direct_requests", "call_entered", "call_left"].into_iter();
-    let programs = names.map(|name| load(name, RAW_TRACEPOINT, 0, &link(OBJECT, name, &maps, &offsets)?));
+    let programs = names.map(|name| load(name, RAW_TRACEPOINT, 0, &OBJECT.link(name, &maps, &offsets)));
     let programs: Vec<_> = programs.collect::<io::Result<_>>()?;
     let read_maps = [&counters, &notes, &doubts].map(AsFd::as_fd);
     let all = Vec::from_iter(read_maps.into_iter().chain(programs.iter().map(AsFd::as_fd)));

@@ -111,7 +111,7 @@ fn add_link(words: &str) -> io::Result<()> {
 
 /// Loads a program as a node with `node_addresses` does, but for small tables.
 fn load(program: Program) -> io::Result<OwnedFd> {
-    Programs::of(&Tables::complete(Vec::new(), false)?, true)?.load(program)
+    Programs::of(&Tables::complete(Vec::new(), false)?, true).load(program)
 }
 
 fn try_firewall() -> io::Result<()> {

@@ -6,7 +6,7 @@ use crate::datapath::devices::{self, Names};
 use dunlin_nest::store::Store;
 use dunlin_nest::{Entry, Record, Shelf};
 use dunlin_peers::config::NetworkConfig;
-use dunlin_sys::bpf::{self, Side};
+use dunlin_sys::bpf::{self, Map, Side};
 use dunlin_sys::namespace;
 use dunlin_sys::steer::{self, Program, Programs, Tables};
 use serde::{Deserialize, Serialize};
@@ -21,8 +21,8 @@ const KEY: &str = "kernel";
 pub const MAX_DEVICES: usize = 200;
 const _: () = assert!(MAX_DEVICES + Tables::COUNT + 16 < dunlin_sys::fdpass::MAX_FDS);
 
-/// What a datapath was made of. With this record, init keeps the descriptors of the tables, the park, the lobby, the links on the nest's
-/// side, and those on the devices of the machine.
+/// What a datapath was made of. With this record, init keeps the descriptors of the tables, the park, the lobby, the table of
+/// steps, the links on the nest's side, and those on the devices of the machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Form {
     /// The version of the tables' layout.
@@ -94,13 +94,20 @@ impl Attached {
         let mut attached = Attached::nothing(store, network, park, lobby);
         if record.has_portals != network.node_addresses {
             tables.truncate(Tables::BEFORE_PORTALS);
-        } else if record.fingerprint == attached.form.fingerprint {
+        }
+        let mut tables = Tables::complete(tables, network.node_addresses)?;
+
+        let has_own_programs =
+            record.has_portals == network.node_addresses && record.fingerprint == attached.form.fingerprint;
+        if has_own_programs {
+            tables.steps = Map::from_fd(fds.next().ok_or(io::ErrorKind::InvalidData)?)?;
             attached.fixed = fds.by_ref().take(record.fixed).collect();
             for link in fds {
                 attached.devices.extend(bpf::device_of(link.as_fd())?.zip(Some(link)));
             }
+        } else {
+            Programs::of(&tables, network.node_addresses).load_steps()?;
         }
-        let tables = Tables::complete(tables, network.node_addresses)?;
         Ok(Some((tables, attached)))
     }
 
@@ -119,7 +126,7 @@ impl Attached {
         if !self.fixed.is_empty() {
             return Ok(());
         }
-        let programs = Programs::of(tables, self.form.has_portals)?;
+        let programs = Programs::of(tables, self.form.has_portals);
         let (nest_if, park_if) = (devices::named(&names.nest)?.index, devices::named(&names.park)?.index);
         let lobby_if = devices::named(&names.lobby)?.index;
         let attach = |program, device, side| bpf::attach(programs.load(program)?.as_fd(), device, side);
@@ -155,7 +162,7 @@ impl Attached {
         self.is_unkept |= self.devices.len() != before;
         let mut missing: Vec<_> = wanted.iter().filter(|(d, _)| !self.devices.contains_key(d)).collect();
         if !missing.is_empty() {
-            let programs = Programs::of(tables, self.form.has_portals)?;
+            let programs = Programs::of(tables, self.form.has_portals);
             missing.sort_by_key(|(_, program)| **program as u8);
             for alike in missing.chunk_by(|a, b| a.1 == b.1) {
                 let program = programs.load(*alike[0].1)?;
@@ -178,7 +185,7 @@ impl Attached {
     fn keep(&mut self, tables: &Tables) -> io::Result<()> {
         self.form.fixed = self.fixed.len();
         let mut fds = tables.fds();
-        fds.extend([self.park.as_fd(), self.lobby.as_fd()]);
+        fds.extend([self.park.as_fd(), self.lobby.as_fd(), tables.steps.as_fd()]);
         fds.extend(self.fixed.iter().chain(self.devices.values()).map(AsFd::as_fd));
         self.shelf.keep(KEY, &self.form, &fds)?;
         self.is_unkept = false;

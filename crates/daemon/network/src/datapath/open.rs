@@ -24,7 +24,7 @@ use dunlin_sys::links::{Changes, Device};
 use dunlin_sys::mutex::lock;
 use dunlin_sys::namespace;
 use dunlin_sys::sockdiag::SockDiag;
-use dunlin_sys::steer::{self, NOWHERE, Tables};
+use dunlin_sys::steer::{self, NOWHERE, Programs, Tables};
 use dunlin_sys::tap::Tap;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -169,6 +169,7 @@ fn make(
     store: Arc<dyn Store>,
 ) -> io::Result<(Tables, Attached)> {
     let tables = Tables::complete(Vec::new(), network.node_addresses)?;
+    Programs::of(&tables, network.node_addresses).load_steps()?;
     let mtu = devices::nest_mtu(network, link, config.listen.ip());
     devices::join(names, nest, mtu)?;
     let park = Tap::make(&names.park)?.as_fd().try_clone_to_owned()?;

@@ -305,7 +305,7 @@ impl Inner {
             return Ok(());
         }
         if !all.is_empty() && known.programs.is_none() {
-            let programs = Programs::of(&self.tables, self.network.node_addresses)?;
+            let programs = Programs::of(&self.tables, self.network.node_addresses);
             tables.set_stages([
                 programs.load(Program::PrivateIn)?.as_fd(),
                 programs.load(Program::PrivateOut)?.as_fd(),
