@@ -91,7 +91,10 @@ mod unix_callers;
 mod unix_names;
 mod unlike;
 mod upgrade {
-    mod soak;
+    mod soak {
+        mod next;
+        mod released;
+    }
 }
 mod volumes;
 mod watches;

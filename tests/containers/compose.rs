@@ -3,6 +3,7 @@
 mod files;
 mod networks;
 mod sleep;
+pub mod tally;
 mod updates;
 
 use super::{Dock, directories, has, said};

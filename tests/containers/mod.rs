@@ -2,7 +2,7 @@
 
 mod busy;
 mod commands;
-mod compose;
+pub mod compose;
 mod enclosed;
 mod escapes;
 mod failover;
@@ -28,8 +28,8 @@ use dunlin_proto::ids::Pid;
 use std::process::{Command, Output};
 
 /// A lab, and an image of `scripts/make-image`.
-struct Dock {
-    lab: Lab,
+pub struct Dock {
+    pub lab: Lab,
     workshop: Workshop,
     image: String,
 }
@@ -43,7 +43,7 @@ impl Dock {
         Dock::with(name, image, &options)
     }
 
-    fn with(name: &str, image: &str, options: &Options) -> Dock {
+    pub fn with(name: &str, image: &str, options: &Options) -> Dock {
         let (lab, workshop) = (Lab::up(name, options), Workshop::new(name));
         let this = Dock {
             image: format!("oci:{}:{image}", workshop.path("layout").display()),
