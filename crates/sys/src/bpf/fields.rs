@@ -4,6 +4,7 @@
 //! that a file is of their kind, so that is checked first.
 
 use super::btf::{Index, Types};
+use super::object::FIRST_MEMBER;
 use super::{Instruction, Object, call, load_for, object};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::net::{AddressFamily, sockopt};
@@ -20,8 +21,6 @@ static READERS: LazyLock<io::Result<Readers>> = LazyLock::new(|| with_types(Read
 const TYPES: &str = "/sys/kernel/btf/vmlinux";
 /// BPF_TRACE_ITER.
 const ITERATOR: u32 = 28;
-/// The constant that stands for the first member's offset in a program.
-pub(crate) const FIRST_MEMBER: i32 = 0x7d11_0000;
 /// In the order of `enum member`. A second name is that of older kernels.
 const MEMBERS: [&str; 49] = [
     "task_struct.files",

@@ -1,10 +1,11 @@
 //! The programs and maps of one source file in bpf/, as the build script has compiled them.
 
-use super::fields::FIRST_MEMBER;
 use std::os::fd::{AsFd, AsRawFd};
 
 /// The constant that stands for a program's first map, as in build.rs and in the users of bpf/kernel.h.
 const FIRST_MAP: i32 = 0x7d10_0000;
+/// The constant that stands for the first member's offset in a program.
+pub(super) const FIRST_MEMBER: i32 = 0x7d11_0000;
 
 /// The [`Object`] of bpf/NAME.bpf.c.
 macro_rules! object {
