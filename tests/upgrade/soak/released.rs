@@ -2,7 +2,7 @@
 
 use crate::containers::Dock;
 use crate::containers::compose::tally::Tally;
-use crate::support::commands::{must, rows, start};
+use crate::support::commands::{must, rows, start, sync_and_switch_off};
 use crate::support::outside::{Outside, addresses};
 use crate::support::{postgres, until};
 use dunlin_lab::harness::binary_under_test;
@@ -33,12 +33,12 @@ fn upgraded(lab: &Lab, words: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The name and the PID of each program.
+/// The name and the PID of each named program. Health checks have no name.
 fn programs(lab: &Lab) -> Vec<(String, u64)> {
     let listed: Vec<Value> = serde_json::from_str(&upgraded(lab, &["ps", "--programs", "--json"])).unwrap();
-    let named = |row: &Value| (row["name"].as_str().unwrap().to_owned(), row["pid"].as_u64().unwrap());
+    let named = |row: &Value| Some((row["name"].as_str()?.to_owned(), row["pid"].as_u64().unwrap()));
 
-    let mut programs = Vec::from_iter(listed.iter().map(named));
+    let mut programs = Vec::from_iter(listed.iter().filter_map(named));
     programs.sort();
     programs
 }
@@ -143,7 +143,7 @@ fn programs_outlast(name: &str, upgrade: impl FnOnce(&Lab, &mut dyn FnMut(&str))
 #[test]
 fn the_nodes_are_upgraded_one_after_another_under_their_programs() {
     programs_outlast("upgrade-rolling", |lab, use_both| {
-        // A bystander first, then the owner of the mirrors, and then their standby.
+        // The owner of the mirrors is upgraded between two other nodes, so it meets standbys of both releases.
         for node in ["n3", "n1", "n2"] {
             lab.upgrade_daemon(node, &binary_under_test());
             use_both(&format!("with {node} upgraded"));
@@ -156,7 +156,7 @@ fn programs_fall_asleep_on_the_release_and_wake_on_this_build() {
     programs_outlast("upgrade-asleep", |lab, _| {
         must(lab, &["hibernate", "--cluster"]);
         for node in NODES {
-            must(lab, &["lab", "off", node]);
+            sync_and_switch_off(lab, node);
         }
         for node in NODES {
             upgraded(lab, &["lab", "on", node]);
